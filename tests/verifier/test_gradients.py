@@ -36,7 +36,7 @@ from tests.verifier.test_accuse import Bench, put
 from tests.verifier.test_seats import Council, council
 from verifier.agreement.step_state import StepState, to_stage_sum, update_of
 from verifier.cases.cosigner import BAD_COMPUTE
-from verifier.pay.payroll import payable
+from verifier.pay.payroll import paid_units
 from verifier.work.answers import Held
 from worker.session import SeatLink
 from worker.worker import Worker
@@ -312,8 +312,8 @@ def test_honest_gradients_that_are_all_recomputed_are_all_cleared(
 
 def test_only_the_backwards_of_a_dropped_lie_are_unpaid() -> None:
     accepted = [(3, 9), (3, 9), (4, 7), (3, 8)]
-    assert payable({3: 9, 4: 2, 5: 0}, accepted, {(3, 9)}) == {3: 7, 4: 2, 5: 0}
-    assert payable({3: 9, 4: 2}, accepted, set()) == {3: 9, 4: 2}
+    assert paid_units({3: 9, 4: 2, 5: 0}, accepted, {(3, 9)}) == {3: 7, 4: 2, 5: 0}
+    assert paid_units({3: 9, 4: 2}, accepted, set()) == {3: 9, 4: 2}
 
 
 def other_set(worker: Worker, link: SeatLink, given: pb.GradientSum) -> None:
