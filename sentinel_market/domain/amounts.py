@@ -78,3 +78,14 @@ def format_amount(amount: int, decimals: int | None = None) -> str:
     whole, fraction = divmod(amount, 10**decimals)
     tail = f"{fraction:0{decimals}d}".rstrip("0") if fraction else ""
     return f"{sign}{whole}.{tail}" if tail else f"{sign}{whole}"
+
+
+def show_amount(amount: int, *, unit: bool = True) -> str:
+    """Base units as people read them: ``"12.50 tokens"``, or ``"12.50"`` under a heading that names the unit.
+
+    Rounded to two decimals. Below 0.01 it has two significant digits, so that only zero looks like zero. An amount
+    that somebody must type needs :func:`format_amount`, which is exact.
+    """
+    tokens = Decimal(format_amount(amount))
+    places = 1 - tokens.adjusted() if tokens.adjusted() < -2 else 2
+    return f"{tokens:.{places}f}" + (" tokens" if unit else "")
