@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import os
 import re
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ _PLAIN_TEMPLATE = (
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
 # Some templates write today's date. The same data must give the same tokens tomorrow.
-_TODAY = datetime.date(2025, 1, 1)
+_FIXED_DATE = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro +%}"
 # A tokenizer needs over 100 bytes of memory a character. So it gets a long text in parts, cut after a word.
 _PART = re.compile(r".{1,50000}\Z|.{1,50000}(?<=\S)(?= )|.{50000}", re.DOTALL)
 
@@ -79,24 +78,20 @@ class Encoder:
                 f"the model {tokenizer.name_or_path} needs a tokenizer.json with an end-of-text token; choose another"
             )
         self._tokenizer = tokenizer
-        self._template = chat_template(tokenizer)
+        self._template = _FIXED_DATE + chat_template(tokenizer)
         self._turn_ends = tuple(token.content for token in tokenizer.added_tokens_decoder.values() if token.special)
         self.start = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
         self.end: int = tokenizer.eos_token_id
 
     def ids(self, text: str) -> list[int]:
         """The tokens of this text alone."""
-        return self._tokenizer.encode(text, add_special_tokens=False, verbose=False)
+        return list(self._tokenizer.encode(text, add_special_tokens=False, verbose=False))
 
     def render(self, chat: Chat, *, ask: bool) -> str:
         """The chat as one text; with ``ask``, up to where the next answer begins. RowError if the template refuses."""
         try:
             text = self._tokenizer.apply_chat_template(
-                chat,
-                chat_template=self._template,
-                add_generation_prompt=ask,
-                tokenize=False,
-                strftime_now=_TODAY.strftime,
+                chat, chat_template=self._template, add_generation_prompt=ask, tokenize=False
             )
         except jinja2.TemplateError as error:
             raise RowError(f"the model's chat template refuses the chat ({brief(error)})") from None
@@ -125,7 +120,8 @@ class Encoder:
                 documents.append(self._chat_document(example, text, answers))
                 answers = {}
             text = answered
-            answers[turn] = range(len(os.path.commonprefix([asked, answered])), len(answered))
+            prompt = os.path.commonprefix([asked, answered])  # noqa: RUF071 (texts, not paths)
+            answers[turn] = range(len(prompt), len(answered))
         return [*documents, self._chat_document(example, text, answers)]
 
     def _chat_document(self, chat: Chat, text: str, answers: dict[int, range]) -> Document:
