@@ -28,13 +28,15 @@ from sentinel_market.check.policy import check_policy
 from sentinel_market.config import Settings
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.data.corpus import Corpus
-from sentinel_market.data.job_data import check_corpus
+from sentinel_market.data.job_data import fetch_corpus
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import ConfigError, Fatal, Recoverable, Rejected, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
-from sentinel_market.models.jobs import seat_bytes
+from sentinel_market.models.base import base_bytes, require_base, store_folder
+from sentinel_market.models.device import use_device
+from sentinel_market.models.jobs import require_trainable, seat_bytes
 from sentinel_market.ports import JobInfo, SeatInfo
 from sentinel_market.readiness import require_ready
 from sentinel_market.waiting import until, until_async
@@ -73,8 +75,7 @@ class VerifierOptions:
     public: str | None = None
     escalate: bool = False
     appeal: bool = True
-    data: Path | None = None
-    """This machine's copy of the job's data, where that is not the standard library."""
+    device: str = "cpu"
 
 
 def main(
@@ -89,6 +90,7 @@ def main(
     ``say`` shows one line to the user. ``make_seat`` is called with the arguments of ``Seat``.
     """
     torch.set_num_threads(1)
+    use_device(options.device)
     keep_buffers()
     network = network_in_use(settings)
     check_dialable(options, network)
@@ -190,8 +192,8 @@ class _Agent:
         job = roster.job(job_id)
         spec = coordinator.spec(job.spec_digest)
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
-        corpus = await asyncio.to_thread(check_corpus, spec, self.options.data, same_machine=self.network.local)
-        seat = await self._take_seat(roster, job_id, coordinator, spec)
+        corpus = await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
+        seat = await self._take_seat(roster, job_id)
         # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
         home = self.settings.home / "verifier" / f"job-{job_id}-seat-{seat.index}-{client.label}"
         return _Place(
@@ -206,16 +208,21 @@ class _Agent:
             events=SeatEvents(home / "events.jsonl", coordinator, job_id),
         )
 
-    async def _take_seat(
-        self, roster: ChainRoster, job_id: int, coordinator: CoordinatorClient, spec: JobSpec
-    ) -> SeatInfo:
+    def _get_ready(self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec) -> Corpus:
+        """Before stake is locked: check this machine, and fetch the job's base and data. Raises ConfigError."""
+        require_trainable(spec)
+        if roster.held_seat(job_id) is None:
+            memory, size = seat_bytes(spec)
+            disk = {self.settings.home: size, store_folder(): base_bytes(spec.model)}
+            require_ready(roster.client, coordinator, job_id, memory, disk)
+        require_base(spec.model)
+        return fetch_corpus(spec, coordinator)
+
+    async def _take_seat(self, roster: ChainRoster, job_id: int) -> SeatInfo:
         held = await asyncio.to_thread(roster.held_seat, job_id)
         if held is not None:
             self.say(f"seat {held.index} of job {job_id} is ours already")
             return held
-        memory, size = seat_bytes(spec)
-        disk = {self.settings.home: size}
-        await asyncio.to_thread(require_ready, roster.client, coordinator, job_id, memory, disk)
         candidate = Candidate(roster, job_id, self.say)
 
         async def look() -> SeatInfo | None:  # a seat whose taking came to no end may be ours since
@@ -284,6 +291,8 @@ class _Agent:
         announced = self.options.public or f"{self.address[0]}:{self.port}"
         message = Endpoint(job_id, mine.account, announced, int(time.time() * 1000))
         await announce(coordinator, message, context.sign(message).signature)
+        # Again under this seat's signature: the coordinator may forget what others store, and arbitrators need it.
+        await asyncio.to_thread(coordinator.put, place.corpus.to_bytes())
         self.say(f"seat {mine.index} listens on {announced}; primary of stages {list(context.my_stages)}")
         try:
             await self._find_peers(coordinator, context)

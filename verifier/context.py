@@ -11,11 +11,11 @@ from sentinel_market.chain.signing import HotKey, check, sign
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.domain import assignment
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import M, Signed, Typed, Work
 from sentinel_market.domain.shapes import FrameShapes
-from sentinel_market.models.config import ModelConfig
-from sentinel_market.models.jobs import frame_shapes, model_config
+from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.ports import Deployment, SeatInfo, SlotInfo
 from sentinel_market.wire.signed import from_wire
 
@@ -51,8 +51,8 @@ class SeatContext:
         return {name: Domain(name, "1", chain_id, address) for name, address in contracts.items()}
 
     @cached_property
-    def config(self) -> ModelConfig:
-        return model_config(self.spec)
+    def config(self) -> ModelSection:
+        return self.spec.model
 
     @cached_property
     def shapes(self) -> FrameShapes:

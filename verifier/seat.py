@@ -139,7 +139,7 @@ class Seat:
         self.receipts = ReceiptDelivery(self.worker_server)
         self.slot_upkeep = SlotUpkeep(context, self.peers, self.worker_server, outside.slots, self.holders.refresh)
         self.settlement = JobSettlement(
-            context, self.peers, self.payroll, self.weights, outside.blobs, outside.events, corpus, self.meter
+            context, self.peers, self.payroll, self.weights, outside.blobs, outside.events, self.batches, self.meter
         )
         self.archive = record_archive.Archive(home / "records.jsonl")
         self._signed = SignedMarks(home / "signed.json")
@@ -149,7 +149,7 @@ class Seat:
             self.weights,
             self.recomputer,
             self.meter,
-            self.batches.batch,
+            self.batches,
             self.accusations.on_offence,
             self.reporter.verdict,
             self.accusations.barred,

@@ -24,8 +24,10 @@ from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal, PeerGone, Rejected, SentinelError, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
+from sentinel_market.models.base import base_bytes, require_base, store_folder
+from sentinel_market.models.device import use_device
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.jobs import frame_shapes, model_config, worker_bytes
+from sentinel_market.models.jobs import frame_shapes, require_trainable, worker_bytes
 from sentinel_market.ports import SeatInfo, SlotInfo
 from sentinel_market.readiness import require_ready
 from sentinel_market.waiting import until
@@ -61,6 +63,7 @@ class WorkerOptions:
     slot: int | None = None
     wait: bool = False
     appeal: bool = True
+    device: str = "cpu"
 
 
 def main(
@@ -77,6 +80,7 @@ def main(
     arguments of the classes.
     """
     torch.set_num_threads(1)
+    use_device(options.device)
     keep_buffers()
     network = network_in_use(settings)
     store = Keystore(settings.keys_dir)
@@ -177,13 +181,17 @@ class _Agent:
     ) -> SlotInfo | None:
         """None when this worker was stopped before it had one."""
         client.market.require_terms(job_id, spec)
+        require_trainable(spec)
         held = roster.held_slots(job_id)
+        if not held:
+            memory, size = worker_bytes(spec)
+            disk = {self.settings.home: size, store_folder(): base_bytes(spec.model)}
+            require_ready(client, coordinator, job_id, memory, disk)
+        require_base(spec.model)
         if held:
             slot = held[0]
             self.say(f"rejoining job {job_id}: slot {slot.slot}, nonce {slot.nonce}")
             return slot
-        memory, disk = worker_bytes(spec)
-        require_ready(client, coordinator, job_id, memory, {self.settings.home: disk})
         claimed = self._claim(roster, job_id)
         if claimed is not None:
             stage = claimed.slot // roster.job(job_id).replicas
@@ -234,7 +242,7 @@ class _Agent:
         spec: JobSpec,
         seats: tuple[SeatInfo, ...],
     ) -> int:
-        config, stages = model_config(spec), spec.parallelism.stages
+        config, stages = spec.model, spec.parallelism.stages
         stage = slot.slot // spec.parallelism.replicas
         flat = init_flat(config, stage, stages, spec.seed)
         domain = self.network.domain("JobMarket")
@@ -269,7 +277,7 @@ class _Agent:
         self.worker = self.make_worker(context, runner, endpoint_of, (flat, encoded_hash(encode(flat))))
         if self.stopping.is_set():
             return INTERRUPTED
-        self.say(f"serving stage {stage} of job {job_id}: {flat.numel():,} parameters; Ctrl-C leaves in order")
+        self.say(f"serving stage {stage} of job {job_id}: {flat.numel():,} trained parameters; Ctrl-C leaves in order")
         self.worker.run()
         if self.worker.finished:
             self.say("the job is finished")

@@ -59,10 +59,7 @@ class Answerer:
     def _input(self, data: bytes) -> torch.Tensor:
         if self.runner.is_first:
             return decode(data, shape=self.context.shapes.tokens, dtype=torch.int64, shared=True)
-        return self._activation(data)
-
-    def _activation(self, data: bytes) -> torch.Tensor:
-        return _finite(decode(data, shape=self.context.shapes.activation, dtype=torch.float32, shared=True))
+        return _finite(data, self.context.shapes.stage_input)
 
     def _forward(self, link: SeatLink, task: pb.Task, result: pb.Result) -> float:
         if self.runner.is_last:
@@ -82,7 +79,7 @@ class Answerer:
         if forward is None or forward.microbatch != task.microbatch:
             raise ProtocolError("dispatch", f"dispatch {task.forward} is no forward of microbatch {task.microbatch}")
         data = task.incoming
-        done = self.runner.backward((link.seat.account, task.forward), self._activation(data))
+        done = self.runner.backward((link.seat.account, task.forward), _finite(data, self.context.shapes.activation))
         began = time.thread_time()
         input_hash = backward_input_hash(forward.input_hash, encoded_hash(data))
         self._put_backward(link, task, result, task.sequence, input_hash, done)
@@ -166,8 +163,9 @@ class Answerer:
         return pb.ToSeat(gradient=pb.GradientSum(round=request.round, signed=signed, gradient=payload))
 
 
-def _finite(tensor: torch.Tensor) -> torch.Tensor:
+def _finite(data: bytes, shape: tuple[int, ...]) -> torch.Tensor:
     """No honest seat passes on NaN or Inf; in the sum it would cost a whole step's work."""
+    tensor = decode(data, shape=shape, dtype=torch.float32, shared=True)
     if not all_finite(tensor):
         raise ProtocolError("nonfinite", "the task holds NaN or Inf")
     return tensor

@@ -12,8 +12,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.errors import ProtocolError
-from sentinel_market.models.config import ModelConfig
+from sentinel_market.models.packing import without_marks
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
 
@@ -43,7 +44,7 @@ class BackwardResult:
 class StageRunner:
     """Computes for one slot."""
 
-    def __init__(self, config: ModelConfig, stage: int, num_stages: int, job_id: int) -> None:
+    def __init__(self, config: ModelSection, stage: int, num_stages: int, job_id: int) -> None:
         self.stage, self.num_stages, self.job_id = stage, num_stages, job_id
         self.module = Stage(config, stage, num_stages)
         self.step = -1
@@ -112,7 +113,8 @@ class StageRunner:
         assert self._sketch is not None, "weights are loaded before any task is admitted"
         found = self._gradient(one, output)
         self._sum += found
-        return BackwardResult(one.input.grad, self._sketch.sketch(found), replace(one, input=one.input.detach()))
+        outgoing = None if one.input.grad is None else without_marks(one.input.grad, self.module.config.dim)
+        return BackwardResult(outgoing, self._sketch.sketch(found), replace(one, input=one.input.detach()))
 
     def _gradient(self, one: Summed, output: torch.Tensor) -> torch.Tensor:
         """One microbatch's parameter gradient [N]: a view, good until the next."""

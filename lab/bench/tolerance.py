@@ -20,12 +20,12 @@ from typing import Any
 import torch
 
 from lab.bench.calibrate import CRITERIA, MARGIN, Calibration, Sample, calibrate, passes
+from lab.corpus import small_llama
 from lab.sim.conditions import TOLERANCES, plain_attention, two_threads
 from sentinel_market.check.frame import BACKWARD, FORWARD
 from sentinel_market.data.corpus import load_corpus
 from sentinel_market.errors import ConfigError
 from sentinel_market.evidence.recompute import FrameContent, recompute_frame
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
@@ -165,7 +165,7 @@ def measure(claimed: FrameContent, reference: FrameContent) -> Sample:
 
 def collect(dtype: torch.dtype, dim: int, layers: int) -> tuple[dict[str, list[Sample]], dict[str, list[Sample]]]:
     """Samples of every way over all stages and directions, on the standard library's text."""
-    config = ModelConfig(dim=dim, num_layers=layers, num_heads=4, num_kv_heads=4, ffn_dim=3 * dim, seq_len=128)
+    config = small_llama(dim=dim, num_layers=layers, num_heads=4, num_kv_heads=4, ffn_dim=3 * dim, seq_len=128)
     stages = [Stage(config, s, NUM_STAGES) for s in range(NUM_STAGES)]
     for stage in stages:
         stage.load_flat(init_flat(config, stage.stage, NUM_STAGES, 0))

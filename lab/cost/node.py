@@ -31,7 +31,7 @@ from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import Fatal
 from sentinel_market.heap import keep_buffers
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.jobs import frame_shapes, model_config
+from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.ports import BlobStore, Court, Deployment, Escrow, Money, SeatInfo, SlotInfo, Slots, SlotState
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire import tensors
@@ -250,7 +250,7 @@ async def _run_seat(plan: NodePlan, index: int, costs: _Costs) -> None:
 
 def _worker(plan: NodePlan, slot: int, costs: _Costs) -> Worker:
     spec = plan.spec
-    config, stages = model_config(spec), spec.parallelism.stages
+    config, stages = spec.model, spec.parallelism.stages
     stage = slot // spec.parallelism.replicas
     context = WorkerContext(
         job_id=JOB_ID,

@@ -9,7 +9,7 @@ import torch
 
 from lab.attacks import AttackContext, ScheduledAttack
 from sentinel_market.domain.ids import BACKWARD, FORWARD
-from sentinel_market.models.config import ModelConfig
+from sentinel_market.domain.job_settings import ModelSection
 from worker.compute import BackwardResult, Key, StageRunner, Summed
 
 
@@ -18,7 +18,7 @@ class AttackingRunner(StageRunner):
 
     def __init__(
         self,
-        config: ModelConfig,
+        config: ModelSection,
         stage: int,
         num_stages: int,
         job_id: int,

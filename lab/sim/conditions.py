@@ -20,8 +20,8 @@ from torch.nn import functional as F  # noqa: N812
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
+from lab.corpus import Tokens
 from sentinel_market.check.tolerance import Tolerance
-from sentinel_market.data.corpus import Tokens
 from sentinel_market.errors import ConfigError
 
 LEARNING_RATE_JUMP: Final = 10.0

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from sentinel_market.models.config import ModelConfig
-from sentinel_market.models.generate import build_stages
+from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.stage import Stage
 
 Batch = tuple[Tensor, Tensor]
@@ -25,7 +25,7 @@ def microbatch_losses(stages: Sequence[Stage], batch: Batch) -> Tensor:
 
 
 @torch.no_grad()
-def evaluate(config: ModelConfig, flats: Sequence[Tensor], batches: Sequence[Batch]) -> float:
+def evaluate(config: ModelSection, flats: Sequence[Tensor], batches: Sequence[Batch]) -> float:
     """Mean token loss in nats over ``batches``: the validation loss as a seat computes it on CPU."""
     stages = build_stages(config, flats)
     total, count = 0.0, 0

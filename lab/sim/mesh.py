@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from lab.sim.conditions import Way
-from sentinel_market.models.config import ModelConfig
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
 from sentinel_market.models.stage import Stage
@@ -45,7 +45,7 @@ class Pass:
 class StageMesh:
     """Canonical weights and optimizer state of one stage, and the passes over it."""
 
-    def __init__(self, config: ModelConfig, stage: int, num_stages: int, seed: int, optim: AdamWConfig) -> None:
+    def __init__(self, config: ModelSection, stage: int, num_stages: int, seed: int, optim: AdamWConfig) -> None:
         self.stage, self.num_stages = stage, num_stages
         self.module = Stage(config, stage, num_stages)
         self.module.load_flat(init_flat(config, stage, num_stages, seed))

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding
 
+from lab.corpus import small_llama
 from lab.sim.conditions import prose
 from lab.sim.evaluate import evaluate
 from lab.sim.mesh import Pass, StageMesh
@@ -28,7 +29,6 @@ from sentinel_market.check.engine import Engine
 from sentinel_market.check.frame import BACKWARD, FORWARD
 from sentinel_market.data.corpus import Corpus, batch, load_corpus, validation_batches
 from sentinel_market.errors import Fatal
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.layout import LM_HEAD
 from sentinel_market.models.optimizer import AdamWConfig
 from sentinel_market.wire.tensors import all_finite
@@ -75,7 +75,7 @@ class Simulation:
         s = self.settings = settings
         self.policy = policy_of(settings)
         self.verified = s.policy != UNVERIFIED
-        self.config = ModelConfig(
+        self.config = small_llama(
             dim=s.model_dim,
             num_layers=s.stages,
             num_heads=max(1, s.model_dim // 16),

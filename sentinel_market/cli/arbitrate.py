@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sentinel_market.cli.case import find_any
-from sentinel_market.cli.common import COPY_HELP, App, verb
+from sentinel_market.cli.common import App, verb
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -38,7 +38,6 @@ sentinel arbitrate anna --watch
     "seat's statement. By default from the coordinator.",
 )
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="Also write the signed verdict to a file.")
-@click.option("--data", metavar="PATH", type=click.Path(path_type=Path), help=COPY_HELP)
 def arbitrate(
     app: App,
     name: str,
@@ -46,7 +45,6 @@ def arbitrate(
     watch: bool,
     evidence: Path | None,
     out: Path | None,
-    data: Path | None,
 ) -> None:
     """Rule on a case, or on an objection to a pay root, as a member of the committee: fetch the evidence, hold it
     against the chain, recompute it here, sign what was found, and send the ruling as soon as enough members have signed
@@ -63,7 +61,7 @@ def arbitrate(
 
     _ = app.reader
     key = app.keystore.open_hot(name, app.password(name))
-    arbitrator = Arbitrator(app.client(key), key, app.coordinator, data)
+    arbitrator = Arbitrator(app.client(key), key, app.coordinator)
     if found is None:
         app.say(f"{key.address} serves every case of its committee; Ctrl-C ends")
         until(lambda: arbitrator.look(app.say), WATCH_SECONDS, say=app.say)

@@ -63,11 +63,10 @@ def export_checkpoint(
     import json
 
     from sentinel_market.data.export import write_export
-    from sentinel_market.models.jobs import model_config
     from sentinel_market.models.layout import flat_size
     from sentinel_market.wire.tensors import decode
 
-    config, stages = model_config(spec), spec.parallelism.stages
+    config, stages = spec.model, spec.parallelism.stages
     try:
         content = json.loads(coordinator.get(digest))
         if content["job"] != job_id or len(content["stages"]) != stages:

@@ -35,7 +35,7 @@ EXIT_CODES: Final[Mapping[int, str]] = {
     6: "the evidence proves nothing: it is no bundle, or something in it does not hold",
     130: "interrupted (Ctrl-C); what was sent stays sent, and the same command again tells its end",
 }
-COPY_HELP: Final = "Your copy of the job's data, where that is not the standard library."
+DEVICE_HELP: Final = "Where torch computes, always in fp32: cpu, cuda, cuda:1. It has never been run on a GPU."
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sentinel_market.cli.common import App, address, table, verb
-from sentinel_market.errors import ConfigError, JobSpecError, ProtocolError, UserError
+from sentinel_market.errors import ConfigError, ProtocolError, UserError
 
 if TYPE_CHECKING:  # torch is slow to import
     from sentinel_market.chain.eip712 import Domain
@@ -101,13 +101,14 @@ def replay_(
     job_file: Path | None,
     weights: Path | None,
 ) -> int:
-    """Re-derive a verdict from its files alone, on this CPU, with no network.
+    """Re-derive a verdict from its files and the public base model, on this CPU, with no chain.
 
     Exit code 0: the files give the verdict that they state. 5: they give another one. 6: they prove nothing, because
     a digest, a signature, the chain of inputs or something that was pinned does not hold.
     """
     from sentinel_market.evidence import bundle_digest, read_any, replay_any
     from sentinel_market.evidence.update import is_update, read_update_bundle, replay_update
+    from sentinel_market.models.base import require_base
 
     if weights is not None and not weights.exists():
         raise ConfigError(f"--weights {weights} does not exist; give the file of the stage's weights or their folder")
@@ -121,6 +122,7 @@ def replay_(
             return _tell(app, result, notes, _update_json(update))
         bundle = read_any(directory, weights_directory=folder, weights_path=file)
         known, notes = _known(app, bundle, signer, chain_id, contract, job_file)
+        require_base(known.model or bundle.model)
         result = replay_any(bundle, bundle_digest(directory), known)
     return _tell(app, result, notes, _bundle_json(bundle))
 
@@ -239,22 +241,20 @@ def load_spec(path: Path) -> JobSpec:
             head = file.read(MAX_SPEC_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"cannot read the job file {path}: {error.strerror}; give the file that was posted") from None
-    return JobSpec.from_canonical(head) if head.startswith(b"{") else load_job_file(path)
+    spec = JobSpec.from_canonical(head) if head.startswith(b"{") else load_job_file(path)
+    if not spec.is_complete:
+        raise ConfigError(f"{path} lacks the digests that posting adds; give the spec that the coordinator serves")
+    return spec
 
 
 def _data_hashes(app: App, bundle: AnyBundle, spec: JobSpec, notes: list[str]) -> frozenset[bytes] | None:
     """Hashes of the rows that the job's data gives for these microbatches; None where the data is not at hand."""
-    from sentinel_market.cli.job_file import checked_corpus
     from sentinel_market.data.batches import Batches
+    from sentinel_market.data.job_data import fetch_corpus
 
-    if 0 < bundle.stage < bundle.num_stages - 1:
-        return None
-    if not spec.data.train_digest:
-        notes.append("the job file names no digest of its data: the rows are held against the data that is here")
-    app.note("reading the data ...")
     try:
-        rows = Batches(spec, checked_corpus(spec))
-    except (ConfigError, JobSpecError) as error:
+        rows = Batches(spec, fetch_corpus(spec, app.coordinator))
+    except ConfigError as error:
         notes.append(f"the token rows are believed, since the job's data is not here: {error}")
         return None
     return rows.hashes(bundle.commitment.message.step, *bundle.microbatches)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from sentinel_market.cli.case import case_data, next_steps, time_left
-from sentinel_market.cli.common import COPY_HELP, App, table, tokens, verb
+from sentinel_market.cli.common import DEVICE_HELP, App, table, tokens, verb
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ sentinel verifier start victor --job 1 --listen 127.0.0.1:7001
     metavar="HOST:PORT",
     help="The address that workers and other verifiers dial, where it is another one than --listen.",
 )
-@click.option("--data", metavar="PATH", type=click.Path(path_type=Path), help=COPY_HELP)
+@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 @click.option(
     "--escalate/--no-escalate",
     default=False,
@@ -60,7 +59,7 @@ def start(
     job_id: int | None,
     listen: str,
     public: str | None,
-    data: Path | None,
+    device: str,
     escalate: bool,
     appeal: bool,
 ) -> int:
@@ -75,7 +74,7 @@ def start(
         job_id=job_id,
         listen=listen,
         public=public,
-        data=data,
+        device=device,
         escalate=escalate,
         appeal=appeal,
     )

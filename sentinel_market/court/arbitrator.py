@@ -36,11 +36,9 @@ class Judged:
 class Arbitrator:
     """``client`` sends as the member's hot key."""
 
-    def __init__(
-        self, client: ChainClient, key: HotKey, coordinator: CoordinatorClient, data: Path | None = None
-    ) -> None:
+    def __init__(self, client: ChainClient, key: HotKey, coordinator: CoordinatorClient) -> None:
         self.client, self.key, self.coordinator = client, key, coordinator
-        self.examiner = Examiner(client, coordinator, data=data)
+        self.examiner = Examiner(client, coordinator)
         self._done: set[bytes] = set()
         self._signed: dict[bytes, Committee] = {}
         self._decided: dict[bytes, float] = {}

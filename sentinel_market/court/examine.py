@@ -14,10 +14,10 @@ from sentinel_market.court.examined import OVERTURNED, UNSERVED, UPHELD, Examine
 from sentinel_market.court.log import CourtLog
 from sentinel_market.court.objections import RootExaminer
 from sentinel_market.data.batches import Batches
-from sentinel_market.data.job_data import check_corpus
+from sentinel_market.data.job_data import fetch_corpus
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.violations import ViolationKind
-from sentinel_market.errors import ConfigError, JobSpecError, PeerGone, ProtocolError
+from sentinel_market.errors import ConfigError, PeerGone, ProtocolError
 from sentinel_market.evidence import (
     AnyBundle,
     Known,
@@ -29,6 +29,7 @@ from sentinel_market.evidence import (
     signing_slots,
 )
 from sentinel_market.evidence.update import KnownUpdate, read_update_bundle, replay_update
+from sentinel_market.models.base import require_base
 from sentinel_market.wire.http_client import CoordinatorClient
 
 Dispute = Case | Objection
@@ -49,12 +50,10 @@ class Examiner:
         coordinator: CoordinatorClient,
         *,
         needs_data: bool = True,
-        data: Path | None = None,
     ) -> None:
         """``needs_data``: who judges others holds token rows against the job's data, or does not judge. Without it the
-        rows of a bundle are believed where the data is not here. ``data``: this machine's copy, for jobs on other data
-        than the standard library."""
-        self.client, self.coordinator, self.needs_data, self.data = client, coordinator, needs_data, data
+        rows of a bundle are believed where the data is not here."""
+        self.client, self.coordinator, self.needs_data = client, coordinator, needs_data
         self.log = CourtLog(client)
         self.roots = RootExaminer(client, coordinator, self.log, self._spec)
         self._jobs: dict[int, JobSpec] = {}
@@ -63,7 +62,7 @@ class Examiner:
     def examine(self, case: Dispute, handed: Path | None = None) -> Examined:
         """Recompute a case (blocking). ``handed``: a bundle's directory that somebody gave us; taken where its hash was
         reported. Of an objection: a statement of pay. PeerGone while the coordinator does not answer; ConfigError where
-        this machine lacks the job's data, or the kind of the case is not one for a recompute."""
+        this machine cannot get the job's data or base, or the kind of the case is not one for a recompute."""
         if isinstance(case, Objection):
             return self.roots.examine(case, handed)
         if case.kind not in (ViolationKind.BAD_COMPUTE, ViolationKind.BAD_AGGREGATE):
@@ -87,10 +86,8 @@ class Examiner:
         if job_id not in self._rows:
             spec = self._spec(job_id)
             try:
-                self._rows[job_id] = Batches(
-                    spec, check_corpus(spec, self.data, same_machine=self.client.network.local)
-                )
-            except (ConfigError, JobSpecError):
+                self._rows[job_id] = Batches(spec, fetch_corpus(spec, self.coordinator))
+            except ConfigError:
                 if self.needs_data:
                     raise
                 self._rows[job_id] = None
@@ -152,8 +149,10 @@ class Examiner:
         strange = [one for one in bundle.microbatches if one >= count]
         if strange or step >= spec.training.steps:
             raise ProtocolError("evidence", f"step {step}, microbatches {strange[:8]} are not in this job")
-        # Only at the ends of the pipeline does anything come from the data.
-        rows = self._data(case.job_id) if bundle.stage in (0, bundle.num_stages - 1) else None
+        require_base(
+            spec.model
+        )  # here, so that a base that is missing on this machine is never held against a reporter
+        rows = self._data(case.job_id)
         hashes = None if rows is None else rows.hashes(step, *bundle.microbatches)
         return Known.of_job(spec, self.client.network.domain("JobMarket"), signers, hashes)
 

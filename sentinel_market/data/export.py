@@ -10,8 +10,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.errors import ConfigError
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.export import from_state_dict, hf_config, to_state_dict
 
 WEIGHTS = "model.safetensors"
@@ -19,7 +19,7 @@ _BYTES_NOTE = "Token ids are the bytes of UTF-8 text (vocabulary 256): ids = lis
 
 
 def write_export(
-    directory: str | Path, config: ModelConfig, flats: Sequence[Tensor], *, tokenizer: str = "bytes"
+    directory: str | Path, config: ModelSection, flats: Sequence[Tensor], *, tokenizer: str = "bytes"
 ) -> list[Path]:
     """Write model.safetensors, config.json, generation_config.json and TOKENIZER.txt; returns their paths.
 
@@ -44,7 +44,7 @@ def write_export(
     return [weights, *(target / name for name in texts)]
 
 
-def read_export(directory: str | Path, config: ModelConfig, num_stages: int) -> list[Tensor]:
+def read_export(directory: str | Path, config: ModelSection, num_stages: int) -> list[Tensor]:
     """Flat weights fp32 [N] a stage of an export, for any number of stages. ConfigError when it does not fit."""
     path = Path(directory) / WEIGHTS
     if not path.is_file():

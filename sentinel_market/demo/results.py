@@ -188,12 +188,11 @@ def _export(market: LocalMarket, run: JobRun, directory: Path) -> str:
     """`job pull`, then a sample of the pulled model."""
     from sentinel_market.data.export import read_export
     from sentinel_market.models.generate import sample
-    from sentinel_market.models.jobs import model_config
 
     code, output = market.verb(run.cast.submitter, "job", "pull", str(run.job_id), str(directory))
     if code != 0:
         raise RuntimeError(f"job pull failed: {output}")
-    config = model_config(run.spec)
+    config = run.spec.model
     flats = read_export(directory, config, run.settings.stages)
     tokens = sample(config, flats, list(PROMPT.encode()), SAMPLE_TOKENS, 0.8, run.settings.seed)
     return bytes(tokens).decode("utf-8", errors="replace")

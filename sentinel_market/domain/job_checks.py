@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import math
 import re
 from collections.abc import Iterator, Mapping
@@ -13,7 +12,7 @@ from sentinel_market.domain.job_settings import SECTIONS, ModelSection, Parallel
 
 POLICIES: Final = ("none", "screen", "screen+confirm", "screen+confirm+audit")
 AGGREGATIONS: Final = ("mean", "trimmed-mean", "centred-clipping", "multi-krum")
-DATA_KINDS: Final = ("stdlib", "text", "jsonl", "parquet", "tokens")
+METHODS: Final = ("lora", "full")
 MAX_STREAMS: Final = 4096
 """Of all workers to all seats of a job, as in ``TermsLib``."""
 MIB: Final = 1 << 20
@@ -25,7 +24,7 @@ _HEX_32: Final = re.compile(r"[0-9a-f]{64}")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._ -]{0,63}")
 
 _REFUSED_KEYS: Final = {
-    "device": "only the CPU is available in this version; CUDA is not built yet",
+    "device": "each worker and verifier chooses its own, with --device",
     "dtype": "tensors are float32 in this version; bfloat16 is not built yet",
     "compression": "compression of activations and gradients is not built yet",
     "local_steps": "local steps with an outer step are not built yet",
@@ -42,7 +41,7 @@ def contradictions(values: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """What is wrong between settings (section -> name -> value; "": name and seed), or with one that is not a matter of
     bounds. Looks only at what is there: what could not be read is left out."""
     flat = {f"{key}.{name}" if key else name: value for key, part in values.items() for name, value in part.items()}
-    return [*_model_problems(flat), *_data_problems(flat), *_run_problems(flat), *_verification_problems(flat)]
+    return [*_model_problems(flat), *_digest_problems(flat), *_run_problems(flat), *_verification_problems(flat)]
 
 
 def _ints(flat: Mapping[str, Any], *names: str) -> tuple[int, ...] | None:
@@ -54,42 +53,17 @@ def _model_problems(flat: Mapping[str, Any]) -> Iterator[str]:
     name = flat.get("name")
     if name is not None and not _NAME.fullmatch(name):
         yield f"name: {quoted(name)} must be 1 to 64 letters, digits, spaces, dots or dashes"
-    if pair := _ints(flat, "model.dim", "model.num_heads"):
-        dim, heads = pair
-        if dim % heads:
-            yield f"model.num_heads = {heads} does not divide model.dim = {dim}"
-        elif (dim // heads) % 2:
-            yield f"model.dim / model.num_heads = {dim // heads} must be even (rotary position embedding)"
-    if pair := _ints(flat, "model.num_heads", "model.num_kv_heads"):
-        heads, kv_heads = pair
-        if heads % kv_heads:
-            yield f"model.num_kv_heads = {kv_heads} does not divide model.num_heads = {heads}"
+    method = flat.get("model.method")
+    if method is not None and method not in METHODS:
+        yield f"model.method = {quoted(method)} is not known; available: {', '.join(METHODS)}"
     if pair := _ints(flat, "parallelism.stages", "model.num_layers"):
         stages, layers = pair
-        if stages > layers:
+        if stages > layers > 0:
             yield f"parallelism.stages = {stages} is more than model.num_layers = {layers}"
-    if flat.get("model.tie_embeddings"):
-        yield "model.tie_embeddings = true is not built yet; set it to false"
 
 
-def _data_problems(flat: Mapping[str, Any]) -> Iterator[str]:
-    kind, path, tokenizer = flat.get("data.kind"), flat.get("data.path"), flat.get("data.tokenizer")
-    if kind is not None and kind not in DATA_KINDS:
-        near = difflib.get_close_matches(kind, DATA_KINDS, 1)
-        hint = f"; did you mean {near[0]}?" if near else ""
-        yield f"data.kind = {quoted(kind)} is not known; available: {', '.join(DATA_KINDS)}{hint}"
-        return
-    if kind == "stdlib" and path:
-        yield f"data.path = {quoted(path)} has no meaning with data.kind = 'stdlib'; remove it"
-    if kind not in (None, "stdlib") and path == "":
-        yield f"data.path is missing: data.kind = '{kind}' needs a file or folder"
-    wanted = "none" if kind == "tokens" else "bytes"
-    if kind is not None and tokenizer is not None and tokenizer != wanted:
-        yield f"data.tokenizer = {quoted(tokenizer)} is not built yet; available for kind {kind}: {wanted}"
-    vocabulary = flat.get("model.vocab_size")
-    if tokenizer == "bytes" and vocabulary is not None and vocabulary < 256:
-        yield f"model.vocab_size = {vocabulary} is below the 256 that data.tokenizer = 'bytes' needs"
-    for key in ("data.train_digest", "data.validation_digest"):
+def _digest_problems(flat: Mapping[str, Any]) -> Iterator[str]:
+    for key in ("model.digest", "data.digest"):
         digest = flat.get(key)
         if digest and not _HEX_32.fullmatch(digest):
             yield f"{key} = {quoted(digest)} must be 64 lower-case hex digits"
@@ -135,8 +109,7 @@ def _verification_problems(flat: Mapping[str, Any]) -> Iterator[str]:
 def too_large(model: ModelSection, training: TrainingSection, parallelism: ParallelismSection) -> Iterator[str]:
     """What the wire cannot carry: the largest stage, or beside it the activations of a microbatch."""
     stages, batch = parallelism.stages, training.microbatch_size
-    tables = model.vocab_size * model.dim * (2 if stages == 1 else 1)
-    weights = 4 * (-(-model.num_layers // stages) * model.layer_weights + tables)
+    weights = 4 * model.trained_in_stage(stages)
     activations = 4 * batch * model.seq_len * model.dim
     # A false sum is shown beside the weights. An update is shown with two moments a weight and the sum of each replica.
     most = min(MAX_EVIDENCE_BYTES // 2, MAX_UPDATE_BYTES // (parallelism.replicas + 2))

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field
 from typing import Any, Final
 
+MAX_LAYERS: Final = 1024
 MAX_UINT96: Final = 2**96 - 1
 PPM: Final = 1_000_000
 """Parts per million: shares of frames and of data are integers of this."""
@@ -33,13 +34,14 @@ def amount(doc: str, example: str) -> Any:
     return field(metadata={"kind": "amount", "doc": doc, "low": 0, "high": MAX_UINT96, "example": example})
 
 
-def text(doc: str, default: Any = MISSING, example: str | None = None, generated: bool = False) -> Any:
-    metadata = {"kind": "text", "doc": doc, "example": example, "generated": generated}
-    return field(default=default, metadata=metadata)
+def text(doc: str, default: Any = MISSING, example: str | None = None) -> Any:
+    return field(default=default, metadata={"kind": "text", "doc": doc, "example": example, "high": 1024})
 
 
-def flag(doc: str, default: bool) -> Any:
-    return field(default=default, metadata={"kind": "flag", "doc": doc})
+def generated(doc: str, default: str | int | bool, high: int = 64) -> Any:
+    """Filled in when the job is posted. ``high``: the largest number, or the most characters."""
+    kind = {str: "text", int: "int", bool: "flag"}[type(default)]
+    return field(default=default, metadata={"kind": kind, "doc": doc, "low": 0, "high": high, "generated": True})
 
 
 # ----------------------------------------------------------------------------------------------------------
@@ -48,41 +50,38 @@ def flag(doc: str, default: bool) -> Any:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ModelSection:
-    """The shape of the Llama-family model."""
+    """The model, and what of it is trained. Its sizes stand here so that a price needs no torch."""
 
-    dim: int = integer("width of the residual stream; a multiple of num_heads", 8, 65_536, example=64)
-    num_layers: int = integer("transformer blocks, at least one a stage", 1, 1024, example=4)
-    num_heads: int = integer("query heads", 1, 1024, example=4)
-    num_kv_heads: int = integer("key and value heads; divides num_heads", 1, 1024, example=2)
-    ffn_dim: int = integer("width of the SwiGLU feed-forward", 8, 262_144, example=192)
-    vocab_size: int = integer("tokens in the vocabulary; 256 for bytes", 2, 1_000_000, 256)
-    seq_len: int = integer("tokens a sequence", 2, 131_072, example=128)
-    rope_theta: str = real("base of the rotary position embedding", "1", "1e9", "10000")
-    norm_eps: str = real("epsilon of RMSNorm", "1e-12", "0.1", "0.00001")
-    tie_embeddings: bool = flag("share the embedding with the output head (not built yet: false)", False)
+    name: str = text("name on the model hub, or a folder", example="HuggingFaceTB/SmolLM2-135M-Instruct")
+    revision: str = text("branch, tag or commit on the hub; empty for the newest", "")
+    method: str = text("lora trains adapters, full trains all weights", "lora")
+    lora_rank: int = integer("rank of the adapters", 1, 1024, 16)
+    lora_alpha: int = integer("an adapter's output is multiplied by lora_alpha / lora_rank", 1, 4096, 32)
+    seq_len: int = integer("tokens a sequence; 0 chooses it from the data", 0, 131_072, 0)
+    digest: str = generated("SHA-256 of the safetensors files, 64 hex digits; empty for random weights", "")
+    architecture: str = generated("the model's config.json in one line", "", 32_768)
+    dim: int = generated("width of the activations", 0, 65_536)
+    num_layers: int = generated("transformer blocks", 0, MAX_LAYERS)
+    vocab_size: int = generated("tokens in the vocabulary", 0, 1_000_000)
+    layer_weights: int = generated("elements of the matrices of one block", 0, 2**40)
+    layer_trained: int = generated("trained parameters of one block", 0, 2**40)
 
-    @property
-    def head_dim(self) -> int:
-        """Width of one attention head."""
-        return self.dim // self.num_heads
-
-    @property
-    def layer_weights(self) -> int:
-        """Elements of the matrices of one transformer block."""
-        return self.dim * (2 * self.dim + 2 * self.head_dim * self.num_kv_heads + 3 * self.ffn_dim)
+    def trained_in_stage(self, stages: int) -> int:
+        """Trained parameters of the largest of so many stages, roughly: ``models.layout`` has the exact number."""
+        tables = 0 if self.method == "lora" else 2 if stages == 1 else 1
+        return -(-self.num_layers // stages) * self.layer_trained + tables * self.vocab_size * self.dim
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class DataSection:
-    """What the model is trained on. The three last fields are filled in by ``sentinel job post``."""
+    """What the model is trained on. Only the submitter reads the paths; all others fetch the tokens by digest."""
 
-    kind: str = text("stdlib, text, jsonl, parquet or tokens", "stdlib")
-    path: str = text("file or folder of the data; empty for stdlib", "")
-    tokenizer: str = text("bytes; none for data of kind tokens", "bytes")
-    validation_ppm: int = integer("share held out for validation, in parts per million", 1, 500_000, 50_000)
-    train_digest: str = text("BLAKE3 of the training tokens, 64 hex digits", "", generated=True)
-    validation_digest: str = text("BLAKE3 of the held-out tokens, 64 hex digits", "", generated=True)
-    python: str = text("Python version whose standard library was digested", "", generated=True)
+    path: str = text("file or folder of examples, or a data set of the hub", example="chat.jsonl")
+    map: str = text("other column names, such as prompt=question,completion=answer", "")
+    held_out: str = text("examples to measure the loss on; empty splits them off", "")
+    validation_ppm: int = integer("share that is split off, in parts per million", 1, 500_000, 50_000)
+    digest: str = generated("BLAKE3 of the file of tokens, 64 hex digits", "")
+    packed: bool = generated("whether a sequence may hold several documents", False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -92,7 +91,7 @@ class TrainingSection:
     steps: int = integer("optimizer steps", 1, 1_000_000, example=600)
     microbatches: int = integer("microbatches a step, shared by the seats", 1, 4096, example=6)
     microbatch_size: int = integer("sequences a microbatch", 1, 65_536, example=4)
-    learning_rate: str = real("peak learning rate", "1e-9", "10", example="0.003")
+    learning_rate: str = real("peak learning rate", "1e-9", "10", example="0.0005")
     min_learning_rate: str = real("learning rate that the cosine ends at", "0", "10", "0")
     warmup_steps: int = integer("steps of linear warm-up", 0, 1_000_000, 0)
     beta1: str = real("AdamW: decay of the first moment, below 1", "0", "0.999999", "0.9")
@@ -107,7 +106,7 @@ class TrainingSection:
 class ParallelismSection:
     """How the model is cut and how often each part is held."""
 
-    stages: int = integer("pipeline stages; at most num_layers", 1, 128, example=4)
+    stages: int = integer("pipeline stages; at most one for each layer of the model", 1, 128, 1)
     replicas: int = integer("workers that hold the same stage", 1, 256, example=3)
 
     @property

@@ -38,7 +38,7 @@ from sentinel_market.domain.job_settings import (
 )
 from sentinel_market.errors import JobSpecError
 
-SPEC_VERSION: Final = 1
+SPEC_VERSION: Final = 2
 MAX_SPEC_BYTES: Final = 64 * 1024
 """Size limit of a job file and of its canonical form, in bytes."""
 
@@ -47,7 +47,7 @@ MAX_SPEC_BYTES: Final = 64 * 1024
 class JobSpec:
     """One training job as all parties see it. Build with ``parse_job`` or ``JobSpec.from_canonical``."""
 
-    name: str = text("name of the job: letters, digits, space, dot, dash", example="standard-library")
+    name: str = text("name of the job: letters, digits, space, dot, dash", example="my-model")
     seed: int = integer("seed of weights, data order, draws", 0, 2**63 - 1, example=0)
     model: ModelSection
     data: DataSection
@@ -88,14 +88,19 @@ class JobSpec:
         spec = _build(tree, _Reader(canonical=True))
         if spec.canonical_json() != data:
             raise JobSpecError(["the job spec is not in canonical form: same content, other bytes"])
+        if not spec.is_complete:
+            raise JobSpecError(["the job spec lacks the sizes of its model or the digest of its data"])
         return spec
 
-    def with_data(self, *, train_digest: str, validation_digest: str, python: str) -> JobSpec:
-        """The spec with the digests that ``job post`` computed."""
-        data = dataclasses.replace(
-            self.data, train_digest=train_digest, validation_digest=validation_digest, python=python
-        )
-        return _checked(dataclasses.replace(self, data=data))
+    @property
+    def is_complete(self) -> bool:
+        """Whether the generated settings are filled in. Only such a job has a price, and can be posted."""
+        m = self.model
+        return all((m.seq_len, m.dim, m.num_layers, m.vocab_size, m.layer_weights, self.data.digest))
+
+    def checked(self) -> JobSpec:
+        """A complete spec that was changed by code, as the other parties will read it. Raises JobSpecError."""
+        return self.from_canonical(self.canonical_json())
 
     def audit_ppm(self, step: int) -> int:
         """Share of answers audited in ``step``, in parts per million."""
@@ -159,8 +164,8 @@ class _Reader:
         if kind == "text":
             if not isinstance(raw, str):
                 raise ValueError(f"{quoted(raw)} must be a text in quotes")
-            if len(raw) > 1024 or not raw.isprintable():
-                raise ValueError("must be at most 1024 printable characters")
+            if len(raw) > meta["high"] or not raw.isprintable():
+                raise ValueError(f"must be at most {meta['high']} printable characters")
             return raw
         if kind == "real":
             return self.real(raw, meta)
@@ -219,23 +224,19 @@ def _build(tree: Mapping[str, Any], reader: _Reader) -> JobSpec:
 
 def _defaults_that_depend(key: str, raw: Mapping[str, Any], values: dict[str, Any]) -> None:
     """Defaults that follow from another setting, applied only where the file is silent."""
-    if key == "data" and values.get("kind") == "tokens" and "tokenizer" not in raw:
-        values["tokenizer"] = "none"
     if key == "verification" and not str(values.get("policy", "+audit")).endswith("+audit"):
         for share in ("audit_ppm", "warmup_audit_ppm"):
             if share not in raw:
                 values[share] = 0
 
 
-def _checked(spec: JobSpec) -> JobSpec:
-    values: dict[str, dict[str, Any]] = {"": {"name": spec.name, "seed": spec.seed}}
-    for key, cls in SECTIONS.items():
-        section = getattr(spec, key)
-        values[key] = {item.name: getattr(section, item.name) for item in dataclasses.fields(cls)}
-    problems = contradictions(values)
-    if problems:
+def checked_model(raw: Mapping[str, Any]) -> ModelSection:
+    """The section ``model`` by itself, as evidence states it. Raises JobSpecError."""
+    reader = _Reader(canonical=True)
+    values = reader.table(raw, dataclasses.fields(ModelSection), "model.")
+    if problems := reader.problems + contradictions({"model": values}):
         raise JobSpecError(problems)
-    return spec
+    return ModelSection(**values)
 
 
 def parse_job(toml_text: str, *, decimals: int | None = None) -> JobSpec:
@@ -285,7 +286,8 @@ def template(**overrides: Any) -> str:
             "",
             f"[{key}]" + ("  # amounts are decimal strings of whole tokens" if key == "market" else ""),
         ]
-        lines += [_template_line(row, left, f"{key}__") for row in fields_of(cls) if not row.get("generated")]
+        rows = [row for row in fields_of(cls) if not row.get("generated") or f"{key}__{row['name']}" in left]
+        lines += [_template_line(row, left, f"{key}__") for row in rows]
     if left:
         raise KeyError(f"no such setting: {', '.join(sorted(left))}")
     return "\n".join(lines) + "\n"

@@ -16,6 +16,7 @@ class FrameShapes:
     length: int
     dim: int
     largest_stage: int
+    packed: bool = False
 
     @property
     def tokens(self) -> tuple[int, int]:
@@ -24,6 +25,11 @@ class FrameShapes:
     @property
     def activation(self) -> tuple[int, int, int]:
         return (self.batch, self.length, self.dim)
+
+    @property
+    def stage_input(self) -> tuple[int, int, int]:
+        """Of every stage but the first. In a packed job one more channel marks where documents begin."""
+        return (self.batch, self.length, self.dim + self.packed)
 
     @property
     def max_message_bytes(self) -> int:

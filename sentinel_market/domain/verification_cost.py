@@ -54,10 +54,10 @@ def worker_needs(spec: JobSpec, tflops: int) -> WorkerNeeds:
     model, stages, training = spec.model, spec.parallelism.stages, spec.training
     heaviest = max(stage_flops(model, stages))
     tokens = tflops * 1e12 * model.seq_len / (3 * heaviest)
-    activations = TENSORS_A_TOKEN * FLOAT_BYTES * model.dim * tokens
+    activations = TENSORS_A_TOKEN * FLOAT_BYTES * (model.dim if stages > 1 else 1) * tokens
     # Once a step its gradient goes out and the new weights come in; it computes its part of the step's tokens.
     own_tokens = training.microbatches * training.microbatch_size * model.seq_len / spec.parallelism.replicas
-    updates = 2 * FLOAT_BYTES * _weights(spec) * tokens / own_tokens
+    updates = 2 * FLOAT_BYTES * model.trained_in_stage(stages) * tokens / own_tokens
     return WorkerNeeds(
         tflops=tflops,
         tokens_per_second=tokens,
@@ -65,10 +65,3 @@ def worker_needs(spec: JobSpec, tflops: int) -> WorkerNeeds:
         screen_cores=activations / (CORE_GBYTES * 1e9) if spec.verification.policy != "none" else 0.0,
         mbits=8 * (activations + updates) / 1e6,
     )
-
-
-def _weights(spec: JobSpec) -> int:
-    """Parameters of the largest stage, from above."""
-    model, stages = spec.model, spec.parallelism.stages
-    layer = model.layer_weights + 2 * model.dim
-    return -(-model.num_layers // stages) * layer + model.vocab_size * model.dim + model.dim

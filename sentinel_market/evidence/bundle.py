@@ -16,8 +16,8 @@ from sentinel_market.check.history import Happened, history_lines
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.tolerance import Tolerance, compare, compare_sketch
 from sentinel_market.check.verdict import Verdict
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.messages import FrameCommitment, Signed
-from sentinel_market.models.config import ModelConfig
 
 BAD_COMPUTE, BAD_GRADIENT, BAD_AGGREGATE = "BAD_COMPUTE", "BAD_GRADIENT", "BAD_AGGREGATE"
 """The kind of a bundle in its manifest: one frame, a replica's whole stage gradient, a verifier's update. To the court
@@ -57,7 +57,7 @@ class Bundle:
     happened between suspicion and verdict."""
 
     domain: Domain
-    model: ModelConfig
+    model: ModelSection
     num_stages: int
     num_replicas: int
     commitment: Signed[FrameCommitment]

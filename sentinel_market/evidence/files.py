@@ -24,21 +24,22 @@ from sentinel_market.check.history import history_from_json
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.check.verdict import Verdict
+from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.domain.job_spec import checked_model
 from sentinel_market.domain.messages import FrameCommitment
-from sentinel_market.errors import ConfigError, ProtocolError
+from sentinel_market.errors import ConfigError, ProtocolError, UserError
 from sentinel_market.evidence.bundle import BAD_COMPUTE, Bundle, SignedReplay
-from sentinel_market.models.config import ModelConfig
+from sentinel_market.models.architecture import require_described
 from sentinel_market.wire.signed import from_json, record_from_json, record_to_json, to_json
 from sentinel_market.wire.tensors import HEADER_BYTES, decode, encode, encoded_hash, header
 
-VERSION = 3
+VERSION = 4
 MANIFEST = "manifest.json"
 MAX_MANIFEST_BYTES = 1 << 20
 MAX_FILES = 64
 MAX_TENSORS = 1024
 """Files under ``tensors/``, which a bundle of a whole gradient has; they come on top of the others."""
 MAX_STAGES = 4096
-MAX_LAYERS = 4096
 MAX_DEPTH = 32
 MAX_DIGITS = 78
 """Those of 2^256."""
@@ -392,11 +393,11 @@ def _checked_bytes(path: Path, expected: str, max_bytes: int) -> bytes:
     return data
 
 
-def model_from_json(data: Any) -> ModelConfig:
-    config: ModelConfig = record_from_json(ModelConfig, data)
-    problems = config.validate()
-    if config.num_layers > MAX_LAYERS:
-        problems.append(f"num_layers is {config.num_layers}, at most {MAX_LAYERS} are taken")
-    if problems:
-        raise ProtocolError("evidence", f"model: {'; '.join(problems)}"[:300])
-    return config
+def model_from_json(data: Any) -> ModelSection:
+    """The model that a stranger's manifest states. ProtocolError("evidence") unless it can be built."""
+    try:
+        model = checked_model(data)
+        require_described(model)
+    except UserError as error:
+        raise ProtocolError("evidence", f"model: {error}"[:300]) from None
+    return model

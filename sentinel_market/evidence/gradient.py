@@ -29,6 +29,7 @@ from sentinel_market.check.frame import BACKWARD, FORWARD
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.tolerance import Comparison, Tolerance, compare_sum
 from sentinel_market.check.verdict import Verdict, VerdictKind
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.messages import FrameCommitment, Signed, StageGradient
 from sentinel_market.domain.step_record import accepted_set_digest
 from sentinel_market.errors import ProtocolError
@@ -45,8 +46,8 @@ from sentinel_market.evidence.replay import (
     missing_weights,
     replayed,
 )
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.layout import flat_size
+from sentinel_market.models.packing import marks_in, without_marks
 from sentinel_market.models.stage import Stage
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.signed import from_json, record_from_json, record_to_json, to_json
@@ -85,7 +86,7 @@ class GradientBundle:
     accepted set; ``screening`` what the primary's screen said of the mean gradient."""
 
     domain: Domain
-    model: ModelConfig
+    model: ModelSection
     num_stages: int
     num_replicas: int
     commitment: Signed[StageGradient]
@@ -151,6 +152,7 @@ class Facts:
     ``data_hashes``: None where the job's data is not at hand."""
 
     domain: Domain
+    dim: int
     num_stages: int
     num_replicas: int
     signers: Mapping[int, str]
@@ -178,7 +180,9 @@ def _unchained_input(one: SummedBackward, m: FrameCommitment, stage: int, facts:
         return "the signed input is not the one in the bundle"
     if stage == 0:
         return _no_data(given, "tokens", facts)
-    return _unlinked(one.upstream, m, stage - 1, FORWARD, given, facts)
+    activation, marks = tensor_hash(without_marks(one.input, facts.dim)), tensor_hash(marks_in(one.input, facts.dim))
+    unlinked = _unlinked(one.upstream, m, stage - 1, FORWARD, activation, facts)
+    return unlinked or _no_data(marks, "document borders", facts)
 
 
 def _unchained_incoming(one: SummedBackward, m: FrameCommitment, stage: int, facts: Facts) -> str:
@@ -377,11 +381,10 @@ def _check_submitted(bundle: GradientBundle) -> Check:
 
 def _check_backwards(bundle: GradientBundle, known: Known) -> Check:
     signers = {bundle.commitment.message.slot: bundle.commitment.signer, **known.signers}
-    facts = Facts(bundle.domain, bundle.num_stages, bundle.num_replicas, signers, known.data_hashes)
+    facts = Facts(bundle.domain, bundle.model.dim, bundle.num_stages, bundle.num_replicas, signers, known.data_hashes)
     found = [problem_of(one, bundle.commitment.message, facts) for one in bundle.backwards]
     wrong = [f"backward {index}: {problem}" for index, problem in enumerate(found) if problem]
-    at_end = bundle.stage in (0, bundle.num_stages - 1)
-    believed = "; rows of the data are believed" if known.data_hashes is None and at_end else ""
+    believed = "; rows of the data are believed" if known.data_hashes is None else ""
     return Check("chain of backwards", not wrong, "; ".join(wrong[:3]) or f"each signed and chained{believed}")
 
 

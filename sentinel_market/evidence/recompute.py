@@ -11,6 +11,7 @@ import torch
 from sentinel_market.check.frame import BACKWARD, FORWARD
 from sentinel_market.check.tolerance import Comparison, Tolerance, compare, compare_sketch
 from sentinel_market.check.verdict import E6, Verdict, VerdictKind
+from sentinel_market.models.packing import without_marks
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
 
@@ -57,7 +58,7 @@ def recompute(
     backward: bool,
     precise: bool = False,
 ) -> Recomputed:
-    """What an honest replica returns, in fp32 on this CPU, from the weights that ``module`` holds.
+    """What an honest replica returns, in fp32, from the weights that ``module`` holds.
 
     ``input`` [B, T] tokens at stage 0, else [B, T, D]; ``incoming``: gradient [B, T, D], at the last stage the targets
     [B, T] (needed for its forward too). Leaves the module's gradient zero. ValueError where something is missing.
@@ -73,7 +74,7 @@ def recompute(
     output, x, gradient = _backward(module, input, _given(incoming), precise)
     sketch = Sketch(job_id, step).sketch(gradient)
     module.zero_grad_flat()
-    return Recomputed(output.detach(), None if module.is_first else x.grad, sketch)
+    return Recomputed(output.detach(), None if x.grad is None else without_marks(x.grad, module.config.dim), sketch)
 
 
 def _as(flat: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
@@ -146,7 +147,7 @@ def parameter_gradient(
 ) -> torch.Tensor:
     """[N]: what a microbatch adds to a stage gradient. In fp32 a view of the module's buffer, good until the next pass;
     ``precise`` as in ``recompute``."""
-    return _backward(module, input, incoming, precise)[2]
+    return _backward(module, input, incoming, precise)[2].cpu()
 
 
 def recompute_frame(

@@ -14,6 +14,7 @@ from sentinel_market.check.frame import BACKWARD, FORWARD
 from sentinel_market.check.policy import Policy, check_policy
 from sentinel_market.check.tolerance import Comparison, Tolerance, compare, compare_sketch
 from sentinel_market.check.verdict import Verdict, VerdictKind
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import Signed, Work
 from sentinel_market.errors import ProtocolError
@@ -21,9 +22,8 @@ from sentinel_market.evidence.bundle import Bundle, SignedReplay, printable
 from sentinel_market.evidence.files import BROKEN
 from sentinel_market.evidence.recompute import FrameContent, judge, recompute_frame
 from sentinel_market.evidence.screening import differences, rescreen
-from sentinel_market.models.config import ModelConfig
-from sentinel_market.models.jobs import model_config
 from sentinel_market.models.layout import flat_size
+from sentinel_market.models.packing import marks_in, without_marks
 from sentinel_market.models.stage import Stage
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.tensors import encode, encoded_hash
@@ -84,7 +84,7 @@ class Known:
     domain: Domain | None = None
     signers: Mapping[int, str] = field(default_factory=dict)
     layout: tuple[int, int] | None = None
-    model: ModelConfig | None = None
+    model: ModelSection | None = None
     tolerance: Tolerance | None = None
     policy: Policy | None = None
     data_hashes: frozenset[bytes] | None = None
@@ -98,7 +98,7 @@ class Known:
             domain=domain,
             signers=signers,
             layout=(spec.parallelism.stages, spec.parallelism.replicas),
-            model=model_config(spec),
+            model=spec.model,
             tolerance=Tolerance(),
             policy=check_policy(spec),
             data_hashes=data_hashes,
@@ -306,8 +306,9 @@ def _check_chain(bundle: Bundle, data_hashes: frozenset[bytes] | None) -> list[C
     if bundle.stage == 0:
         checks.append(data("input", bundle.input))
     else:
-        ok = link(bundle.stage - 1, FORWARD, _hash(bundle.input))
+        ok = link(bundle.stage - 1, FORWARD, _hash(without_marks(bundle.input, bundle.model.dim)))
         checks.append(Check("chain of input", ok, f"the output of an accepted forward of stage {bundle.stage - 1}"))
+        checks.append(data("document borders", marks_in(bundle.input, bundle.model.dim)))
     if bundle.incoming is not None and bundle.stage == last:
         checks.append(data("targets", bundle.incoming))
     elif message.direction == BACKWARD and bundle.incoming is not None:

@@ -9,7 +9,9 @@ from sentinel_market.check.frame import FORWARD, Frame
 from sentinel_market.check.frame_screen import screen
 from sentinel_market.check.verdict import Verdict
 from sentinel_market.evidence.bundle import Bundle
-from sentinel_market.models.layout import EMBEDDING, LM_HEAD, parameter
+from sentinel_market.models.base import parameter
+from sentinel_market.models.layout import table_names
+from sentinel_market.models.packing import embedding_rows, target_rows, without_marks
 
 ROUNDING_E6 = 2
 """Scores are rounded to 1e-6; another processor adds up in another order, and may round one the other way."""
@@ -19,15 +21,16 @@ def frame_of(bundle: Bundle) -> Frame:
     """The frame as the driver's screen saw it, with the counterpart of its kind (see ``Frame``). ValueError or
     RuntimeError when tensors and weights do not fit together."""
     message, stage, last = bundle.commitment.message, bundle.stage, bundle.num_stages - 1
+    embedding, head = table_names(bundle.model)
     counterpart: torch.Tensor | None = None
     if message.direction == FORWARD:
         if stage == 0 and stage != last:
-            counterpart = torch.nn.functional.embedding(bundle.input, _matrix(bundle, EMBEDDING))
+            counterpart = embedding_rows(_matrix(bundle, embedding), bundle.input)
         elif stage != last:
-            counterpart = bundle.input
+            counterpart = without_marks(bundle.input, bundle.model.dim)
     elif stage == last:
         if bundle.incoming is not None:
-            counterpart = -torch.nn.functional.embedding(bundle.incoming, _matrix(bundle, LM_HEAD))
+            counterpart = -target_rows(_matrix(bundle, head), bundle.incoming)
     else:
         counterpart = bundle.incoming
     return Frame(

@@ -26,6 +26,7 @@ from sentinel_market.chain.signing import check
 from sentinel_market.check import robust
 from sentinel_market.check.tolerance import Comparison, compare_weights
 from sentinel_market.check.verdict import Verdict, VerdictKind
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import AggregateCommitment, Signed
 from sentinel_market.domain.step_record import StageSum, gradient_set_digest
@@ -33,8 +34,7 @@ from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence import files
 from sentinel_market.evidence.bundle import BAD_AGGREGATE, printable, software_versions
 from sentinel_market.evidence.replay import Check, ReplayResult, check_domain, missing_weights, replayed
-from sentinel_market.models.config import ModelConfig
-from sentinel_market.models.jobs import model_config, optimizer_config
+from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.layout import flat_size, layout
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
 from sentinel_market.wire.signed import from_json, record_from_json, record_to_json, to_json
@@ -49,7 +49,7 @@ class UpdateBundle:
     before the step; ``weights`` before, ``after`` after it. ``rule`` and ``optimizer`` are the job's."""
 
     domain: Domain
-    model: ModelConfig
+    model: ModelSection
     num_stages: int
     rule: str
     optimizer: AdamWConfig
@@ -198,13 +198,13 @@ class KnownUpdate:
 
     domain: Domain | None = None
     signer: str | None = None
-    job: tuple[ModelConfig, int, str, AdamWConfig] | None = None
+    job: tuple[ModelSection, int, str, AdamWConfig] | None = None
 
     @classmethod
     def of_job(cls, spec: JobSpec, domain: Domain | None, signer: str | None) -> KnownUpdate:
         """All that a job's file says."""
         rule = spec.verification.aggregation
-        job = (model_config(spec), spec.parallelism.stages, rule, optimizer_config(spec))
+        job = (spec.model, spec.parallelism.stages, rule, optimizer_config(spec))
         return cls(domain=domain, signer=signer, job=job)
 
 

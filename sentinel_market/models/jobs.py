@@ -7,8 +7,9 @@ from typing import Final
 from sentinel_market.domain.assignment import microbatches_of, primary_of
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.shapes import FrameShapes
-from sentinel_market.models.config import ModelConfig, memory_estimate, num_parameters
-from sentinel_market.models.layout import flat_size
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.architecture import require_described
+from sentinel_market.models.layout import flat_size, held_parameters, stage_layers, table_names
 from sentinel_market.models.optimizer import AdamWConfig
 
 WORKER_COPIES: Final = 8
@@ -19,19 +20,15 @@ DISK_BYTES: Final = 64 << 20
 """Logs, records, receipts and what else is written in any job."""
 
 
-def model_config(spec: JobSpec) -> ModelConfig:
-    m = spec.model
-    return ModelConfig(
-        dim=m.dim,
-        num_layers=m.num_layers,
-        num_heads=m.num_heads,
-        num_kv_heads=m.num_kv_heads,
-        ffn_dim=m.ffn_dim,
-        vocab_size=m.vocab_size,
-        seq_len=m.seq_len,
-        rope_theta=float(m.rope_theta),
-        norm_eps=float(m.norm_eps),
-    )
+def require_trainable(spec: JobSpec) -> None:
+    """ConfigError unless the job's model can be built and cut as the job says. It needs no weights."""
+    require_described(spec.model)
+    embedding, head = table_names(spec.model)
+    if embedding == head and spec.parallelism.stages > 1 and not spec.model.digest:
+        raise ConfigError(
+            "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
+            "use one stage, or set tie_word_embeddings to false in config.json"
+        )
 
 
 def optimizer_config(spec: JobSpec) -> AdamWConfig:
@@ -49,24 +46,34 @@ def optimizer_config(spec: JobSpec) -> AdamWConfig:
 
 
 def frame_shapes(spec: JobSpec) -> FrameShapes:
-    config = model_config(spec)
+    config = spec.model
     stages = spec.parallelism.stages
     largest = max(flat_size(config, stage, stages) for stage in range(stages))
-    return FrameShapes(spec.training.microbatch_size, config.seq_len, config.dim, largest)
+    return FrameShapes(spec.training.microbatch_size, config.seq_len, config.dim, largest, spec.data.packed)
+
+
+def _pass_bytes(spec: JobSpec, stage: int) -> int:
+    """What one pass through a stage needs, from above: its parameters, and what autograd keeps of a microbatch."""
+    model, stages = spec.model, spec.parallelism.stages
+    a_token = len(stage_layers(model, stage, stages)) * (10 * model.dim + 2 * model.layer_weights // model.dim)
+    if stage == stages - 1:
+        a_token += 3 * model.vocab_size
+    held = sum(one.numel() for one in held_parameters(model, stage, stages).values())
+    return 4 * (held + a_token * spec.training.microbatch_size * model.seq_len)
 
 
 def worker_bytes(spec: JobSpec) -> tuple[int, int]:
     """Bytes of memory and of disk that a worker needs at any stage."""
-    config, stages, batch = model_config(spec), spec.parallelism.stages, spec.training.microbatch_size
-    sizes = (memory_estimate(config, s, stages, batch_size=batch, copies=WORKER_COPIES) for s in range(stages))
+    stages = spec.parallelism.stages
+    sizes = (_pass_bytes(spec, s) + 4 * WORKER_COPIES * flat_size(spec.model, s, stages) for s in range(stages))
     return max(sizes), DISK_BYTES
 
 
 def seat_bytes(spec: JobSpec) -> tuple[int, int]:
     """Bytes of memory and of disk that any verifier seat needs: for the stages that it updates, the first weights of
     all, both boundary tensors of each frame that it drives in two steps, and on disk a stage's weights as evidence."""
-    config, stages, seats = model_config(spec), spec.parallelism.stages, range(spec.seats.num)
-    sizes = [num_parameters(config, stage, stages) for stage in range(stages)]
+    config, stages, seats = spec.model, spec.parallelism.stages, range(spec.seats.num)
+    sizes = [flat_size(config, stage, stages) for stage in range(stages)]
     own = max(sum(size for stage, size in enumerate(sizes) if primary_of(stage, seats) == seat) for seat in seats)
     driven = len(microbatches_of(0, spec.training.microbatches, seats))
     frames = 2 * 2 * driven * stages * spec.training.microbatch_size * config.seq_len * config.dim

@@ -22,8 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.models.config import ALIGNMENT
-from sentinel_market.models.layout import ParamSpec
+from sentinel_market.models.layout import ALIGNMENT, ParamSpec
 
 
 @dataclass(frozen=True, kw_only=True)

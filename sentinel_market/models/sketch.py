@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.models.config import ALIGNMENT
+from sentinel_market.models.layout import ALIGNMENT
 
 WIDTH = ALIGNMENT
 
@@ -37,4 +37,4 @@ class Sketch:
         if flat.ndim != 1 or flat.numel() % WIDTH:
             raise ValueError(f"a sketch takes a flat gradient [N], N a multiple of {WIDTH}; got {list(flat.shape)}")
         rows = flat.view(-1, WIDTH)
-        return torch.mv(rows.t(), self.signs(rows.shape[0]).to(rows.dtype))
+        return torch.mv(rows.t(), self.signs(rows.shape[0]).to(rows)).cpu()

@@ -13,11 +13,12 @@ from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.network import load_network
 from sentinel_market.domain.amounts import TOKEN_DECIMALS, format_amount, use_decimals
-from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Settlement
 from sentinel_market.errors import ConfigError, JobSpecError, Rejected
 from tests.support.localnet import LocalNet
+from tests.support.models import job_file
 from tests.support.operator import Operator, operator
 
 __all__ = ["operator"]
@@ -67,7 +68,7 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
 
     # post and claim: the job file states whole tokens
     spec = parse_job(
-        template(
+        job_file(
             parallelism__stages=2,
             parallelism__replicas=1,
             market__budget="400",
@@ -119,4 +120,4 @@ def test_amounts_that_a_token_does_not_have_are_named() -> None:
     changed = read_settings("public", {"params": {**NO_GAS, "minBond": "3"}}, decimals=0)["params"]
     assert (changed["minBond"], changed["minSlotStake"], changed["gasReport"]) == ("3", "10", "0")
     with pytest.raises(JobSpecError, match=r"market\.price_per_microbatch: 0\.1 of a token with 0 decimals is finer"):
-        parse_job(template(), decimals=0)
+        parse_job(job_file(), decimals=0)

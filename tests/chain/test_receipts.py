@@ -12,7 +12,7 @@ from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.logs import EventCursor
 from sentinel_market.chain.signing import sign
-from sentinel_market.domain.job_spec import JobSpec, parse_job, template
+from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.ledger import Ledger
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Settlement, WorkReceipt
@@ -21,12 +21,13 @@ from sentinel_market.errors import Rejected
 from sentinel_market.wire.dto import SettlementDetail
 from sentinel_market.wire.http_client import CoordinatorClient
 from tests.support.localnet import TOKEN, Actor, LocalNet
+from tests.support.models import job_file
 from worker.pay import WorkerPay
 from worker.receipts import keep
 
 pytestmark = pytest.mark.chain
 SPEC = parse_job(
-    template(
+    job_file(
         parallelism__stages=2,
         parallelism__replicas=1,
         market__price_per_microbatch="0.100000000000000001",

@@ -23,6 +23,7 @@ from pathlib import Path
 
 import torch
 
+from lab.corpus import small_llama
 from sentinel_market.check import (
     BACKWARD,
     FORWARD,
@@ -37,7 +38,6 @@ from sentinel_market.check import (
     warm,
 )
 from sentinel_market.check.audit import spot_check_share_ppm
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.layout import FINAL_NORM, LM_HEAD
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
@@ -103,7 +103,7 @@ class Trial:
     def __init__(self, args: argparse.Namespace) -> None:
         self.args = args
         self.policy = Policy(warmup_frames=args.warmup_frames, k_init=args.k, window=args.window)
-        self.config = ModelConfig(
+        self.config = small_llama(
             dim=args.dim,
             num_layers=4,
             num_heads=4,

@@ -29,7 +29,6 @@ from sentinel_market.cli.common import EXIT_CODES, plain, table
 from sentinel_market.cli.main import NOUNS, cli
 from sentinel_market.cli.reference import commands, render
 from sentinel_market.config import SETTINGS
-from sentinel_market.domain.job_spec import template
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Settlement, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
@@ -39,6 +38,7 @@ from sentinel_market.ports import SignedReport
 from sentinel_market.wire.dto import SettlementLeaf, SettlementProposal
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from tests.support.localnet import take_seat
+from tests.support.models import job_file
 
 TOKEN = 10**18
 ROOT = Path(__file__).parents[2]
@@ -544,7 +544,7 @@ def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> 
     data, file = tmp_path / "data.txt", tmp_path / "job.toml"
     data.write_text("the quick brown fox jumps over the lazy dog\n" * 2000)
     file.write_text(
-        template(
+        job_file(
             data__kind="text",
             data__path=str(data),
             parallelism__stages=1,

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 
 from sentinel_market.check import BACKWARD, FORWARD, Verdict, VerdictKind
 from sentinel_market.check.history import Event
-from sentinel_market.domain.job_spec import template
 from sentinel_market.evidence import Happened, pack, write_bundle, write_gradient_bundle
 from sentinel_market.evidence.update import write_update_bundle
 from tests.cli.test_cli import Cli
@@ -36,6 +35,7 @@ from tests.evidence.world import (
     World,
     make_world,
 )
+from tests.support.models import job_file
 
 CONTRACT = DOMAIN.verifying_contract
 
@@ -154,7 +154,7 @@ def job_toml(**changes: object) -> str:
         "parallelism__replicas": NUM_REPLICAS,
         **changes,
     }
-    return template(**values)
+    return job_file(**values)
 
 
 def test_a_job_file_pins_the_job_and_the_data_its_rows(

@@ -13,14 +13,15 @@ from fastapi.testclient import TestClient
 from sentinel_market.chain import eip712, signing
 from sentinel_market.chain.logs import ChainEvent
 from sentinel_market.coordinator import CoordinatorSettings, create_app
-from sentinel_market.domain.job_spec import JobSpec, parse_job, template
+from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import ChainUnavailable
 from sentinel_market.wire import dto
+from tests.support.models import job_file
 
 CHAIN_ID = 31337
 CONTRACTS = {"JobMarket": "0x" + "c1" * 20, "JobEscrow": "0x" + "c2" * 20, "StakeVault": "0x" + "c3" * 20}
-SPEC: JobSpec = parse_job(template(training__steps=100, training__epoch_steps=10))
+SPEC: JobSpec = parse_job(job_file(training__steps=100, training__epoch_steps=10))
 NOW = 1_800_000_000.0
 
 

@@ -12,17 +12,18 @@ from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.coordinator import CoordinatorSettings, create_app
-from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Settlement, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.ports import SignedReport
 from sentinel_market.wire import dto
 from tests.support.localnet import TOKEN, local_net
+from tests.support.models import job_file
 
 pytestmark = pytest.mark.chain
 SPEC = parse_job(
-    template(
+    job_file(
         model__num_layers=2,
         parallelism__stages=2,
         parallelism__replicas=1,

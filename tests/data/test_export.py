@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors import safe_open
+from sentinel_market.models.export import to_state_dict
 
+from lab.corpus import small_llama
 from sentinel_market.data.export import read_export, write_export
 from sentinel_market.errors import ConfigError
-from sentinel_market.models.config import ModelConfig
-from sentinel_market.models.export import to_state_dict
 from sentinel_market.models.init import init_flat
 
-CONFIG = ModelConfig(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=32, seq_len=8)
+CONFIG = small_llama(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=32, seq_len=8)
 
 
 def test_round_trip_over_another_cut(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_trouble_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot write the model to"):
         write_export(tmp_path / "file", CONFIG, flats)
     write_export(tmp_path, CONFIG, flats)
-    other = ModelConfig(dim=16, num_layers=4, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=32, seq_len=8)
+    other = small_llama(dim=16, num_layers=4, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=32, seq_len=8)
     with pytest.raises(ConfigError, match=r"model\.layers\.3.* is missing"):
         read_export(tmp_path, other, 1)
     (tmp_path / "model.safetensors").write_bytes(b"garbage")

@@ -13,7 +13,7 @@ from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.reverts import decode
 from sentinel_market.chain.rpc import RevertError
 from sentinel_market.chain.signing import HotKey
-from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import (
     ARBITRATION_ROUND,
@@ -29,6 +29,7 @@ from tests.chain.test_arbitration import BAD_COMPUTE, Job
 from tests.differential.model import Model, Refusal
 from tests.differential.pay import Pay, Terms
 from tests.support.localnet import LocalNet, local_net
+from tests.support.models import job_file
 
 Accusation = tuple[int, int, int, ViolationKind, bytes]
 """Job, slot, nonce, kind, hash of the commitment."""
@@ -37,7 +38,7 @@ RECORD = b"\x07" * 32
 PRICES = pay_terms(
     # Odd prices, and pots that a seat exceeds with a hundred passes.
     parse_job(
-        template(
+        job_file(
             parallelism__stages=2,
             parallelism__replicas=2,
             training__microbatches=4,

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from sha3 import keccak_256
 
 from sentinel_market.domain import merkle
-from sentinel_market.domain.job_spec import JobSpec, parse_job, template
+from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import WorkReceipt
 from sentinel_market.domain.pay_math import fee_on, payable
 from sentinel_market.domain.quote import (
@@ -28,9 +28,10 @@ from sentinel_market.domain.quote import (
 from sentinel_market.domain.settlement import SeatWork, newest_units, settle
 from sentinel_market.errors import JobSpecError
 from sentinel_market.models import config as models_config
+from tests.support.models import job_file
 
 PARAMS = QuoteParams(fee_bps=200, slash_bad_compute_bps=5000, evidence_tail=4, objection_window=2, gas_settlement=7)
-SPEC = parse_job(template())
+SPEC = parse_job(job_file())
 
 
 def keccak256(data: bytes) -> bytes:
@@ -56,7 +57,7 @@ def test_stage_flops_are_about_six_a_parameter_and_token() -> None:
     """Forward and backward. The embedding takes no matrix product, so it is left out."""
     for stages, layers in ((1, 1), (4, 4), (3, 8), (2, 5)):
         sizes = {"dim": 256, "num_layers": layers, "num_heads": 4, "num_kv_heads": 2, "ffn_dim": 704, "seq_len": 2}
-        config = models_config.ModelConfig(**sizes)  # type: ignore[arg-type]
+        config = models_config.small_llama(**sizes)  # type: ignore[arg-type]
         found = stage_flops(dataclasses.replace(SPEC.model, **sizes), stages)
         for stage, one in enumerate(found):
             parameters = models_config.num_parameters(config, stage, stages) - (stage == 0) * 256 * config.dim

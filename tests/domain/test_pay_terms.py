@@ -7,12 +7,13 @@ import dataclasses
 import pytest
 
 from sentinel_market.domain import merkle
-from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.pay_terms import pay_terms
 from sentinel_market.domain.quote import stage_prices
 from tests.domain.test_money import keccak256, with_market
+from tests.support.models import job_file
 
-SPEC = parse_job(template())
+SPEC = parse_job(job_file())
 
 
 def test_the_shares_of_all_seats_are_the_pots_and_the_pots_are_the_workers_part() -> None:

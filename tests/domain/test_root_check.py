@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.pay_terms import pay_terms
 from sentinel_market.domain.root_check import faults
 from tests.domain.test_money import address, keccak256
+from tests.support.models import job_file
 
-TERMS = pay_terms(parse_job(template()), keccak256)
+TERMS = pay_terms(parse_job(job_file()), keccak256)
 WORKER, SEAT, STRANGER = address(1), address(2), address(3)
 POT = TERMS.stages[1].pot
 HONEST: dict[str, Any] = {

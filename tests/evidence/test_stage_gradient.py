@@ -34,7 +34,7 @@ from sentinel_market.evidence import (
 from sentinel_market.evidence.files import MAX_TENSORS
 from sentinel_market.evidence.gradient import RunningSum, judge_sum
 from sentinel_market.evidence.replay import Known
-from sentinel_market.models.config import ALIGNMENT
+from sentinel_market.models.layout import ALIGNMENT
 from sentinel_market.wire.tensors import encode, encoded_hash, tensor_hash
 from tests.evidence.sums import SUMMED, Lie, flipped, make_worlds, sign_sum, summed
 from tests.evidence.world import CONFIG, DOMAIN, JOB, KEYS, NUM_REPLICAS, NUM_STAGES, STEP, World, sign

@@ -8,12 +8,13 @@ import sys
 CODE = """
 import sys
 import torch
-from sentinel_market.models.config import ModelConfig
+from lab.corpus import small_llama
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.models.stage import Stage
 from sentinel_market.evidence import recompute
 
 recompute.warm()
-config = ModelConfig(dim=64, num_layers=3, num_heads=2, num_kv_heads=2, ffn_dim=64, seq_len=8)
+config = small_llama(dim=64, num_layers=3, num_heads=2, num_kv_heads=2, ffn_dim=64, seq_len=8)
 stage, x = Stage(config, 1, 3), torch.ones(1, 8, 64)
 known = set(sys.modules)
 recompute.recompute(stage, job_id=1, step=0, input=x, incoming=x, backward=True)

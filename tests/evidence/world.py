@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
+from lab.corpus import small_llama
 from sentinel_market.chain import signing
 from sentinel_market.chain.eip712 import Domain
 from sentinel_market.chain.signing import HotKey
@@ -28,14 +29,13 @@ from sentinel_market.evidence import (
     recompute_frame,
     write_bundle,
 )
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.layout import EMBEDDING, LM_HEAD, layout
 from sentinel_market.models.stage import Stage
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.tensors import tensor_hash
 
-CONFIG = ModelConfig(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=32, seq_len=8)
+CONFIG = small_llama(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=32, seq_len=8)
 NUM_STAGES, NUM_REPLICAS, JOB, STEP, MICROBATCH = 3, 2, 7, 11, 5
 DOMAIN = Domain("JobMarket", "1", 31337, "0x" + "11" * 20)
 SEAT = "0x" + "22" * 20

@@ -5,25 +5,26 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
 from sentinel_market.models.config import (
     ALIGNMENT,
-    ModelConfig,
+    ModelSection,
     memory_estimate,
     num_parameters,
     partition,
 )
+
+from lab.corpus import small_llama
 from sentinel_market.models.layout import flat_size, layout
 
-SMALL = ModelConfig(dim=16, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=24, seq_len=8)
+SMALL = small_llama(dim=16, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=24, seq_len=8)
 
 
 @st.composite
-def cut_models(draw: st.DrawFn) -> tuple[ModelConfig, int]:
+def cut_models(draw: st.DrawFn) -> tuple[ModelSection, int]:
     """A valid model and a number of stages it can be cut into."""
     num_kv_heads = draw(st.integers(1, 3))
     num_heads = num_kv_heads * draw(st.integers(1, 3))
-    config = ModelConfig(
+    config = small_llama(
         dim=num_heads * 2 * draw(st.integers(1, 5)),
         num_layers=draw(st.integers(1, 13)),
         num_heads=num_heads,
@@ -55,7 +56,7 @@ def test_partition_refuses_no_stages() -> None:
 
 
 @given(cut_models())
-def test_layout_is_aligned_disjoint_and_complete(cut: tuple[ModelConfig, int]) -> None:
+def test_layout_is_aligned_disjoint_and_complete(cut: tuple[ModelSection, int]) -> None:
     config, num_stages = cut
     assert config.validate() == []
     names: list[str] = []
@@ -79,7 +80,7 @@ def test_layout_is_aligned_disjoint_and_complete(cut: tuple[ModelConfig, int]) -
 
 
 def test_layer_ten_follows_layer_nine() -> None:
-    config = ModelConfig(dim=16, num_layers=12, num_heads=4, num_kv_heads=2, ffn_dim=24, seq_len=8)
+    config = small_llama(dim=16, num_layers=12, num_heads=4, num_kv_heads=2, ffn_dim=24, seq_len=8)
     layers = [spec.name.split(".")[2] for spec in layout(config, 0, 1) if ".layers." in spec.name]
     assert layers == sorted(layers, key=int)
 

@@ -6,12 +6,12 @@ import blake3
 import numpy as np
 import pytest
 import torch
-
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.export import to_state_dict
+
+from lab.corpus import small_llama
 from sentinel_market.models.init import EMBEDDING_STD, init_flat, normals
 
-CONFIG = ModelConfig(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
+CONFIG = small_llama(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
 
 
 @pytest.mark.parametrize("num_stages", [2, 3, 4])

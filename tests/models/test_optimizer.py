@@ -8,12 +8,12 @@ from itertools import pairwise
 import pytest
 import torch
 
-from sentinel_market.models.config import ModelConfig
+from lab.corpus import small_llama
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
 from sentinel_market.models.stage import flat_size, layout
 
 OPTIM = AdamWConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=5, total_steps=25, weight_decay=0.1)
-MODEL = ModelConfig(dim=24, num_layers=1, num_heads=4, num_kv_heads=2, ffn_dim=20, seq_len=8)
+MODEL = small_llama(dim=24, num_layers=1, num_heads=4, num_kv_heads=2, ffn_dim=20, seq_len=8)
 
 
 def test_it_is_adamw() -> None:

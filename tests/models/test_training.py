@@ -6,17 +6,17 @@ import math
 
 import pytest
 import torch
-
-from lab.sim.evaluate import Batch, evaluate
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.export import from_state_dict, hf_config, to_state_dict
 from sentinel_market.models.generate import sample
+
+from lab.corpus import small_llama
+from lab.sim.evaluate import Batch, evaluate
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.optimizer import AdamWConfig
 from sentinel_market.models.stage import Stage
 from tests.support.plain import plain_loop
 
-CONFIG = ModelConfig(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=8, seq_len=8)
+CONFIG = small_llama(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=8, seq_len=8)
 OPTIM = AdamWConfig(learning_rate=0.02, min_learning_rate=0.002, warmup_steps=2, total_steps=60)
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from sentinel_market.data.corpus import batch
-from sentinel_market.models.jobs import model_config, optimizer_config
+from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire.tensors import decode
 from tests.support.mesh import Mesh, job_toml
 from tests.support.plain import Multiset, PlainResult, plain_loop
@@ -36,7 +36,7 @@ def plain_of(mesh: Mesh, multisets: Sequence[Multiset]) -> PlainResult:
     """The same job in one process, over these microbatches a step."""
     spec = mesh.spec
     return plain_loop(
-        model_config(spec),
+        spec.model,
         batches(mesh),
         spec.training.steps,
         spec.seed,

@@ -19,20 +19,22 @@ import blake3
 import torch
 
 from lab.attacks import get_attack
+from lab.corpus import small_llama
 from lab.liars.compute import AttackingRunner
 from lab.liars.framing_seat import Grudge, HostileSeat
 from lab.liars.workers import LIARS
 from sentinel_market.chain.eip712 import Domain, pair_digest
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import check_policy
-from sentinel_market.data.corpus import Corpus, load_corpus
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import SeatSigned, Signed, SlotEviction, Work
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Fatal, PeerGone, Rejected
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.jobs import frame_shapes, model_config
+from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.ports import (
     CaseInfo,
     Deployment,
@@ -45,6 +47,7 @@ from sentinel_market.ports import (
     SlotState,
 )
 from sentinel_market.wire.tensors import encode, encoded_hash
+from tests.support.models import corpus_for, job_file
 from verifier.context import SeatContext
 from verifier.links.worker_server import listen
 from verifier.seat import Outside, Seat
@@ -77,27 +80,22 @@ def job_toml(
     audit_ppm: int = 10_000,
     warmup_audit_ppm: int = 100_000,
     seed: int = 7,
-    path: str = "",
+    model: ModelSection | None = None,
+    corpus: Corpus | None = None,
     dim: int = 32,
     seq_len: int = 32,
     extra: str = "",
 ) -> str:
-    kind = "text" if path else "stdlib"
+    model = model or small_llama(
+        dim=dim, num_layers=layers, num_heads=2, num_kv_heads=2, ffn_dim=2 * dim, seq_len=seq_len
+    )
+    whole = job_file(model, corpus)
     if not policy.endswith("+audit"):
         audit_ppm = warmup_audit_ppm = 0
     return f"""
 name = "mesh"
 seed = {seed}
-[model]
-dim = {dim}
-num_layers = {layers}
-num_heads = 2
-num_kv_heads = 2
-ffn_dim = {2 * dim}
-seq_len = {seq_len}
-[data]
-kind = "{kind}"
-path = "{path}"
+{whole[whole.index("[model]") : whole.index("[training]")]}
 [training]
 steps = {steps}
 microbatches = {microbatches}
@@ -362,17 +360,13 @@ class Mesh:
         toml: str,
         home: Path,
         attacks: Mapping[int, tuple[str, int]] | None = None,
+        corpus: Corpus | None = None,
     ) -> None:
-        """``attacks``: slot -> (attack name, onset step)."""
+        """``attacks``: slot -> (attack name, onset step). ``corpus``: the one that ``job_toml`` was given."""
         torch.set_num_threads(1)
         self.spec = parse_job(toml)
         self.roster = FixedRoster(self.spec)
-        self.corpus: Corpus = load_corpus(
-            self.spec.data.kind,
-            self.spec.data.path or None,
-            validation_fraction_ppm=self.spec.data.validation_ppm,
-            max_bytes=400_000 if not self.spec.data.path else None,
-        )
+        self.corpus = corpus or corpus_for(self.spec.model)
         self.home = home
         self.attacks = dict(attacks or {})
         self.court, self.escrow, self.blobs = MemoryCourt(), MemoryEscrow(), MemoryBlobs()
@@ -427,7 +421,7 @@ class Mesh:
     def worker(self, slot: int, home: Path | None = None) -> Worker:
         spec = self.spec
         stage = slot // spec.parallelism.replicas
-        config = model_config(spec)
+        config = spec.model
         name, onset = self.attacks.get(slot, ("", 0))
         context = WorkerContext(
             job_id=JOB_ID,

@@ -13,9 +13,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lab.sim.evaluate import Batch, microbatch_losses
-from sentinel_market.models.config import ModelConfig
-from sentinel_market.models.generate import build_stages
+from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.models.evaluate import build_stages, token_losses
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
 
@@ -43,8 +42,8 @@ def _by_stage(multiset: Multiset, num_stages: int) -> list[list[list[int]]]:
 
 
 def plain_loop(
-    config: ModelConfig,
-    corpus_batches: Callable[[int, int], Batch],
+    config: ModelSection,
+    corpus_batches: Callable[[int, int], tuple[Tensor, Tensor]],
     num_steps: int,
     seed: int,
     optim: AdamWConfig,
@@ -72,7 +71,7 @@ def plain_loop(
         for microbatch in distinct:
             for stage in stages:
                 stage.zero_grad_flat()
-            loss = microbatch_losses(stages, corpus_batches(step, microbatch)).mean()
+            loss = token_losses(stages, *corpus_batches(step, microbatch)).mean()
             loss.backward()  # type: ignore[no-untyped-call]
             step_loss += float(loss.detach())
             for i, stage in enumerate(stages):

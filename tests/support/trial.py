@@ -22,23 +22,24 @@ from sentinel_market.check.policy import check_policy
 from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.coordinator import CoordinatorSettings, create_app
 from sentinel_market.domain.ids import FORWARD
-from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.messages import AggregateCommitment, FrameCommitment, Signed, ViolationReport
 from sentinel_market.domain.step_record import StageSum, gradient_set_digest
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.evidence import Bundle, write_bundle
 from sentinel_market.evidence.update import UpdateBundle, write_update_bundle
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.jobs import model_config, optimizer_config
+from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.stage import Stage
 from sentinel_market.ports import SignedReport, SlotInfo
 from sentinel_market.wire.http_client import CoordinatorClient
 from sentinel_market.wire.tensors import pair_hash, tensor_hash
 from tests.support.localnet import TOKEN, Actor, LocalNet
+from tests.support.models import job_file
 from verifier.cases.cosigner import BAD_COMPUTE
 
 SPEC = parse_job(
-    template(
+    job_file(
         model__num_layers=3,
         parallelism__stages=3,
         parallelism__replicas=1,
@@ -87,7 +88,7 @@ class Trial:
 
     def evidence(self, folder: Path, *, step: int, wrong: bool) -> tuple[bytes, bytes]:
         """Write a bundle about a forward of the accused that says VIOLATION in any case; its hash and the frame's."""
-        config = model_config(SPEC)
+        config = SPEC.model
         flat = init_flat(config, ACCUSED, 3, SPEC.seed)
         module = Stage(config, ACCUSED, 3)
         module.load_flat(flat)
@@ -118,7 +119,7 @@ class Trial:
 
     def update(self, folder: Path, *, step: int, wrong: bool) -> tuple[bytes, bytes]:
         """The same about an update of the primary, which walks uphill if it is ``wrong``."""
-        before = init_flat(model_config(SPEC), 1, 3, SPEC.seed)
+        before = init_flat(SPEC.model, 1, 3, SPEC.seed)
         generator = torch.Generator().manual_seed(step)
         flat = torch.randn(before.shape, generator=generator)
         entries = (StageSum(ACCUSED, 9, 3, bytes(32), tensor_hash(flat), ()),)
@@ -130,7 +131,7 @@ class Trial:
         )
         bundle = UpdateBundle(
             domain=domain,
-            model=model_config(SPEC),
+            model=SPEC.model,
             num_stages=3,
             rule=SPEC.verification.aggregation,
             optimizer=optimizer_config(SPEC),

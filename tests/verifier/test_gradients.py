@@ -22,7 +22,7 @@ from sentinel_market.check.policy import Policy
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.messages import StageGradient
 from sentinel_market.evidence import GradientBundle, pack, read_any, replay_bundle, unpack
-from sentinel_market.models.config import ALIGNMENT
+from sentinel_market.models.layout import ALIGNMENT
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import message_of, to_wire

@@ -19,7 +19,7 @@ from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import SessionHello, StepRecord, WorkReceipt
 from sentinel_market.errors import Fatal
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.jobs import frame_shapes, model_config
+from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.parts import CHANNEL_OPTIONS, SERVICE, Assembler, split
 from sentinel_market.wire.signed import to_wire
@@ -174,7 +174,7 @@ class Rig:
         self.seat_keys = {info.account: roster.seat_keys[info.index] for info in self.infos}
         self.seats = [FakeSeat(i.account, self.seat_keys[i.account], self.key.address) for i in self.infos]
         self.shapes = frame_shapes(self.spec)
-        self.config = model_config(self.spec)
+        self.config = self.spec.model
         self.home = home
         self.slot = slot
         self.quorum = quorum

@@ -7,14 +7,13 @@ import torch
 
 from sentinel_market.errors import ProtocolError
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.jobs import model_config
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
 from tests.worker.rig import small_spec
 from worker.compute import StageRunner, Summed
 
 SPEC = small_spec()
-CONFIG = model_config(SPEC)
+CONFIG = SPEC.model
 SHAPE = (4, 8, 16)
 
 

@@ -178,7 +178,7 @@ class Auditor:
             verdict=Verdict(VerdictKind.ACCEPT, "drawn for a cross-audit"),
             input=decode(
                 shown.input,
-                shape=c.shapes.tokens if first else c.shapes.activation,
+                shape=c.shapes.tokens if first else c.shapes.stage_input,
                 dtype=torch.int64 if first else torch.float32,
             ),
             incoming=incoming,

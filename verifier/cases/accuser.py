@@ -297,7 +297,7 @@ class Accuser:
             baseline=baseline,
             history=offence.history,
             verdict=Verdict(VerdictKind.VIOLATION, _reason(offence), screening.scores),
-            input=held.tokens if answer.stage == 0 else decode(held.inputs[answer.stage], shape=c.shapes.activation),
+            input=held.tokens if answer.stage == 0 else decode(held.inputs[answer.stage], shape=c.shapes.stage_input),
             incoming=incoming,
             output=answer.gradient if backward else answer.output,
             sketch=answer.sketch if backward else None,

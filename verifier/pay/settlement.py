@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 import torch
 
-from sentinel_market.data.corpus import Corpus, validation_batches
+from sentinel_market.data.batches import Batches
 from sentinel_market.domain import assignment
 from sentinel_market.domain.cross_audit import AuditRecord
 from sentinel_market.domain.messages import StepRecord
 from sentinel_market.errors import Fatal, ProtocolError, SentinelError
-from sentinel_market.models.stage import Stage
+from sentinel_market.models.evaluate import evaluate
 from sentinel_market.ports import BlobStore, Events
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.agreement import checkpoints
@@ -33,7 +33,6 @@ KEPT_EPOCHS = 8
 """More than end within the steps that cross-audits take."""
 AUDITED_SECONDS = 15.0
 """The lead's audits are done before it proposes; another seat's may take a moment longer."""
-VALIDATION_SEED = 0
 """Not the job's: jobs on one corpus are measured on the same held-out sequences, so that their losses compare."""
 
 
@@ -57,7 +56,7 @@ class JobSettlement:
         weights: WeightsStore,
         blobs: BlobStore,
         events: Events,
-        corpus: Corpus,
+        batches: Batches,
         meter: CpuMeter,
     ) -> None:
         self.context = context
@@ -66,7 +65,7 @@ class JobSettlement:
         self._weights = weights
         self._blobs = blobs
         self._events = events
-        self._corpus = corpus
+        self._batches = batches
         self._meter = meter
         self._epochs: dict[int, Finished] = {}
         self._audited: dict[int, asyncio.Event] = {}
@@ -211,18 +210,5 @@ class JobSettlement:
 
     def _validation_loss(self, flats: list[torch.Tensor]) -> float:
         """Mean token loss (nats) of the canonical weights on the job's fixed held-out sequences."""
-        spec, count = self.context.spec, self.context.num_stages
-        stages = [Stage(self.context.config, stage, count) for stage in range(count)]
-        for stage, flat in zip(stages, flats, strict=True):
-            stage.load_flat(flat)
-        total, tokens = 0.0, 0
-        with torch.no_grad(), self._meter.section("validation"):
-            for inputs, targets in validation_batches(
-                self._corpus, spec.model.seq_len, spec.training.validation_sequences, VALIDATION_SEED
-            ):
-                x = inputs
-                for stage in stages[:-1]:
-                    x = stage(x)
-                losses = stages[-1].token_loss(x, targets)
-                total, tokens = total + float(losses.sum()), tokens + losses.numel()
-        return total / tokens
+        with self._meter.section("validation"):
+            return evaluate(self.context.config, flats, self._batches.validation())

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import torch
-from torch.nn import functional
 
 from sentinel_market.chain.eip712 import members
 from sentinel_market.chain.signing import check
@@ -23,10 +22,11 @@ from sentinel_market.domain.ids import BACKWARD, FORWARD
 from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.errors import ProtocolError
+from sentinel_market.models.packing import embedding_rows, target_rows, with_marks, without_marks
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.signed import from_wire
-from sentinel_market.wire.tensors import decode, encoded_hash, tensor_hash
+from sentinel_market.wire.tensors import decode, encode, encoded_hash, tensor_hash
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerSession
 from verifier.work.recompute import Recomputed
@@ -46,16 +46,18 @@ class Held:
     downstream: dict[int, Downstream] = field(default_factory=dict)
     """Stage -> the accepted backward commitment that produced its incoming gradient."""
     loss: float = 0.0
+    """Scaled so that the mean over a step's microbatches is the mean loss of the step's targets, in nats."""
     _hashes: dict[tuple[str, int], tuple[bytes, bytes]] = field(default_factory=dict)
-    _decoded: tuple[bytes, torch.Tensor] = (b"", torch.empty(0))
 
-    def go_up(self, stage: int, answer: Answer) -> None:
-        """The accepted output of ``stage`` is the next one's input; its hash and its tensor are known already."""
+    def go_up(self, stage: int, answer: Answer, *, packed: bool) -> None:
+        """The accepted output of ``stage`` is the next one's input; in a ``packed`` job with the document borders."""
         assert answer.output is not None and answer.forward is not None
-        data = answer.output_bytes
-        self.inputs[stage + 1], self.upstream[stage + 1] = data, answer.forward
-        self._hashes["input", stage + 1] = (data, answer.forward.message.output_hash)
-        self._decoded = (data, answer.output)
+        self.upstream[stage + 1] = answer.forward
+        if packed:
+            self.inputs[stage + 1] = encode(with_marks(answer.output, self.tokens))
+        else:
+            self.inputs[stage + 1] = data = answer.output_bytes
+            self._hashes["input", stage + 1] = (data, answer.forward.message.output_hash)
 
     def go_down(self, stage: int, answer: Answer) -> None:
         """The accepted gradient that left ``stage`` comes into the one before."""
@@ -64,15 +66,14 @@ class Held:
         self.incoming[stage - 1] = data
         self.downstream[stage - 1] = Downstream(answer.backward, tensor_hash(answer.sketch))
         self._hashes["incoming", stage - 1] = (data, answer.gradient_hash)
-        self._decoded = (data, answer.gradient)
 
-    def decoded(self, data: bytes, shape: tuple[int, ...]) -> torch.Tensor:
-        """An input or incoming gradient as a tensor, to read only: the one that was passed on last is kept."""
-        return self._decoded[1] if self._decoded[0] is data else _view(data, shape)
+    def activation(self, stage: int, shapes: FrameShapes) -> torch.Tensor:
+        """What the stage before this one returned [B, T, D], to read only."""
+        return without_marks(_view(self.inputs[stage], shapes.stage_input), shapes.dim)
 
     def given(self, stage: int, operation: int, shapes: FrameShapes) -> tuple[torch.Tensor, torch.Tensor | None]:
         """What a stage computes from: its input, and for more than a forward the incoming gradient (LOSS: targets)."""
-        x = self.tokens if stage == 0 else _view(self.inputs[stage], shapes.activation)
+        x = self.tokens if stage == 0 else _view(self.inputs[stage], shapes.stage_input)
         if operation == pb.FORWARD:
             return x, None
         if operation == pb.LOSS:
@@ -307,14 +308,14 @@ def frames_of(
         frames.append(make(output=output, input=before, direction=direction))
 
     if answer.operation == pb.FORWARD:
-        shown = functional.embedding(held.tokens, embedding) if not stage and len(embedding) else None
+        shown = embedding_rows(embedding, held.tokens) if not stage and len(embedding) else None
         if stage:
-            shown = held.decoded(held.inputs[stage], shapes.activation)
+            shown = held.activation(stage, shapes)
         frame(FORWARD, answer.output, shown)
     elif answer.operation == pb.LOSS:
         frame(FORWARD, answer.output, None)
         if stage:
-            frame(BACKWARD, answer.gradient, None if head is None else -functional.embedding(held.targets, head))
+            frame(BACKWARD, answer.gradient, None if head is None else -target_rows(head, held.targets))
     else:
-        frame(BACKWARD, answer.gradient, held.decoded(held.incoming[stage], shapes.activation))
+        frame(BACKWARD, answer.gradient, _view(held.incoming[stage], shapes.activation))
     return frames

@@ -19,6 +19,7 @@ from sentinel_market.check.engine import Engine
 from sentinel_market.check.judge import Judge, Rules
 from sentinel_market.check.tolerance import compare
 from sentinel_market.check.verdict import Verdict, VerdictKind
+from sentinel_market.data.batches import Batches
 from sentinel_market.domain.ids import FORWARD
 from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.errors import PeerGone, ProtocolError
@@ -59,14 +60,14 @@ class Driver:
         weights: WeightsStore,
         recomputer: Recomputer,
         meter: CpuMeter,
-        batch_of: Callable[[int, int], tuple[torch.Tensor, torch.Tensor]],
+        batches: Batches,
         on_offence: Callable[[Offence], None],
         on_verdict: Callable[[int, Verdict, dict[str, object]], None],
         barred: Callable[[int], bool],
         on_ban: Callable[[int, str], None],
         on_upheld: Callable[[Upheld], None],
     ) -> None:
-        """``batch_of(step, microbatch)`` -> tokens, targets [B, T]. ``on_offence`` starts an accusation.
+        """``on_offence`` starts an accusation.
         ``barred(slot)``: quarantined, in this step or before, or distrusted by this driver alone. ``on_ban(slot,
         reason)``: statistics alone condemn a worker (policy ``screen``): that binds this driver only.
         ``on_upheld`` hears of each frame that this seat's recompute cleared."""
@@ -74,7 +75,8 @@ class Driver:
         self._worker_server = worker_server
         self._weights = weights
         self._meter = meter
-        self._batch_of = batch_of
+        self._batches = batches
+        self._mean_targets = 1.0
         self._on_offence = on_offence
         self._on_verdict = on_verdict
         self._barred = barred
@@ -115,7 +117,8 @@ class Driver:
         self.held, self.accepted, self.units, self.leaves = [], [], {}, {}
         self.counters = Counters()
         self.choice.begin(state)
-        if policy.screens:
+        self._mean_targets = self._batches.mean_targets(state.step)
+        if policy.screens and self.context.num_stages > 1:
             self._embedding, self._head = await asyncio.gather(
                 self._weights.embedding(state.step), self._weights.head(state.step)
             )
@@ -148,7 +151,7 @@ class Driver:
         return [a for a in self.accepted if not self._state.void(a.slot, a.session) and not self._barred(a.slot)]
 
     async def _microbatch(self, microbatch: int) -> None:
-        tokens, targets = self._batch_of(self._state.step, microbatch)
+        tokens, targets = self._batches.batch(self._state.step, microbatch)
         held = Held(microbatch, tokens, targets)
         last = self.context.num_stages - 1
         held.inputs[0] = encode(tokens)
@@ -156,10 +159,10 @@ class Driver:
         forwards: dict[int, Answer] = {}
         for stage in range(last):
             forwards[stage] = answer = await self._until_accepted(stage, held, pb.FORWARD)
-            held.go_up(stage, answer)
+            held.go_up(stage, answer, packed=self.context.shapes.packed)
         answer = await self._until_accepted(last, held, pb.LOSS)
         assert answer.output is not None
-        held.loss = float(answer.output.mean())
+        held.loss = float(answer.output.sum()) / self._mean_targets
         for stage in reversed(range(last)):
             held.go_down(stage + 1, answer)
             answer = await self._until_accepted(stage, held, pb.BACKWARD, forwards[stage])
@@ -246,7 +249,7 @@ class Driver:
         """A forward done again because its graph was elsewhere: it must agree with the one that was accepted, or a
         recompute says who is wrong. Raises ProtocolError when it is not accepted."""
         assert forward.output is not None
-        known = held.decoded(held.inputs[forward.stage + 1], self.context.shapes.activation)
+        known = held.activation(forward.stage + 1, self.context.shapes)
         compared = compare(forward.output, known, self.context.tolerance)
         if compared.agrees:
             self._accept(forward, held)

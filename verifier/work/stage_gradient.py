@@ -118,6 +118,7 @@ class StageGradients:
         one = self._open(answer, c.stage_of(gradient.slot))
         facts = Facts(
             c.domain,
+            c.config.dim,
             c.num_stages,
             c.num_replicas,
             {slot.slot: slot.hot_key for slot in c.slots.values()},
@@ -140,7 +141,7 @@ class StageGradients:
             commitment=read_frame(c, answer.backward),
             input=decode(
                 answer.input,
-                shape=tokens if first else activation,
+                shape=tokens if first else c.shapes.stage_input,
                 dtype=torch.int64 if first else torch.float32,
             ),
             incoming=decode(

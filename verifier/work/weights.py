@@ -12,8 +12,9 @@ import torch
 
 from sentinel_market.check.compiled import COMPILED
 from sentinel_market.errors import PeerGone, ProtocolError
+from sentinel_market.models.base import base_weight
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.layout import EMBEDDING, LM_HEAD, ParamSpec, flat_size, layout
+from sentinel_market.models.layout import ParamSpec, flat_size, spec_of, table_names
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import HEADER_BYTES, decode, encode, encoded_hash
 from verifier.context import SeatContext
@@ -112,9 +113,10 @@ class WeightsStore:
             raise ProtocolError("weights", f"weights of stage {query.stage} for step {query.step} are not kept here")
         if not query.parameter:
             return pb.WeightsAnswer(payload=payload)
-        if query.parameter != self._matrix_of(query.stage):
+        spec = self._spec(query.stage, query.parameter)
+        if spec is None or query.parameter != self._matrix_of(query.stage):
             raise ProtocolError("weights", f"{query.parameter[:80]!r} of stage {query.stage} is not served by itself")
-        first, end = _chunks(self._spec(query.stage, query.parameter))
+        first, end = _chunks(spec)
         key = (query.step, query.stage)
         async with self._lock(*key):
             if key not in self._ways:
@@ -133,16 +135,18 @@ class WeightsStore:
 
     async def embedding(self, step: int) -> torch.Tensor:
         """[V, D] of stage 0: its rows are what a screen treats as stage 0's input."""
-        return await self._matrix(step, 0, EMBEDDING)
+        return await self._matrix(step, 0, table_names(self.context.config)[0])
 
     async def head(self, step: int) -> torch.Tensor:
         """[V, D] of the last stage."""
-        return await self._matrix(step, self.context.num_stages - 1, LM_HEAD)
+        return await self._matrix(step, self.context.num_stages - 1, table_names(self.context.config)[1])
 
     async def _matrix(self, step: int, stage: int, name: str) -> torch.Tensor:
         """One parameter. Every seat needs these two in every step, and of their stages nothing else: so it asks for
         them alone, and checks them against the hash of the whole."""
         key, spec = (step, stage), self._spec(stage, name)
+        if spec is None:
+            return base_weight(self.context.config, name)
         if key in self._payloads or not COMPILED or name != self._matrix_of(stage):
             return spec.of(await self.flat(step, stage))
         async with self._lock(step, stage):
@@ -162,11 +166,11 @@ class WeightsStore:
 
     def _matrix_of(self, stage: int) -> str:
         """The parameter of this stage that is served by itself; "" for none."""
-        return EMBEDDING if stage == 0 else LM_HEAD if stage == self.context.num_stages - 1 else ""
+        embedding, head = table_names(self.context.config)
+        return embedding if stage == 0 else head if stage == self.context.num_stages - 1 else ""
 
-    def _spec(self, stage: int, name: str) -> ParamSpec:
-        specs = layout(self.context.config, stage, self.context.num_stages)
-        return next(spec for spec in specs if spec.name == name)
+    def _spec(self, stage: int, name: str) -> ParamSpec | None:
+        return spec_of(self.context.config, stage, self.context.num_stages, name)
 
 
 def _chunks(spec: ParamSpec) -> tuple[int, int]:

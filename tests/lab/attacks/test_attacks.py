@@ -24,9 +24,9 @@ from lab.attacks import (
     names,
 )
 from lab.attacks.lazy import round_mantissa
+from lab.corpus import small_llama
 from lab.liars.compute import AttackingRunner
 from sentinel_market.errors import ConfigError
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
@@ -309,7 +309,7 @@ def test_drift_grows_along_one_direction() -> None:
 
 # ---- lazy and data-parallel, on a real stage
 
-CONFIG = ModelConfig(dim=16, num_layers=4, num_heads=2, num_kv_heads=2, ffn_dim=32, seq_len=8)
+CONFIG = small_llama(dim=16, num_layers=4, num_heads=2, num_kv_heads=2, ffn_dim=32, seq_len=8)
 
 
 def runner(spec: str, stage: int = 1, onset: int = 0, steps: int = 1) -> StageRunner:

@@ -13,15 +13,15 @@ from torch import Tensor
 from lab.attacks import BACKWARD, FORWARD, AttackContext, ScheduledAttack, directions, get_attack, ladder
 from lab.attacks import names as shipped
 from lab.attacks.lazy import round_mantissa
+from lab.corpus import small_llama
 from lab.liars.compute import AttackingRunner
-from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
 
 FRAMES = [name for name in shipped() if directions(name) == ("forward", "backward")]
 PARALLEL = [name for name in shipped() if directions(name) == ("gradient",)]
-CONFIG = ModelConfig(dim=16, num_layers=4, num_heads=2, num_kv_heads=2, ffn_dim=32, seq_len=8)
+CONFIG = small_llama(dim=16, num_layers=4, num_heads=2, num_kv_heads=2, ffn_dim=32, seq_len=8)
 
 
 def draw(seed: int, *shape: int) -> Tensor:

@@ -1,0 +1,163 @@
+"""The models that a job may name, built by ``transformers`` and ``peft`` without their weights.
+
+A job holds its model's ``config.json`` as one line of text, ``model.architecture``. That is a stranger's word. So only
+the families below are built, and only from the settings that their configuration class declares: no other setting can
+make the library fetch code.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import threading
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from sentinel_market.domain.job_settings import MAX_LAYERS, ModelSection
+from sentinel_market.errors import ConfigError
+
+FAMILIES: Final = ("llama", "mistral", "qwen2", "qwen3", "gemma3_text", "gpt2")
+"""Values of ``model_type``. A family is added here once ``tests/models/test_stage.py`` passes for it."""
+_MAX_WIDTH: Final = 65_536
+_WIDTHS: Final = ("hidden_size", "n_embd", "head_dim")
+_DEPTHS: Final = ("num_hidden_layers", "n_layer")
+_BUILDING = threading.Lock()
+"""While transformers builds a model it changes settings of the whole process."""
+
+
+def described(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSection:
+    """``model`` with the architecture of this ``config.json``, and with the sizes that follow from it.
+
+    Raises ConfigError for a model that cannot be trained here, and names what is missing.
+    """
+    settings = _declared(_configuration(config_json).to_dict())
+    return _with_sizes(dataclasses.replace(model, architecture=json.dumps(settings, sort_keys=True)))
+
+
+def require_described(model: ModelSection) -> None:
+    """ConfigError unless a stranger's model can be built and has the sizes that it states: pay follows from those."""
+    if _with_sizes(model) != model:
+        raise ConfigError(f"the job states other sizes than its model {model.name} has; choose another job")
+
+
+def max_seq_len(model: ModelSection) -> int:
+    """The most tokens that the model reads at once."""
+    return int(skeleton(model).config.max_position_embeddings)
+
+
+def lora_config(model: ModelSection) -> Any:
+    """The ``peft.LoraConfig`` of a job: adapters on all linear layers but the head, no dropout."""
+    from peft import LoraConfig
+
+    return LoraConfig(
+        r=model.lora_rank,
+        lora_alpha=model.lora_alpha,
+        target_modules="all-linear",
+        fan_in_fan_out=json.loads(model.architecture)["model_type"] == "gpt2",  # it keeps its matrices transposed
+        task_type="CAUSAL_LM",
+    )
+
+
+@lru_cache(maxsize=16)
+def skeleton(model: ModelSection) -> Any:
+    """The whole model, adapters included. Its parameters have shapes and no values; ``requires_grad`` says which of
+    them train. It is shared: copy it before you change it. Raises ConfigError."""
+    from transformers import AutoModelForCausalLM
+
+    try:
+        config = _configuration(_declared(json.loads(model.architecture)))
+        with _BUILDING:
+            with torch.device("meta"):
+                whole = AutoModelForCausalLM.from_config(config, attn_implementation="sdpa")  # type: ignore[no-untyped-call]
+                if model.method == "lora":
+                    from peft import inject_adapter_in_model
+
+                    inject_adapter_in_model(lora_config(model), whole)
+            _compute_buffers(whole)
+    except ConfigError:
+        raise
+    except Exception as error:
+        raise _not_built(error) from error
+    return whole.eval()  # no dropout: a recompute must find the same
+
+
+def layers_of(whole: Any) -> nn.ModuleList:
+    """The transformer blocks of a model."""
+    return next(child for child in whole.base_model.children() if isinstance(child, nn.ModuleList))
+
+
+def _compute_buffers(whole: Any) -> None:
+    """Rotary frequencies and the like follow from the configuration, and are in no file of weights."""
+    for module in whole.modules():
+        if buffers := dict(module.named_buffers(recurse=False)):
+            for name, buffer in buffers.items():
+                setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
+            whole._init_weights(module)
+
+
+def _with_sizes(model: ModelSection) -> ModelSection:
+    whole = skeleton(model)
+    if model.seq_len > max_seq_len(model):
+        raise ConfigError(f"seq_len = {model.seq_len} is too long: {model.name} reads at most {max_seq_len(model)}")
+    layer = dict(layers_of(whole)[0].named_parameters())
+    return dataclasses.replace(
+        model,
+        dim=whole.config.hidden_size,
+        num_layers=len(layers_of(whole)),
+        vocab_size=whole.config.vocab_size,
+        layer_weights=sum(one.numel() for one in layer.values() if one.ndim == 2),
+        layer_trained=sum(one.numel() for one in layer.values() if one.requires_grad),
+    )
+
+
+def _family(settings: Mapping[str, Any]) -> Any:
+    """The configuration class."""
+    from transformers import CONFIG_MAPPING
+
+    kind = settings.get("model_type")
+    if kind not in FAMILIES:
+        raise ConfigError(f"models of type {kind!r:.60} cannot be trained here; these can: {', '.join(FAMILIES)}")
+    return CONFIG_MAPPING[kind]
+
+
+def _declared(settings: Mapping[str, Any]) -> dict[str, Any]:
+    from transformers import PreTrainedConfig
+
+    own, common = ({one.name for one in dataclasses.fields(cls)} for cls in (_family(settings), PreTrainedConfig))
+    kept = (own - common) | {"model_type", "head_dim"}
+    return {name: value for name, value in settings.items() if name in kept}
+
+
+def _configuration(settings: Mapping[str, Any]) -> Any:
+    family = _family(settings)
+    # Before anything is built: these sizes take time and memory even without weights.
+    for names, most in ((_WIDTHS, _MAX_WIDTH), (_DEPTHS, MAX_LAYERS)):
+        for name in names:
+            if (size := settings.get(name)) is not None and not (type(size) is int and 1 <= size <= most):
+                raise ConfigError(f"the model has {name} = {size!r:.40}; it must be from 1 to {most}")
+    try:
+        config = family.from_dict(dict(settings))
+    except Exception as error:
+        raise _not_built(error) from error
+    rotary = json.dumps(getattr(config, "rope_parameters", None))
+    for found, what in (
+        (settings.get("quantization_config"), "quantized weights"),
+        (settings.get("use_bidirectional_attention"), "attention in both directions"),
+        (settings.get("add_cross_attention"), "cross attention"),
+        (settings.get("per_layer_config"), "layers of different sizes"),
+        ("longrope" in rotary, "rotary positions of type longrope"),  # they depend on the other sequences of a batch
+        ("partial_rotary_factor" in rotary, "rotary positions on a part of each head"),
+    ):
+        if found:
+            raise ConfigError(f"the model has {what}, which cannot be trained here; choose another model")
+    return config
+
+
+def _not_built(error: Exception) -> ConfigError:
+    """transformers raises errors of many classes for settings that do not fit together."""
+    reason = " ".join(str(error).split())[:200]
+    return ConfigError(f"transformers cannot build the model from its config.json ({reason}); choose another model")

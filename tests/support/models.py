@@ -1,0 +1,84 @@
+"""Tiny models of each family, and job files that are complete without a hub."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from lab.corpus import small_llama, standard_library
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.domain.job_spec import template
+from sentinel_market.models.base import look_up, with_weights
+
+_SIZES = {
+    "hidden_size": 32,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "intermediate_size": 48,
+    "vocab_size": 272,
+    "max_position_embeddings": 128,
+}
+_LLAMA_3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
+CONFIGS: dict[str, dict[str, Any]] = {
+    "llama-3.2": {
+        **_SIZES,
+        "model_type": "llama",
+        "tie_word_embeddings": True,
+        "rope_theta": 500_000.0,
+        "rope_scaling": {**_LLAMA_3, "original_max_position_embeddings": 16},
+    },
+    "qwen2.5": {
+        **_SIZES,
+        "model_type": "qwen2",
+        "rope_scaling": {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32},
+    },
+    "qwen3": {**_SIZES, "model_type": "qwen3", "head_dim": 16},
+    "mistral": {**_SIZES, "model_type": "mistral", "sliding_window": 5},
+    "gemma-3": {
+        **_SIZES,
+        "model_type": "gemma3_text",
+        "head_dim": 16,
+        "sliding_window": 5,
+        "sliding_window_pattern": 3,
+        "final_logit_softcapping": 2.0,
+    },
+    "gpt-2": {"model_type": "gpt2", "n_embd": 32, "n_layer": 4, "n_head": 4, "vocab_size": 272, "n_positions": 128},
+}
+
+
+def write_model(folder: Path, family: str = "llama-3.2", **saving: Any) -> Path:
+    """A model as the hub has it. Biases and norms are random too, so that leaving one out shows."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    torch.manual_seed(0)
+    whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**json.loads(json.dumps(CONFIGS[family]))))
+    for one in whole.parameters():
+        one.data += 0.1 * torch.randn_like(one)
+    whole.save_pretrained(folder, **saving)
+    return folder
+
+
+def model_of(name: Path | str, **settings: Any) -> ModelSection:
+    """As a posted job has it; the base is in the store afterwards."""
+    return with_weights(look_up(ModelSection(name=str(name), **{"seq_len": 16, "lora_rank": 4, **settings}))[0])
+
+
+def corpus_for(model: ModelSection) -> Corpus:
+    """The data that ``job_file`` names."""
+    return standard_library().corpus(model.seq_len)
+
+
+def job_file(model: ModelSection | None = None, corpus: Corpus | None = None, **overrides: Any) -> str:
+    """``template`` with everything that posting would add. By default a small Llama in 4 stages, on source code."""
+    model = model or small_llama(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=192, seq_len=128)
+    corpus = corpus or corpus_for(model)
+    given = {f"model__{name}": value for name, value in asdict(replace(model, seq_len=corpus.seq_len)).items()}
+    given |= {"data__digest": corpus.digest, "data__packed": corpus.packed, "parallelism__stages": 4}
+    given |= {"training__steps": 600, "training__microbatch_size": 4, "training__learning_rate": "0.003"}
+    return template(**{**given, **overrides})
