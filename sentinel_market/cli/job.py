@@ -13,8 +13,8 @@ import click
 
 from sentinel_market.cli.checkpoint import check_record, export_checkpoint, newest_checkpoint
 from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb
-from sentinel_market.cli.job_file import checked_corpus, own_job_file
-from sentinel_market.errors import ConfigError, PeerGone, SentinelError
+from sentinel_market.cli.job_file import own_job_file
+from sentinel_market.errors import ConfigError, PeerGone
 
 if TYPE_CHECKING:
     from sentinel_market.chain.job_market import Job
@@ -33,7 +33,7 @@ def job() -> None:
 @click.argument("path", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--force", is_flag=True, help="Overwrite the file.")
 def init(app: App, path: Path, force: bool) -> None:
-    """Write a commented job file that runs as it is."""
+    """Write a commented job file. Name your model and your data in it."""
     from sentinel_market.domain.job_spec import template
 
     if path.exists() and not force:
@@ -53,7 +53,12 @@ def quote_(app: App, path: Path) -> int:
     from sentinel_market.domain.verification_cost import worker_needs
 
     spec = own_job_file(app, path)
-    found = quote(spec, app.reader.params.get().quote_params())
+    params = app.reader.params.get().quote_params()
+    if not spec.is_complete:
+        from sentinel_market.client.draft import completed
+
+        spec, _ = completed(spec)
+    found = quote(spec, params)
     needs = [worker_needs(spec, tflops) for tflops in (10, 50, 100)]
     app.emit(_quote_json(found, needs), _quote_text(found, needs))
     return 0 if found.surplus >= 0 and all(check.holds for check in found.checks) else 2
@@ -130,34 +135,30 @@ def _quote_text(found: Quote, needs: Sequence[WorkerNeeds]) -> str:
 @click.argument("name")
 @click.argument("path", metavar="FILE", type=click.Path(path_type=Path))
 def post(app: App, name: str, path: Path) -> None:
-    """Check a job file, price it, pay its budget into the escrow and post it."""
+    """Check a job file, price it, upload its data, pay its budget into the escrow and post it."""
     from sentinel_market.chain.job_market import JobTerms
-    from sentinel_market.data.job_data import with_data
+    from sentinel_market.client.draft import completed, post_job, spec_uri, with_base
     from sentinel_market.domain.quote import check_budget
 
     app.keystore.get(name)
     spec = own_job_file(app, path)
     params = app.reader.params.get()
+    app.note("reading the model and the data ...")
+    spec, data = completed(spec, app.coordinator)
     found = check_budget(spec, params.quote_params())
-    app.note("reading the data ...")
-    spec = with_data(spec, checked_corpus(spec))
     client = app.cold(name)
+    spec = with_base(spec)
     terms = JobTerms.of(spec, now=client.now(), params_version=params.version)
-    digest = spec.digest().hex() if app.dry_run else app.coordinator.put_spec(spec)
-    uri = f"{app.network.coordinator}/specs/{digest}"
-    receipt, job_id = client.market.post_job(terms, uri)
-    if job_id is None:
+    uri = spec_uri(app.coordinator.url, spec)
+    if app.dry_run:
+        client.market.post_job(terms, uri)
         return
+    job_id, transaction = post_job(client, app.coordinator, spec, data, app.note)
     posted = client.market.job(job_id)  # perhaps by an earlier try, with the deadlines of then
-    # The coordinator keeps a job that is posted, but strangers may have pushed this one out before it was.
-    try:
-        app.coordinator.put_spec(spec)
-    except SentinelError as error:
-        app.note(f"job {job_id} is posted; see that {uri} serves its file, which was handed in before: {error}")
     app.emit(
         {
             "job_id": job_id,
-            "tx": receipt.hash,
+            "tx": transaction,
             "spec_digest": spec.digest().hex(),
             "budget": str(terms.budget),
             "minimum": str(found.minimum),

@@ -1,8 +1,7 @@
-"""Job files as they are handed to the command, and the data that they name."""
+"""Job files as they are handed to the command."""
 
 from __future__ import annotations
 
-import platform
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,7 +10,6 @@ from sentinel_market.cli.common import App
 from sentinel_market.errors import ConfigError, JobSpecError
 
 if TYPE_CHECKING:
-    from sentinel_market.data.corpus import Corpus
     from sentinel_market.domain.job_spec import JobSpec
 
 
@@ -36,22 +34,3 @@ def own_job_file(app: App, path: Path) -> JobSpec:
     with suppress(ConfigError):
         _ = app.network
     return load_job_file(path)
-
-
-def checked_corpus(spec: JobSpec) -> Corpus:
-    """The job's data, read here and now. JobSpecError when the spec names other data, ConfigError without any."""
-    from sentinel_market.data.job_data import corpus_of
-
-    corpus = corpus_of(spec)
-    for name, found, wanted in (
-        ("train_digest", corpus.train_digest, spec.data.train_digest),
-        ("validation_digest", corpus.validation_digest, spec.data.validation_digest),
-    ):
-        if wanted and wanted != found:
-            raise JobSpecError(
-                [
-                    f"data.{name} = {wanted[:16]}... in the file, but the data here has {found[:16]}... (Python "
-                    f"{platform.python_version()}); remove the line, or use the data that it was made with"
-                ]
-            )
-    return corpus

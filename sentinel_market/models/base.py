@@ -61,13 +61,17 @@ def look_up(model: ModelSection) -> tuple[ModelSection, Path]:
     return described(model, settings), folder
 
 
+def has_weights(model: ModelSection) -> bool:
+    """Whether training starts from given weights and not from random ones, for a model from ``look_up``."""
+    kinds = ("safetensors", "bin", "pt", "pth", "gguf", "onnx", "h5")
+    return bool(model.revision or model.digest) or any(any(Path(model.name).glob(f"*.{kind}")) for kind in kinds)
+
+
 def with_weights(model: ModelSection) -> ModelSection:
     """A model from ``look_up`` with the digest of its weights, which are in this machine's store afterwards. A folder
     without weights means random weights, and no digest. Raises ConfigError, HubUnreachable."""
     folder = _download(model, _WEIGHTS) if model.revision else Path(model.name)
-    kinds = ("safetensors", "bin", "pt", "pth", "gguf", "onnx", "h5")
-    has_weights = model.revision or model.digest or any(any(folder.glob(f"*.{kind}")) for kind in kinds)
-    model = replace(model, digest=add_base(folder, model.digest) if has_weights else "")
+    model = replace(model, digest=add_base(folder, model.digest) if has_weights(model) else "")
     require_base(model)
     return model
 

@@ -20,11 +20,12 @@ DISK_BYTES: Final = 64 << 20
 """Logs, records, receipts and what else is written in any job."""
 
 
-def require_trainable(spec: JobSpec) -> None:
-    """ConfigError unless the job's model can be built and cut as the job says. It needs no weights."""
+def require_trainable(spec: JobSpec, *, has_weights: bool = False) -> None:
+    """ConfigError unless the job's model can be built and cut as the job says. It needs no weights.
+    ``has_weights``: there are some, though their digest is not known yet."""
     require_described(spec.model)
     embedding, head = table_names(spec.model)
-    if embedding == head and spec.parallelism.stages > 1 and not spec.model.digest:
+    if embedding == head and spec.parallelism.stages > 1 and not (spec.model.digest or has_weights):
         raise ConfigError(
             "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
             "use one stage, or set tie_word_embeddings to false in config.json"

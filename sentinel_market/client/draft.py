@@ -1,0 +1,117 @@
+"""From a job as a person writes it to one that is posted. All that can refuse a job comes before what costs: first
+the checks, then the download of the weights, then the upload of the data, then the money."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.job_market import JobTerms
+from sentinel_market.data.job_data import with_data
+from sentinel_market.data.prepare import Prepared, prepare
+from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.domain.quote import check_budget
+from sentinel_market.errors import ConfigError, PeerGone, SentinelError
+from sentinel_market.models.architecture import max_seq_len
+from sentinel_market.models.base import has_weights, look_up, with_weights
+from sentinel_market.models.jobs import require_trainable
+from sentinel_market.wire.http_client import CoordinatorClient, Refused
+
+
+def read_sources(spec: JobSpec) -> tuple[JobSpec, Prepared]:
+    """The job with the sizes of its model and the digest of its data, and that data. No weights are downloaded.
+
+    Raises ConfigError, also where the job pins other data, and HubUnreachable.
+    """
+    model, folder = look_up(spec.model)
+    given = spec.data
+    prepared = prepare(
+        given.path,
+        _tokenizer(model.name, folder),
+        mapping=given.map,
+        seq_len=model.seq_len,
+        max_seq_len=max_seq_len(model),
+        held_out=given.held_out,
+        validation_ppm=given.validation_ppm,
+        seed=spec.seed,
+    )
+    if given.digest not in ("", prepared.corpus.digest):
+        raise ConfigError(
+            f"the job names the data {given.digest[:16]}, but {given.path} gives {prepared.corpus.digest[:16]}; "
+            "remove the line data.digest, or use the data that it was made with"
+        )
+    return with_data(replace(spec, model=model), prepared.corpus), prepared
+
+
+def _tokenizer(name: str, folder: Path) -> Any:
+    from transformers import AutoTokenizer
+
+    missing = ConfigError(f"{name} has no tokenizer that can be read; save one beside its config.json")
+    try:
+        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+    except Exception as error:  # transformers raises errors of many classes here
+        raise missing from error
+    if len(tokenizer) <= len(tokenizer.all_special_ids):  # without files it makes an empty one
+        raise missing
+    return tokenizer
+
+
+def require_runnable(spec: JobSpec) -> None:
+    """JobSpecError or ConfigError for a job from ``read_sources`` that cannot run. It needs no weights."""
+    require_trainable(spec.checked(), has_weights=has_weights(spec.model))
+
+
+def completed(spec: JobSpec, coordinator: CoordinatorClient | None = None) -> tuple[JobSpec, bytes]:
+    """A job file with all that is generated but the digest of the weights, and its file of tokens. A file that is
+    complete already keeps its digests; its data is read again only where the ``coordinator`` does not have it."""
+    if spec.is_complete and coordinator is not None:
+        try:
+            data = coordinator.get(spec.data.digest)
+        except PeerGone:
+            return completed(spec)
+    else:
+        spec, prepared = read_sources(spec)
+        data = prepared.corpus.to_bytes()
+    require_runnable(spec)
+    return spec, data
+
+
+def with_base(spec: JobSpec) -> JobSpec:
+    """The job with the digest of its model's weights, which are downloaded for that. A pinned digest is kept."""
+    return spec if spec.model.digest else replace(spec, model=with_weights(spec.model))
+
+
+def post_job(
+    chain: ChainClient, coordinator: CoordinatorClient, spec: JobSpec, data: bytes, say: Callable[[str], None]
+) -> tuple[int, str]:
+    """Upload a job from ``with_base`` and its data, and pay its budget into the escrow. Returns the job's number and
+    the hash of the transaction. Raises UserError or PeerGone before any money moves."""
+    params = chain.params.get()
+    check_budget(spec, params.quote_params())
+    _upload(coordinator, spec, data)
+    terms = JobTerms.of(spec, now=chain.now(), params_version=params.version)
+    receipt, job_id = chain.market.post_job(terms, spec_uri(coordinator.url, spec))
+    assert job_id is not None, "a client with a key sends"
+    # Until the job was posted, the uploads of strangers may have pushed these out.
+    try:
+        _upload(coordinator, spec, data)
+    except SentinelError as error:
+        say(f"job {job_id} is posted, but its files could not be handed in a second time: {error}")
+    return job_id, receipt.hash
+
+
+def spec_uri(coordinator: str, spec: JobSpec) -> str:
+    """Where the coordinator at this URL serves the job."""
+    return f"{coordinator}/specs/{spec.digest().hex()}"
+
+
+def _upload(coordinator: CoordinatorClient, spec: JobSpec, data: bytes) -> None:
+    coordinator.put_spec(spec)
+    try:
+        coordinator.put(data)
+    except Refused as error:
+        reason = str(error).rpartition(": ")[2]
+        raise ConfigError(f"the coordinator does not take the data ({reason}); train on less data") from None
