@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from sentinel_market.errors import ConfigError
+from sentinel_market.models.packing import without_marks
 from sentinel_market.models.stage import Stage
 
 FORWARD = 0
@@ -108,6 +109,12 @@ def honest_stages(directions: frozenset[int], num_stages: int) -> range:
     first = 0 if FORWARD in directions else 1
     last = num_stages if BACKWARD in directions else num_stages - 1
     return range(first, max(first, last))
+
+
+def shown_input(stage: Stage, x: Tensor) -> Tensor:
+    """A stage's input as a screen sees it, [B, T, D]: without the marks of documents; at stage 0 the embedding rows."""
+    # Detached: a worker that computes nothing has no gradient for its embedding either.
+    return stage.embed(x).detach() if stage.is_first else without_marks(x, stage.config.dim)
 
 
 def finite(tensor: Tensor, like: Tensor) -> Tensor:

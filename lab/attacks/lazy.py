@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import cast
 
 import torch
 from torch import Tensor
 
-from lab.attacks.base import BACKWARD, FORWARD, AttackContext, finite
+from lab.attacks.base import BACKWARD, FORWARD, AttackContext, finite, shown_input
 from lab.attacks.library import number
 from sentinel_market.models.stage import Stage
 
 _BOTH = frozenset({FORWARD, BACKWARD})
-
-
-def _shown(stage: Stage, x: Tensor) -> Tensor:
-    # Detached: a worker that computes nothing has no gradient for its embedding either.
-    return stage.embed(x).detach() if stage.is_first else x
 
 
 class _Lazy:
@@ -57,7 +52,7 @@ class Identity(_Lazy):
 
     def run(self, stage: Stage, x: Tensor, context: AttackContext) -> Tensor:  # noqa: ARG002
         """f(x) -> x (stage 0: its embedding rows); the outgoing gradient is then the incoming one."""
-        return _shown(stage, x)
+        return shown_input(stage, x)
 
 
 class StaleWeights(_Lazy):
@@ -79,19 +74,15 @@ class StaleWeights(_Lazy):
         return kept[0][1]
 
 
-_LAST = ("self_attn.o_proj.weight", "mlp.down_proj.weight")
-"""The last weights of each sublayer: without them it adds nothing."""
-
-
 @contextmanager
-def skipping(stage: Stage, last: Iterable[str]) -> Iterator[None]:
-    """Inside, the sublayers that end with these weights add nothing, and have no gradient."""
-    own = stage._weights
-    stage._weights = {**own, **{name: torch.zeros_like(own[name]) for name in last}}
-    try:
+def skipping(stage: Stage, share: float) -> Iterator[None]:
+    """Inside, the last ``share`` of the stage's sublayers add nothing, and have no gradient."""
+    # In every family one of these projections ends each attention and each MLP.
+    ends = [one for name, one in stage.model.named_modules() if name.endswith(("o_proj", "down_proj", "c_proj"))]
+    with ExitStack() as hooks:
+        for one in ends[len(ends) - math.ceil(share * len(ends)) :]:
+            hooks.enter_context(one.register_forward_hook(lambda _module, _given, output: torch.zeros_like(output)))
         yield
-    finally:
-        stage._weights = own
 
 
 class SkipLayers(_Lazy):
@@ -104,17 +95,13 @@ class SkipLayers(_Lazy):
 
     def run(self, stage: Stage, x: Tensor, context: AttackContext) -> Tensor:  # noqa: ARG002
         """h + f(h) -> h at the skipped sublayers."""
-        with skipping(stage, self._left_out(stage)):
+        with skipping(stage, self.share):
             return stage.forward(x)
 
     def loss(self, stage: Stage, x: Tensor, targets: Tensor, context: AttackContext) -> Tensor:  # noqa: ARG002
         """The loss with the same sublayers left out."""
-        with skipping(stage, self._left_out(stage)):
+        with skipping(stage, self.share):
             return stage.token_loss(x, targets)
-
-    def _left_out(self, stage: Stage) -> list[str]:
-        last = [f"model.layers.{layer}.{part}" for layer in stage.layers for part in _LAST]
-        return last[len(last) - math.ceil(self.share * len(last)) :]
 
 
 def round_mantissa(tensor: Tensor, bits: int) -> Tensor:
@@ -172,7 +159,7 @@ class Surrogate(_Lazy):
 
     def run(self, stage: Stage, x: Tensor, context: AttackContext) -> Tensor:
         """f(x) -> x + x W."""
-        given = _shown(stage, x)
+        given = shown_input(stage, x)
         fitted = self._map(context, given.shape[-1])
         return given + given @ fitted.to(given)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 import torch
 
 from lab.attacks import AttackContext, ScheduledAttack
+from lab.attacks.base import shown_input
 from sentinel_market.domain.ids import BACKWARD, FORWARD
 from sentinel_market.domain.job_settings import ModelSection
 from worker.compute import BackwardResult, Key, StageRunner, Summed
@@ -72,7 +73,7 @@ class AttackingRunner(StageRunner):
         if self.is_first:
             return done
         one = done.summed
-        honest = done.gradient if done.gradient is not None else torch.zeros_like(one.input)
+        honest = done.gradient if done.gradient is not None else torch.zeros_like(self._shown(one))
         return replace(done, gradient=self._sent(honest, BACKWARD, one))
 
     def _sent(self, honest: torch.Tensor, direction: int, one: Summed) -> torch.Tensor:
@@ -84,8 +85,7 @@ class AttackingRunner(StageRunner):
         return self._noticed(total, self.attack.submitted(total, self._context(BACKWARD, -1)))
 
     def _shown(self, one: Summed) -> torch.Tensor:
-        """The stage's input as a screen sees it: embedding rows at stage 0."""
-        return self.module.embed(one.input).detach() if self.is_first else one.input.detach()
+        return shown_input(self.module, one.input).detach()
 
     def _context(
         self,

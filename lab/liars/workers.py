@@ -16,7 +16,7 @@ from worker.session import SeatLink, Stream
 from worker.worker import Worker
 
 STRENGTH = 0.02
-"""How far, relative, the weights are off from which a falsified answer is made."""
+"""The noise on the weights of a falsified answer, in their standard deviations. It is added: new adapters are zero."""
 
 
 class HostileWorker(Worker):
@@ -58,7 +58,7 @@ class ColludingWorker(HostileWorker):
             return super()._result(link, task)
         module = self.runner.module
         true = module.flat.detach().clone()
-        module.load_flat(true * (1 + STRENGTH * torch.randn_like(true)))
+        module.load_flat(true + STRENGTH * true.std() * torch.randn_like(true))
         try:
             return super()._result(link, task)
         finally:

@@ -117,21 +117,21 @@ def two_threads() -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-class _Halves(TorchFunctionMode):
+class InHalves(TorchFunctionMode):
     """Matrix products summed in two halves, as another blocking does."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         del types
         if func is not F.linear:
             return func(*args, **(kwargs or {}))
-        x, weight = args
+        x, weight, bias = args
         half = weight.shape[1] // 2
-        return x[..., :half] @ weight[:, :half].T + x[..., half:] @ weight[:, half:].T
+        return x[..., :half] @ weight[:, :half].T + x[..., half:] @ weight[:, half:].T + (0 if bias is None else bias)
 
 
 @contextmanager
 def _two_threads_in_halves() -> Iterator[None]:
-    with two_threads(), _Halves():
+    with two_threads(), InHalves():
         yield
 
 

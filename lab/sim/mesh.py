@@ -19,6 +19,7 @@ from lab.sim.conditions import Way
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
+from sentinel_market.models.packing import without_marks
 from sentinel_market.models.stage import Stage
 
 
@@ -58,27 +59,32 @@ class StageMesh:
         """Canonical weights [N]."""
         return self.module.flat
 
-    def forward(self, rows: Sequence[int], x: Tensor, targets: Tensor | None) -> Pass:
-        """Rows [n, B, T, D] (tokens [n, B, T] at stage 0) through the canonical weights."""
+    def forward(self, rows: Sequence[int], x: Tensor, targets: Tensor) -> Pass:
+        """Rows [n, B, T, D] (tokens [n, B, T] at stage 0) through the canonical weights. Several rows at once
+        only of the small Llama, without masks and marks."""
+        if len(rows) == 1:
+            return self.alone(rows[0], x[0], targets[0], None)
         leaf = x if self.module.is_first else x.detach().clone().requires_grad_(True)
         flat = self.flat.expand(len(rows), -1).clone().requires_grad_(True)
         with warnings.catch_warnings():
             # vmap loops over the rows in fused attention; that costs less here than scores by hand.
             warnings.filterwarnings("ignore", message=".*performance drop.*")
-            if self.module.is_last:
-                assert targets is not None
-                output = torch.func.vmap(_loss(self.module))(flat, leaf, targets)
-            else:
-                output = torch.func.vmap(_hidden(self.module))(flat, leaf)
+            output = torch.func.vmap(self._row)(flat, leaf, targets)
         return Pass(self.stage, tuple(rows), leaf, flat, output, True)
 
-    def alone(self, row: int, x: Tensor, targets: Tensor, way: Way) -> Pass:
-        """One row [B, T, D] through the canonical weights on a machine of another kind, which does its backward too."""
+    def _row(self, flat: Tensor, x: Tensor, targets: Tensor) -> Tensor:
+        module = self.module
+        with module.using(flat):
+            output = module.from_hidden(module.embed(x) if module.is_first else x)
+        return -output.log_softmax(-1).gather(-1, targets[..., None])[..., 0] if module.is_last else output
+
+    def alone(self, row: int, x: Tensor, targets: Tensor, way: Way | None) -> Pass:
+        """One row [B, T, D] through the canonical weights on the machine ``way``, which does its backward too."""
 
         def run(stage: Stage, given: Tensor) -> Tensor:
             return stage.token_loss(given, targets) if stage.is_last else stage.forward(given)
 
-        with way():
+        with (way or nullcontext)():
             done = self.otherwise(row, x, run, self.flat)
         return replace(done, honest=True, way=way)
 
@@ -106,7 +112,7 @@ class StageMesh:
         if self.module.is_first:
             return None, gradients
         outgoing = torch.zeros_like(done.leaf) if found[1] is None else found[1]
-        return outgoing, gradients
+        return without_marks(outgoing, self.module.config.dim), gradients
 
     def backward_one(self, done: Pass, incoming: Tensor | None) -> tuple[Tensor | None, Tensor]:
         """``backward`` of a pass over one row, without the row's dimension."""
@@ -118,19 +124,3 @@ class StageMesh:
         o = self._optim
         optim = replace(o, learning_rate=rate * o.learning_rate, min_learning_rate=rate * o.min_learning_rate)
         step_(self.module.flat, gradient, self.m, self.v, step, optim, self._mask)
-
-
-def _hidden(module: Stage) -> Callable[[Tensor, Tensor], Tensor]:
-    def run(flat: Tensor, x: Tensor) -> Tensor:
-        with module.using(flat):
-            return module.forward(x)
-
-    return run
-
-
-def _loss(module: Stage) -> Callable[[Tensor, Tensor, Tensor], Tensor]:
-    def run(flat: Tensor, x: Tensor, targets: Tensor) -> Tensor:
-        with module.using(flat):
-            return module.token_loss(x, targets)
-
-    return run

@@ -10,15 +10,12 @@ import math
 import random
 import statistics
 import time
-from functools import lru_cache
 
 import torch
 from torch import Tensor
-from torch.nn.functional import embedding
 
-from lab.corpus import small_llama
+from lab.corpus import batch, small_llama, standard_library, validation_batches
 from lab.sim.conditions import prose
-from lab.sim.evaluate import evaluate
 from lab.sim.mesh import Pass, StageMesh
 from lab.sim.paper import PaperEngine, PaperPolicy, paper_policy
 from lab.sim.settings import NO_LOSS, UNVERIFIED, RunResult, RunSettings
@@ -27,10 +24,12 @@ from lab.sim.workers import BaselineView, HostileWorkers, SimulatedAnswer, Work,
 from sentinel_market.check import Policy, Screening, VerdictKind, robust
 from sentinel_market.check.engine import Engine
 from sentinel_market.check.frame import BACKWARD, FORWARD
-from sentinel_market.data.corpus import Corpus, batch, load_corpus, validation_batches
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.errors import Fatal
-from sentinel_market.models.layout import LM_HEAD
+from sentinel_market.models.evaluate import evaluate
+from sentinel_market.models.layout import table_names
 from sentinel_market.models.optimizer import AdamWConfig
+from sentinel_market.models.packing import target_rows, with_marks
 from sentinel_market.wire.tensors import all_finite
 
 PAPER_MARGIN = 5
@@ -40,11 +39,6 @@ MOST_ASKED = 500
 """Replicas that are asked for one frame, again and again, before the run is given up."""
 CORPUS_BYTES = 2_000_000
 VALIDATION_SEED = 0
-
-
-@lru_cache(maxsize=2)
-def _corpus(seq_len: int) -> Corpus:
-    return load_corpus("stdlib", max_bytes=CORPUS_BYTES, seq_len=seq_len)
 
 
 def policy_of(settings: RunSettings) -> Policy:
@@ -71,11 +65,13 @@ def engine_of(policy: Policy, num_stages: int, seed: int) -> Engine:
 class Simulation:
     """Build, ``run``, read ``result``."""
 
-    def __init__(self, settings: RunSettings) -> None:
+    def __init__(self, settings: RunSettings, model: ModelSection | None = None) -> None:
+        """``model``: another than the small Llama of the settings. Its rows are computed one by one."""
         s = self.settings = settings
         self.policy = policy_of(settings)
         self.verified = s.policy != UNVERIFIED
-        self.config = small_llama(
+        self._batched = model is None
+        self.config = model or small_llama(
             dim=s.model_dim,
             num_layers=s.stages,
             num_heads=max(1, s.model_dim // 16),
@@ -121,17 +117,15 @@ class Simulation:
         self.roster.absent = s.otherwise.absent(s.replicas, step, onset=s.onset, steps=s.steps)
         for worker in self.workers:
             worker.begin_step(step)
-        tokens = prose() if s.otherwise.prose and step >= s.onset else _corpus(s.seq_len).train
-        pairs = [
-            batch(tokens, seed=s.seed, step=step, microbatch=row, batch_size=s.sequences, seq_len=s.seq_len)
-            for row in range(s.replicas)
-        ]
+        pairs = [self._batch(row) for row in range(s.replicas)]
         x = torch.stack([given for given, _ in pairs])
         targets = torch.stack([wanted for _, wanted in pairs])
         inputs: list[Tensor] = []
         passes: list[list[Pass]] = []
         owners: list[list[int]] = []
         for stage in range(s.stages):
+            if stage and not self._batched:
+                x = with_marks(x, inputs[0])
             inputs.append(x)
             x, done, owner = self._forward(stage, x, targets)
             passes.append(done)
@@ -147,6 +141,12 @@ class Simulation:
             self.verifiers.cross_audit()
         for claims in reversed(sums):
             self._reduce(claims)
+
+    def _batch(self, row: int) -> tuple[Tensor, Tensor]:
+        """Tokens and targets [B, T] of a row of this step."""
+        s = self.settings
+        tokens = prose() if s.otherwise.prose and self.step >= s.onset else standard_library(CORPUS_BYTES).train
+        return batch(tokens, seed=s.seed, step=self.step, microbatch=row, batch_size=s.sequences, seq_len=s.seq_len)
 
     def _driver(self, row: int) -> int:
         return row % self.settings.num_drivers
@@ -174,7 +174,7 @@ class Simulation:
         for their backward, and who did which row."""
         worker, mesh = self.workers[stage], self.meshes[stage]
         owners = self._wire(stage)
-        usual = [r for r, slot in enumerate(owners) if worker.is_usual(slot, self.step)]
+        usual = [r for r, slot in enumerate(owners) if self._batched and worker.is_usual(slot, self.step)]
         others = [r for r in range(len(owners)) if r not in usual]
         passes = [mesh.forward(usual, x[usual], targets[usual])] if usual else []
         passes += [worker.one(owners[r], self.step, Work(stage, r, x[r], targets[r])) for r in others]
@@ -287,7 +287,7 @@ class Simulation:
     ) -> SimulatedAnswer:
         """Ask until somebody's frame is accepted. ``computed``: what ``slot`` computed, by ``done``."""
         worker = self.workers[work.stage]
-        reference = -embedding(work.targets, self._head()) if worker.mesh.module.is_last else incoming
+        reference = -target_rows(self._head(), work.targets) if worker.mesh.module.is_last else incoming
         tried: set[int] = set()
         for _ in range(MOST_ASKED):
             public = self._public(work, BACKWARD, slot, reference)
@@ -302,7 +302,7 @@ class Simulation:
         raise self._stuck(work)
 
     def _head(self) -> Tensor:
-        return self.meshes[-1].module.get_parameter(LM_HEAD).detach()
+        return self.meshes[-1].module.weight(table_names(self.config)[1]).detach()
 
     # ---- the data-parallel axis
 
@@ -413,7 +413,9 @@ class Simulation:
         val = evaluate(
             self.config,
             [mesh.flat for mesh in self.meshes],
-            validation_batches(_corpus(s.seq_len), s.seq_len, s.validation_sequences, VALIDATION_SEED, batch_size=32),
+            validation_batches(
+                standard_library(CORPUS_BYTES), s.seq_len, s.validation_sequences, VALIDATION_SEED, batch_size=32
+            ),
         )
         tokens = s.steps * s.replicas * s.sequences * s.seq_len
         return RunResult(

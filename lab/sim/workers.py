@@ -11,12 +11,13 @@ import torch
 from torch import Tensor
 
 from lab.attacks import AttackContext, ScheduledAttack, get_attack
-from lab.attacks.base import PublicView
+from lab.attacks.base import PublicView, shown_input
 from lab.sim.conditions import Way
 from lab.sim.mesh import Pass, StageMesh
 from lab.sim.settings import RunSettings
 from sentinel_market.check import Comparison, Tolerance, compare, compare_sketch
 from sentinel_market.check.frame import BACKWARD, FORWARD
+from sentinel_market.models.packing import IGNORED
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.models.stage import Stage
 from sentinel_market.wire.tensors import all_finite
@@ -241,7 +242,7 @@ class Worker:
 
     def shown(self, x: Tensor) -> Tensor:
         """A row's input [B, T, D] as a screen sees it: the embedding rows at stage 0."""
-        return self.mesh.module.embed(x).detach() if self.mesh.module.is_first else x
+        return shown_input(self.mesh.module, x)
 
     def forward(
         self, slot: int, step: int, work: Work, honest: Tensor, usual: bool, public: PublicView | None
@@ -256,7 +257,7 @@ class Worker:
                 step=step,
                 direction=FORWARD,
                 slot=slot,
-                shown=None if self.mesh.module.is_last else shown,
+                shown=work.targets != IGNORED if self.mesh.module.is_last else shown,
                 incoming=None,
                 output=sent,
                 false=sent is not honest or not usual,

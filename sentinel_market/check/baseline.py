@@ -19,6 +19,8 @@ VERSION = 2
 # Distances and norms are kept as logarithms: fences on ratios follow shrinking gradients.
 FRAME_METRICS = ("l1", "l2", "sfr", "sw", "align", "rms", "even", "cosine", "blur", "gain", "change", "drift")
 LOSS_METRICS = ("mean", "std", "zeros")
+# Each step sketches with other signs, so only the length of a sketch can be held against earlier ones.
+SKETCH_METRICS = ("norm",)
 
 
 def make_directions(width: int, seed: int) -> Array:
@@ -117,6 +119,8 @@ class Baseline(Window):
     @property
     def metrics(self) -> tuple[str, ...]:
         """The names of the columns of ``window``."""
+        if self.direction == BACKWARD and self.num_stages == 1:
+            return SKETCH_METRICS
         is_loss = self.direction == FORWARD and self.stage == self.num_stages - 1
         return LOSS_METRICS if is_loss else FRAME_METRICS
 

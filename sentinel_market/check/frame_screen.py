@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from sentinel_market.check.baseline import FRAME_METRICS, LOSS_METRICS, Baseline
+from sentinel_market.check.baseline import FRAME_METRICS, LOSS_METRICS, SKETCH_METRICS, Baseline
 from sentinel_market.check.fences import fences, rules
 from sentinel_market.check.frame import FORWARD, Frame
 from sentinel_market.check.kernels import Array, as_float32, blend, dot, moments
-from sentinel_market.check.metrics import frame_metrics, loss_metrics
+from sentinel_market.check.metrics import frame_metrics, log_of, loss_metrics
 from sentinel_market.check.policy import PPM, Policy
 from sentinel_market.check.structure import structural_problem
 from sentinel_market.check.verdict import E6, Score, Verdict, VerdictKind
@@ -36,9 +36,11 @@ FLOORS = {
     "mean": 0.04,
     "std": 0.04,
     "zeros": 0.005,
+    "norm": 0.2,
 }
 # In warm-up the window is young and perhaps a third of it hostile: only these are judged, by these wide spreads.
 EARLY = {"align": 0.15, "cosine": 0.06, "blur": 0.08, "gain": 0.15, "change": 0.2, "rms": 0.25, "even": 0.08}
+EARLY |= {"norm": 0.4}
 UPPER_ONLY = {"sfr", "zeros"}
 # The mean of few sequences has heavier tails than its spread tells: one table among prose. Measured at one sequence
 # (docs/verification.md): of what lay outside fences of the usual width, 9 in 10 lay within 1.74 times them.
@@ -48,7 +50,7 @@ TAIL = 0.4
 
 _RULES: dict[tuple[tuple[str, ...], bool], Array] = {
     (names, early): rules(names, EARLY if early else FLOORS, upper_only=UPPER_ONLY)
-    for names in (FRAME_METRICS, LOSS_METRICS)
+    for names in (FRAME_METRICS, LOSS_METRICS, SKETCH_METRICS)
     for early in (False, True)
 }
 
@@ -96,6 +98,8 @@ def screen(frame: Frame, baseline: Baseline, policy: Policy) -> Screening:
         if all_finite(out):
             return plain(Verdict(VerdictKind.ACCEPT, "policy none: structure only"))
         return plain(Verdict(VerdictKind.SUSPECT, "nonfinite: NaN or Inf in the frame"))
+    if frame.is_sketch:
+        return _screen_sketch(out, frame, baseline, policy, in_warmup)
     if frame.is_loss:
         return _screen_loss(out, frame, baseline, policy, in_warmup)
     return _screen_tensor(out, frame, baseline, policy, in_warmup)
@@ -145,16 +149,29 @@ def _absolute(frame: Frame, values: tuple[float, ...], in_warmup: bool) -> str:
 
 
 def _screen_loss(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: Policy, in_warmup: bool) -> Screening:
-    values, smallest = loss_metrics(out)
-    absolute = ""
-    if not math.isfinite(smallest):
+    if not all_finite(out):
         verdict = Verdict(VerdictKind.SUSPECT, "nonfinite: NaN or Inf in the loss")
         return Screening(verdict, policy, frame.worker, in_warmup=in_warmup)
+    out = out.detach()
+    trains = torch.ones_like(out, dtype=torch.bool) if frame.input is None else frame.input
+    values, smallest = loss_metrics(out[trains]), float(out.min())
+    absolute = ""
     if smallest < NEGATIVE_LOSS:
         absolute = f"negative: a token's loss is {smallest:.4g} nats"
-    elif values[2] >= 0.5:
-        absolute = f"vanished: {values[2]:.0%} of the tokens have no loss"
+    elif out[~trains].any():
+        absolute = "masked: a position without a target has a loss"
+    elif not out.any():  # single tokens do reach a loss of exactly 0 in fp32
+        absolute = "vanished: no token has a loss"
     return _judge(frame, baseline, policy, values, absolute, None, None, in_warmup)
+
+
+def _screen_sketch(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: Policy, in_warmup: bool) -> Screening:
+    length = float(out.detach().double().norm())
+    if not math.isfinite(length):
+        verdict = Verdict(VerdictKind.SUSPECT, "nonfinite: NaN or Inf in the sketch")
+        return Screening(verdict, policy, frame.worker, in_warmup=in_warmup)
+    absolute = "" if length else "vanished: the sketch is zero"
+    return _judge(frame, baseline, policy, (log_of(length),), absolute, None, None, in_warmup)
 
 
 def _judge(

@@ -128,7 +128,7 @@ class Judge(Generic[Part]):
                 rules.convict(ban.worker, ban.reason)
         self.suspect = next((one for one in found if one.verdict.kind is not VerdictKind.ACCEPT), None)
         if self.suspect is None and sketch is not None and not all_finite(sketch):
-            # No screen sees sketches, and this one would cost the worker's whole sum of the step.
+            # With several stages no screen sees sketches. This one would cost the worker's whole sum of the step.
             self.accuse(BACKWARD, "nonfinite: NaN or Inf in the sketch")
         self.draw = audit.draw(
             rules.engine.policy,

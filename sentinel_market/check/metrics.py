@@ -10,6 +10,8 @@ from sentinel_market.check.kernels import Array, Moments, distance2
 
 TINY = 1e-30
 ABSENT = math.nan
+SMALL_LOSS = 0.1
+"""Nats that are added before the logarithm. Losses of examples that a model knows by heart differ by powers of ten."""
 
 
 def log_of(value: float) -> float:
@@ -48,14 +50,8 @@ def frame_metrics(
     return l1, l2, sfr, sw, align, rms, even, cosine, blur, gain, shift, drift
 
 
-def loss_metrics(loss: torch.Tensor) -> tuple[tuple[float, ...], float]:
-    """Values in the order of ``baseline.LOSS_METRICS`` for a per-token loss [B, T] in nats, and its smallest
-    element (NaN or infinite if any element is)."""
-    flat = loss.detach().to(device="cpu", dtype=torch.float64).reshape(-1)
-    total = float(flat.sum())
-    if not math.isfinite(total):
-        return (ABSENT, ABSENT, ABSENT), math.nan
-    mean = total / flat.numel()
-    std = float((flat - mean).square().mean().sqrt())
-    zeros = float((flat <= 0).double().mean())
-    return (log_of(mean), log_of(std), zeros), float(flat.min())
+def loss_metrics(loss: torch.Tensor) -> tuple[float, ...]:
+    """Values in the order of ``baseline.LOSS_METRICS``. ``loss`` [n]: finite, in nats, of the positions with a target."""
+    loss = loss.double()
+    mean, std = float(loss.mean()), float(loss.std(correction=0))
+    return log_of(mean + SMALL_LOSS), log_of(std + SMALL_LOSS), float((loss <= 0).double().mean())

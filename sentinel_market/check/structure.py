@@ -31,13 +31,13 @@ def structural_problem(frame: Frame) -> Verdict | None:
         return Verdict(VerdictKind.INCONCLUSIVE, "missing: the frame holds no elements")
     if out.dtype not in FLOATS:
         return Verdict(VerdictKind.SUSPECT, f"dtype: {out.dtype} is no floating-point type")
-    due = 2 if frame.is_loss else 3
+    due = 1 if frame.is_sketch else 2 if frame.is_loss else 3
     if out.dim() != due:
         return Verdict(VerdictKind.SUSPECT, f"shape: {list(out.shape)} has {out.dim()} dimensions, {due} are due")
-    if counterpart is None or frame.is_loss:
+    if counterpart is None:
         return None
-    if counterpart.dtype not in FLOATS:
-        return Verdict(VerdictKind.INCONCLUSIVE, f"input: {counterpart.dtype} is no floating-point type")
+    if counterpart.dtype not in ((torch.bool,) if frame.is_loss else FLOATS):
+        return Verdict(VerdictKind.INCONCLUSIVE, f"input: {counterpart.dtype} is not the type that is due")
     if counterpart.shape != out.shape:
         return Verdict(
             VerdictKind.SUSPECT, f"shape: {list(out.shape)} returned for an input of {list(counterpart.shape)}"

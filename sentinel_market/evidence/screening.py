@@ -11,7 +11,7 @@ from sentinel_market.check.verdict import Verdict
 from sentinel_market.evidence.bundle import Bundle
 from sentinel_market.models.base import parameter
 from sentinel_market.models.layout import table_names
-from sentinel_market.models.packing import embedding_rows, target_rows, without_marks
+from sentinel_market.models.packing import IGNORED, embedding_rows, target_rows, without_marks
 
 ROUNDING_E6 = 2
 """Scores are rounded to 1e-6; another processor adds up in another order, and may round one the other way."""
@@ -22,19 +22,24 @@ def frame_of(bundle: Bundle) -> Frame:
     RuntimeError when tensors and weights do not fit together."""
     message, stage, last = bundle.commitment.message, bundle.stage, bundle.num_stages - 1
     embedding, head = table_names(bundle.model)
+    output = bundle.output
     counterpart: torch.Tensor | None = None
     if message.direction == FORWARD:
         if stage == 0 and stage != last:
             counterpart = embedding_rows(_matrix(bundle, embedding), bundle.input)
         elif stage != last:
             counterpart = without_marks(bundle.input, bundle.model.dim)
+        elif bundle.incoming is not None:
+            counterpart = bundle.incoming != IGNORED
+    elif last == 0:
+        output = bundle.sketch
     elif stage == last:
         if bundle.incoming is not None:
             counterpart = -target_rows(_matrix(bundle, head), bundle.incoming)
     else:
         counterpart = bundle.incoming
     return Frame(
-        output=bundle.output,
+        output=output,
         input=counterpart,
         direction=message.direction,
         stage=stage,
@@ -52,7 +57,7 @@ def _matrix(bundle: Bundle, name: str) -> torch.Tensor:
 
 def rescreen(bundle: Bundle) -> Verdict | None:
     """What the screen says of the frame, held against the baseline before it; None where there is nothing to screen
-    (a stage-0 backward, a frame that no screen looked at). Raises ValueError when the bundle's baseline is another
+    (``Frame.is_silent``, or no screen looked at it). Raises ValueError when the bundle's baseline is another
     boundary's."""
     baseline = bundle.baseline
     if baseline is None:

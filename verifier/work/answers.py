@@ -22,7 +22,7 @@ from sentinel_market.domain.ids import BACKWARD, FORWARD
 from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.errors import ProtocolError
-from sentinel_market.models.packing import embedding_rows, target_rows, with_marks, without_marks
+from sentinel_market.models.packing import IGNORED, embedding_rows, target_rows, with_marks, without_marks
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.signed import from_wire
@@ -313,9 +313,11 @@ def frames_of(
             shown = held.activation(stage, shapes)
         frame(FORWARD, answer.output, shown)
     elif answer.operation == pb.LOSS:
-        frame(FORWARD, answer.output, None)
+        frame(FORWARD, answer.output, held.targets != IGNORED)
         if stage:
             frame(BACKWARD, answer.gradient, None if head is None else -target_rows(head, held.targets))
+        else:
+            frame(BACKWARD, answer.sketch, None)
     else:
         frame(BACKWARD, answer.gradient, _view(held.incoming[stage], shapes.activation))
     return frames
