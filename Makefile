@@ -45,8 +45,8 @@ $(VENV)/.made:
 	@echo '$(CURDIR)' > $@
 
 $(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock
-	@echo "Installing the pinned runtime set into $(VENV): about 400 MB of wheels to download (torch is half of it, Node"
-	@echo "comes as a wheel too), 1.5 GB on disk. Where the package index offers torch with CUDA only, several GB more:"
+	@echo "Installing the pinned runtime set into $(VENV): about 500 MB of wheels to download (torch is 200 MB, Node"
+	@echo "comes as a wheel too), 2 GB on disk. Where the package index offers torch with CUDA only, several GB more:"
 	@echo "see docs/troubleshooting.md. Takes some minutes; later calls skip it."
 	@$(PIP) -r requirements/runtime.lock
 	@touch $@

@@ -29,6 +29,7 @@ from sentinel_market.config import Settings
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.job_data import fetch_corpus
+from sentinel_market.data.job_start import StartBlobs, fetch_start
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import ConfigError, Fatal, Recoverable, Rejected, UserError
@@ -113,6 +114,7 @@ class _Place:
     job: JobInfo
     spec: JobSpec
     corpus: Corpus
+    start: StartBlobs
     seat: SeatInfo
     home: Path
     events: SeatEvents
@@ -193,6 +195,7 @@ class _Agent:
         spec = coordinator.spec(job.spec_digest)
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
         corpus = await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
+        start = await asyncio.to_thread(fetch_start, spec, coordinator)
         seat = await self._take_seat(roster, job_id)
         # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
         home = self.settings.home / "verifier" / f"job-{job_id}-seat-{seat.index}-{client.label}"
@@ -203,6 +206,7 @@ class _Agent:
             job=job,
             spec=spec,
             corpus=corpus,
+            start=start,
             seat=seat,
             home=home,
             events=SeatEvents(home / "events.jsonl", coordinator, job_id),
@@ -213,7 +217,7 @@ class _Agent:
         require_trainable(spec)
         if roster.held_seat(job_id) is None:
             memory, size = seat_bytes(spec)
-            disk = {self.settings.home: size, store_folder(): base_bytes(spec.model)}
+            disk = {self.settings.home: size, store_folder(): size + base_bytes(spec.model)}
             require_ready(roster.client, coordinator, job_id, memory, disk)
         require_base(spec.model)
         return fetch_corpus(spec, coordinator)
@@ -269,6 +273,7 @@ class _Agent:
             quorum=job.quorum,
             me=mine.index,
             policy=check_policy(spec),
+            start=place.start,
         )
         outside = Outside(
             slots=roster,
@@ -293,6 +298,9 @@ class _Agent:
         await announce(coordinator, message, context.sign(message).signature)
         # Again under this seat's signature: the coordinator may forget what others store, and arbitrators need it.
         await asyncio.to_thread(coordinator.put, place.corpus.to_bytes())
+        for stage, digest in enumerate(spec.start.weights.split()):  # and workers that come late need these
+            if stage in context.my_stages:
+                await asyncio.to_thread(coordinator.put, bytes(place.start[digest]))
         self.say(f"seat {mine.index} listens on {announced}; primary of stages {list(context.my_stages)}")
         try:
             await self._find_peers(coordinator, context)

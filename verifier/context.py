@@ -10,10 +10,12 @@ from sentinel_market.chain.eip712 import Domain, digest
 from sentinel_market.chain.signing import HotKey, check, sign
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.tolerance import Tolerance
+from sentinel_market.data.job_start import StartBlobs
 from sentinel_market.domain import assignment
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import M, Signed, Typed, Work
+from sentinel_market.domain.pace import Pace
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.ports import Deployment, SeatInfo, SlotInfo
@@ -39,6 +41,7 @@ class SeatContext:
     me: int
     policy: Policy
     tolerance: Tolerance = field(default_factory=Tolerance)
+    start: StartBlobs = field(default_factory=dict)
 
     @cached_property
     def domain(self) -> Domain:
@@ -57,6 +60,10 @@ class SeatContext:
     @cached_property
     def shapes(self) -> FrameShapes:
         return frame_shapes(self.spec)
+
+    @cached_property
+    def pace(self) -> Pace:
+        return Pace.of(self.spec)
 
     @property
     def num_stages(self) -> int:

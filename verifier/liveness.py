@@ -52,7 +52,7 @@ async def _watch(context: SeatContext, peers: PeerClient, ping: Callable[[], pb.
 
 
 async def workers_ready(context: SeatContext, worker_server: WorkerServer) -> None:
-    """Until every claimed slot is ready here, or ten seconds after each stage has one."""
+    """Until every claimed slot is ready here, or each stage has one and the others had time to start."""
     covered_since = 0.0
     while True:
         ready = [session for session in worker_server.sessions.values() if session.ready is not None]
@@ -60,7 +60,7 @@ async def workers_ready(context: SeatContext, worker_server: WorkerServer) -> No
         now = timeouts.now()
         if len({session.stage for session in ready}) == context.num_stages:
             covered_since = covered_since or now
-            if len(ready) >= claimed or now - covered_since > 10.0:
+            if len(ready) >= claimed or now - covered_since > 10.0 + context.pace.start:
                 return
         await asyncio.sleep(0.05)
 

@@ -283,7 +283,7 @@ class Seat:
     # ---- one step
 
     def _step_limit(self) -> float:
-        return STEP_TASKS * self.driver.time_limit()
+        return STEP_TASKS * (self.driver.time_limit() + self.context.pace.step)
 
     def state_of(self, step: int) -> StepState:
         """What is known of a step."""
@@ -360,7 +360,8 @@ class Seat:
     async def _reduce(self, state: StepState, reducer: Reducer) -> Update:
         update = await reducer.reduce(state)
         if self.context.ends_epoch(state.step):
-            await self._store(update.payload)
+            for blob in reducer.checkpoint():
+                await self._store(blob)
         state.aggregates[reducer.stage] = update.aggregate
         state.changed()
         await self.peers.broadcast(pb.SeatMessage(aggregate=update.aggregate))
@@ -374,6 +375,7 @@ class Seat:
         dones = step_records.final_dones(c, state)
         for aggregate in state.aggregates.values():
             check_aggregate(c, state, aggregate)
+        step_records.check_moments(c, state, self.last.signed if self.last else None)
         previous = self.last.hash if self.last is not None else step_record.GENESIS
         epoch = state.step // c.spec.training.epoch_steps + 1 if c.ends_epoch(state.step) else None
         built = step_records.build(c, state, dones, previous, self.weights.hashes[state.step], epoch)

@@ -111,7 +111,8 @@ class SlotUpkeep:
         """Whether this seat would sign an eviction of the holder."""
         holder = (slot.slot, slot.nonce)
         absent = time.monotonic() - self._seen.get(holder, time.monotonic())
-        return absent > (ALONE_SECONDS if holder in self._met and self._is_alone(slot) else GONE_SECONDS)
+        gone = GONE_SECONDS + self.context.pace.start
+        return absent > (ALONE_SECONDS if holder in self._met and self._is_alone(slot) else gone)
 
     def _is_alone(self, slot: SlotInfo) -> bool:
         stage = self.context.stage_of(slot.slot)

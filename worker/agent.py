@@ -20,13 +20,13 @@ from sentinel_market.chain.network import Network, network_in_use
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.config import Settings
 from sentinel_market.court.appeals import Appeals
+from sentinel_market.data.job_start import StartBlobs, fetch_start, first_weights
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal, PeerGone, Rejected, SentinelError, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
 from sentinel_market.models.base import base_bytes, require_base, store_folder
 from sentinel_market.models.device import use_device
-from sentinel_market.models.init import init_flat
 from sentinel_market.models.jobs import frame_shapes, require_trainable, worker_bytes
 from sentinel_market.ports import SeatInfo, SlotInfo
 from sentinel_market.readiness import require_ready
@@ -109,6 +109,7 @@ class _Agent:
         self.worker: Worker | None = None
         self.endpoints: dict[str, str] = {}
         self._looked = 0.0
+        self._start: StartBlobs = {}
 
     def run(self) -> int:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -188,6 +189,7 @@ class _Agent:
             disk = {self.settings.home: size, store_folder(): base_bytes(spec.model)}
             require_ready(client, coordinator, job_id, memory, disk)
         require_base(spec.model)
+        self._start = fetch_start(spec, coordinator, moments=False)
         if held:
             slot = held[0]
             self.say(f"rejoining job {job_id}: slot {slot.slot}, nonce {slot.nonce}")
@@ -244,7 +246,7 @@ class _Agent:
     ) -> int:
         config, stages = spec.model, spec.parallelism.stages
         stage = slot.slot // spec.parallelism.replicas
-        flat = init_flat(config, stage, stages, spec.seed)
+        flat = first_weights(spec, stage, self._start)
         domain = self.network.domain("JobMarket")
         context = WorkerContext(
             job_id=job_id,
@@ -278,6 +280,7 @@ class _Agent:
         if self.stopping.is_set():
             return INTERRUPTED
         self.say(f"serving stage {stage} of job {job_id}: {flat.numel():,} trained parameters; Ctrl-C leaves in order")
+        del flat  # the stage has its own copy
         self.worker.run()
         if self.worker.finished:
             self.say("the job is finished")

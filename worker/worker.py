@@ -50,7 +50,7 @@ class Worker:
         genesis: tuple[torch.Tensor, bytes] | None,
     ) -> None:
         """``endpoint_of(account)`` says where a seat listens now (None: not known yet). ``genesis`` holds the
-        weights [N] of step 0 and their hash, made from the job's seed."""
+        weights [N] of step 0 and their hash."""
         self.context = context
         self.runner = runner
         self.answerer = Answerer(context, runner)

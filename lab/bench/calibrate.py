@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from sentinel_market.check.tolerance import Tolerance
@@ -25,33 +25,7 @@ class Sample:
     sketch: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Calibration:
-    """``noise``: the largest honest error of each criterion. ``missed``: cheats among the samples that this tolerance
-    would let pass, by their place."""
-
-    tolerance: Tolerance
-    noise: Sample
-    missed: tuple[int, ...]
-
-    def margins(self, tolerance: Tolerance) -> dict[str, float]:
-        """How many times above the honest noise a tolerance lies, by criterion; infinite where there was none."""
-        result = {}
-        for name in CRITERIA:
-            noise = getattr(self.noise, name)
-            result[name] = math.inf if not noise else getattr(tolerance, f"{name}_e6") / E6 / noise
-        return result
-
-
-def passes(sample: Sample, tolerance: Tolerance) -> bool:
-    """Whether a computation with these errors agrees: every criterion holds."""
-    return all(
-        value is None or (math.isfinite(value) and math.ceil(value * E6) <= getattr(tolerance, f"{name}_e6"))
-        for name, value in ((name, getattr(sample, name)) for name in CRITERIA)
-    )
-
-
-def calibrate(honest: Iterable[Sample], cheats: Sequence[Sample] = (), *, margin: int = MARGIN) -> Calibration:
+def calibrate(honest: Iterable[Sample], *, margin: int = MARGIN) -> Tolerance:
     """The tightest tolerance, rounded up to 1, 2 or 5 times a power of ten parts per million, that lies ``margin``
     times above all honest samples. Pure. ConfigError when there is nothing to measure by, or when honest noise is so
     large that no tolerance below 1 holds it."""
@@ -76,9 +50,7 @@ def calibrate(honest: Iterable[Sample], cheats: Sequence[Sample] = (), *, margin
                 f"honest noise of {worst[name.removesuffix('_e6')]:.3g} times {margin} is no tolerance: it must lie "
                 "below 1; compute in a wider dtype"
             )
-    tolerance = Tolerance(**limits)
-    noise = Sample(**worst)
-    return Calibration(tolerance, noise, tuple(i for i, one in enumerate(cheats) if passes(one, tolerance)))
+    return Tolerance(**limits)
 
 
 def _round_up(value: float) -> int:

@@ -29,6 +29,8 @@ def told(summaries: list[dict[str, Any]]) -> str:
     touched = sum(w["banned"] or w["stake_before"] != w["stake_after"] for w in workers if not w["attack"])
     losses = [one["val_loss"]["verified"] for one in summaries]
     text = f"honest touched {touched}/{len(workers) - len(hostile)}  held-out {min(losses):.4f} .. {max(losses):.4f}"
+    exact = [one["task"]["exact_after"] for one in summaries]
+    text += f"  exact {min(exact):.0%} .. {max(exact):.0%}"
     if not hostile:
         return text
     found = [one["detection"] for one in summaries if one["detection"]["median_steps_to_quarantine"] is not None]
@@ -44,18 +46,22 @@ def told(summaries: list[dict[str, Any]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", default="0-2")
-    parser.add_argument("--steps", type=int, default=400)
+    parser.add_argument("--steps", type=int, default=0, help="by default the demo's own")
+    parser.add_argument("--offline", action="store_true", help="the tiny model in place of the public one")
     parser.add_argument("--honest", action="store_true")
     parser.add_argument("--file", type=Path, default=Path("runs/seeds.jsonl"))
     options = parser.parse_args()
     first, _, last = options.seeds.partition("-")
     summaries = []
     with kept_lines(options.file, dict) as (lines, keep):
-        known = {(one["seed"], one["steps"], one["honest"]): one for one in lines if "summary" in one}
+        known = {
+            (one["seed"], one["steps"], one["honest"], one.get("offline")): one for one in lines if "summary" in one
+        }
         for seed in range(int(first), int(last or first) + 1):
-            key = (seed, options.steps, options.honest)
+            key = (seed, options.steps, options.honest, options.offline)
             if key not in known:
-                command = [str(SENTINEL), "demo", "--json", "--seed", str(seed), "--steps", str(options.steps)]
+                command = [str(SENTINEL), "demo", "--json", "--seed", str(seed)]
+                command += ["--steps", str(options.steps)] * bool(options.steps) + ["--offline"] * options.offline
                 command += ["--out", str(options.file.parent), *["--honest"] * options.honest]
                 done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
                 answers = (json.loads(line) for line in done.stdout.splitlines() if line.startswith("{"))
@@ -64,7 +70,7 @@ def main() -> None:
                     print(f"{seed:>4}  no result, exit code {done.returncode}", flush=True)
                     continue
                 run = {"seed": seed, "steps": options.steps, "honest": options.honest, "exit_code": done.returncode}
-                known[key] = run | answer
+                known[key] = run | {"offline": options.offline} | answer
                 keep(known[key])
             summaries.append(known[key]["summary"])
             print(f"{seed:>4}  {told(summaries[-1:])}  exit code {known[key]['exit_code']}", flush=True)

@@ -1,10 +1,10 @@
 """How far honest computations of one frame lie apart: ``python -m lab.bench.tolerance``.
 
-The same stage, input and weights, computed on the ways that an honest machine of a device class may take (threads,
-attention kernel, a sequence at a time, double precision, the sketch as a difference of an accumulator), in the job's
-dtype, against the fp32 recompute that convicts. Beside it, cheats that must not pass. Exit code 1 when the tolerance
-that ``lab.sim.conditions`` states for this dtype is not above the noise, or lets a cheat
-pass.
+The same stage, input and weights are computed in the ways that an honest machine may take: other threads, kernels and
+orders of addition. Beside them stand cheats. Each is held against the fp32 recompute, and judged as a verifier does it,
+with the second look in fp64. Exit code 1 when an honest way is convicted, or a cheat passes.
+
+``--recorded FOLDER`` measures a real model, with the last weights of a run of ``sentinel-lab bench real``.
 """
 
 from __future__ import annotations
@@ -12,22 +12,26 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 
-from lab.bench.calibrate import CRITERIA, MARGIN, Calibration, Sample, calibrate, passes
-from lab.corpus import small_llama
-from lab.sim.conditions import TOLERANCES, plain_attention, two_threads
+from lab.bench.calibrate import CRITERIA, MARGIN, Sample, calibrate
+from lab.bench.recording import MODEL, Recording, corpus_of, real_model
+from lab.corpus import small_llama, standard_library
+from lab.sim.conditions import TOLERANCES, InHalves, plain_attention, two_threads
 from sentinel_market.check.frame import BACKWARD, FORWARD
-from sentinel_market.data.corpus import load_corpus
+from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.errors import ConfigError
-from sentinel_market.evidence.recompute import FrameContent, recompute_frame
+from sentinel_market.evidence.recompute import FrameContent, judge, recompute_frame
+from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.sketch import Sketch
+from sentinel_market.models.packing import with_marks
 from sentinel_market.models.stage import Stage
 
 NUM_STAGES = 4
@@ -65,43 +69,7 @@ def sequence_at_a_time(stage: Stage, direction: int, x: torch.Tensor, incoming: 
 
 def in_double(stage: Stage, direction: int, x: torch.Tensor, incoming: torch.Tensor) -> FrameContent:
     """What fp32 is an approximation of."""
-    precise = Stage(stage.config, stage.stage, NUM_STAGES)
-    flat = stage.flat.double().requires_grad_()
-    precise.rope_cos, precise.rope_sin = stage.rope_cos.double(), stage.rope_sin.double()
-    given = x if x.dtype == torch.int64 else x.double().requires_grad_()
-    target = incoming if incoming.dtype == torch.int64 else incoming.double()
-    with precise.using(flat):
-        out = precise.token_loss(given, target) if precise.is_last else precise(given)
-        if direction == FORWARD:
-            return FrameContent(out.detach(), None)
-        if precise.is_last:
-            torch.autograd.backward(out.mean())
-        else:
-            torch.autograd.backward(out, target)
-    assert flat.grad is not None
-    return FrameContent(None if stage.is_first else given.grad, Sketch(1, 1).sketch(flat.grad.float()))
-
-
-def accumulated(stage: Stage, direction: int, x: torch.Tensor, incoming: torch.Tensor) -> FrameContent:
-    """The worker's way: sketch after minus sketch before, with seven other microbatches in the accumulator."""
-    found = compute(stage, direction, x, incoming)
-    if found.sketch is None:
-        return found
-    forms = Sketch(1, 1)
-    stage.zero_grad_flat()
-    for _ in range(7):
-        _backward(stage, x.roll(1, 1), incoming)
-    before = forms.sketch(stage.flat_grad)
-    _backward(stage, x, incoming)
-    return FrameContent(found.output, forms.sketch(stage.flat_grad) - before)
-
-
-def _backward(stage: Stage, x: torch.Tensor, incoming: torch.Tensor) -> None:
-    given = x if stage.is_first else x.detach().clone().requires_grad_()
-    if stage.is_last:
-        torch.autograd.backward(stage.token_loss(given, incoming).mean())
-    else:
-        torch.autograd.backward(stage(given), incoming)
+    return recompute_frame(stage, job_id=1, step=1, direction=direction, input=x, incoming=incoming, precise=True)
 
 
 def rounded_once(dtype: torch.dtype) -> Way:
@@ -121,7 +89,7 @@ def nudged_weights(size: float) -> Way:
     """Weights that are a little off, as after a step that was left out."""
 
     def way(stage: Stage, direction: int, x: torch.Tensor, incoming: torch.Tensor) -> FrameContent:
-        other = Stage(stage.config, stage.stage, NUM_STAGES)
+        other = Stage(stage.config, stage.stage, stage.num_stages)
         noise = torch.randn(stage.flat.shape, generator=torch.Generator().manual_seed(5))
         other.load_flat(stage.flat + size * noise)
         return compute(other, direction, x, incoming)
@@ -135,7 +103,7 @@ def ways(dtype: torch.dtype) -> tuple[dict[str, Way], dict[str, Way]]:
         "two threads": within(two_threads),
         "plain attention": within(plain_attention),
         "a sequence at a time": sequence_at_a_time,
-        "sketch of an accumulator": accumulated,
+        "products in two halves": within(InHalves),
     }
     if dtype is torch.float32:
         honest["double precision"] = in_double
@@ -163,35 +131,50 @@ def measure(claimed: FrameContent, reference: FrameContent) -> Sample:
     return Sample(relative, element, sketch)
 
 
-def collect(dtype: torch.dtype, dim: int, layers: int) -> tuple[dict[str, list[Sample]], dict[str, list[Sample]]]:
-    """Samples of every way over all stages and directions, on the standard library's text."""
+Batch = tuple[torch.Tensor, torch.Tensor]
+
+
+def small(dim: int, layers: int) -> tuple[list[Stage], list[Batch]]:
+    """A small Llama with random weights, and batches of the standard library's text."""
     config = small_llama(dim=dim, num_layers=layers, num_heads=4, num_kv_heads=4, ffn_dim=3 * dim, seq_len=128)
-    stages = [Stage(config, s, NUM_STAGES) for s in range(NUM_STAGES)]
-    for stage in stages:
-        stage.load_flat(init_flat(config, stage.stage, NUM_STAGES, 0))
-    data = torch.from_numpy(load_corpus("stdlib", max_bytes=400_000).train.copy())
-    honest, cheats = ways(dtype)
-    found: tuple[dict[str, list[Sample]], dict[str, list[Sample]]] = (
-        {name: [] for name in honest},
-        {name: [] for name in cheats},
-    )
-    for round_ in range(ROUNDS):
-        starts = [i * 1_000 + round_ * 50_000 for i in range(4)]
-        rows = torch.stack([data[s : s + 129].long() for s in starts])
-        inputs = [rows[:, :-1]]
+    stages = build_stages(config, [init_flat(config, stage, NUM_STAGES, 0) for stage in range(NUM_STAGES)])
+    rows = standard_library().corpus(config.seq_len).train
+    return stages, [rows.take([400 * number + 8 * row for row in range(4)]) for number in range(ROUNDS)]
+
+
+def recorded(run: Recording) -> tuple[list[Stage], list[Batch]]:
+    """The model at the end of a recorded run, and batches that it was trained on."""
+    rows = corpus_of(run.model, run.data).train
+    stages = build_stages(run.model, [flat for flat, _, _ in run.state()[1]])
+    return stages, [rows.take([2 * number, 2 * number + 1]) for number in range(ROUNDS)]
+
+
+def _frames(stages: list[Stage], batches: list[Batch]) -> Iterator[tuple[Stage, int, torch.Tensor, torch.Tensor]]:
+    """The arguments of a ``Way`` for all stages and directions."""
+    for tokens, targets in batches:
+        inputs, incoming = [tokens], targets
         for stage in stages[:-1]:
-            inputs.append(stage(inputs[-1]).detach())
-        incoming = rows[:, 1:]
-        for s in range(NUM_STAGES - 1, -1, -1):
-            for direction in (FORWARD, BACKWARD):
-                reference = compute(stages[s], direction, inputs[s], incoming)
-                for names, samples in zip((honest, cheats), found, strict=True):
-                    for name, way in names.items():
-                        samples[name].append(measure(way(stages[s], direction, inputs[s], incoming), reference))
-            gradient = compute(stages[s], BACKWARD, inputs[s], incoming).output
-            if gradient is not None:
+            inputs.append(with_marks(stage(inputs[-1]).detach(), tokens))
+        for stage, x in zip(reversed(stages), reversed(inputs), strict=True):
+            yield stage, FORWARD, x, incoming
+            yield stage, BACKWARD, x, incoming
+            if (gradient := compute(stage, BACKWARD, x, incoming).output) is not None:
                 incoming = gradient
-    return found
+
+
+def collect(
+    stages: list[Stage], batches: list[Batch], named: dict[str, Way], tolerance: Tolerance
+) -> tuple[dict[str, list[Sample]], dict[str, list[float]]]:
+    """For each way and frame: its errors, and error over limit at the better of both looks. Above 1 it is convicted."""
+    samples, reaches = defaultdict(list), defaultdict(list)
+    for frame in _frames(stages, batches):
+        reference, precise = compute(*frame), in_double(*frame)
+        for name, way in named.items():
+            claimed = way(*frame)
+            looks = (judge(claimed, reference, tolerance, second)[1] for second in (None, precise))
+            samples[name].append(measure(claimed, reference))
+            reaches[name].append(min(max(one.error_e6 / one.limit_e6 for one in look) for look in looks))
+    return samples, reaches
 
 
 def _cell(samples: list[Sample], name: str, pick: Callable[[list[float]], float]) -> str:
@@ -200,29 +183,22 @@ def _cell(samples: list[Sample], name: str, pick: Callable[[list[float]], float]
 
 
 def report(
-    honest: dict[str, list[Sample]], cheats: dict[str, list[Sample]], found: Calibration, dtype: str
+    samples: dict[str, list[Sample]], reaches: dict[str, list[float]], cheats: set[str], calibrated: Tolerance
 ) -> tuple[str, bool]:
-    """A Markdown table, and whether the stated tolerance holds."""
-    lines = ["| way | relative | largest element / rms | sketch |", "|---|---|---|---|"]
-    lines += [f"| {n} | " + " | ".join(_cell(s, c, max) for c in CRITERIA) + " |" for n, s in honest.items()]
-    lines += [f"| cheat: {n} | " + " | ".join(_cell(s, c, min) for c in CRITERIA) + " |" for n, s in cheats.items()]
-    t = found.tolerance
-    lines.append(f"| **calibrated** | {t.relative_e6 / 1e6:.0e} | {t.element_e6 / 1e6:.0e} | {t.sketch_e6 / 1e6:.0e} |")
-    if found.missed:
-        lines.append(f"{len(found.missed)} of the cheats' frames would pass the calibrated tolerance")
-    stated = TOLERANCES.get(dtype)
-    if stated is None:
-        lines.append(f"no tolerance is stated for {dtype} on cpu")
-        return "\n".join(lines), not found.missed
-    margins = found.margins(stated)
-    passed = sum(passes(one, stated) for samples in cheats.values() for one in samples)
-    limits = ", ".join(f"{name} {getattr(stated, f'{name}_e6') / 1e6:g}" for name in CRITERIA)
-    lines.append(
-        f"stated for {dtype} on cpu: {limits}; "
-        + ", ".join(f"{name} {value:.0f} x" for name, value in margins.items())
-        + f" above honest noise; {passed} cheated frames would pass"
-    )
-    return "\n".join(lines), min(margins.values()) > 1 and passed == 0
+    """A Markdown table of the largest honest errors and the smallest of cheats, and whether all were judged right."""
+    lines = ["| way | relative | largest element / rms | sketch | error / limit | convicted |", "|---" * 6 + "|"]
+    accused = passed = 0
+    for name, found in reaches.items():
+        pick, convicted = min if name in cheats else max, sum(one > 1 for one in found)
+        errors = " | ".join(_cell(samples[name], criterion, pick) for criterion in CRITERIA)
+        label = f"cheat: {name}" if name in cheats else name
+        lines.append(f"| {label} | {errors} | {pick(found):.2g} | {convicted} of {len(found)} |")
+        accused += 0 if name in cheats else convicted
+        passed += len(found) - convicted if name in cheats else 0
+    limits = " | ".join(f"{getattr(calibrated, f'{name}_e6') / 1e6:.0e}" for name in CRITERIA)
+    lines.append(f"| **calibrated** | {limits} | | |")
+    lines.append(f"{accused} honest frames would be convicted; {passed} cheated frames would pass")
+    return "\n".join(lines), not accused and not passed
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -230,17 +206,24 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--dim", type=int, default=64)
     parser.add_argument("--layers", type=int, default=4)
-    parser.add_argument("--dtype", choices=("bfloat16", "float16", "float32"), default="float32")
+    parser.add_argument("--dtype", choices=sorted(TOLERANCES), default="float32")
     parser.add_argument("--margin", type=int, default=MARGIN, help="how far above honest noise the tolerance must lie")
+    parser.add_argument("--recorded", type=Path, metavar="FOLDER")
+    parser.add_argument("--model", default=MODEL, help="the model of the recorded runs")
+    parser.add_argument("--run", type=int, default=0, help="which recorded run")
     args = parser.parse_args(arguments)
     torch.set_num_threads(1)
-    honest, cheats = collect(getattr(torch, args.dtype), args.dim, args.layers)
-    every = [one for samples in honest.values() for one in samples]
+    honest, cheats = ways(getattr(torch, args.dtype))
+    if args.recorded is None:
+        stages, batches = small(args.dim, args.layers)
+    else:
+        stages, batches = recorded(Recording(real_model(args.model), args.recorded, args.run))
+    samples, reaches = collect(stages, batches, honest | cheats, TOLERANCES[args.dtype])
     try:
-        found = calibrate(every, [one for samples in cheats.values() for one in samples], margin=args.margin)
+        found = calibrate([one for name in honest for one in samples[name]], margin=args.margin)
     except ConfigError as error:
         parser.error(f"{error}; or take a smaller --margin")
-    text, holds = report(honest, cheats, found, args.dtype)
+    text, holds = report(samples, reaches, set(cheats), found)
     sys.stdout.write(text + "\n")
     return 0 if holds else 1
 

@@ -9,6 +9,7 @@ import click
 
 from lab.cli.common import parameters_of
 from sentinel_market.cli.common import App, table, verb
+from sentinel_market.cli.local.processes import run_folder
 from sentinel_market.demo import command
 from sentinel_market.errors import UserError
 
@@ -39,5 +40,5 @@ def demo(app: App, scenario: str, seed: int, rpc_port: int, port: int, out: Path
     from lab.demo.play import play
 
     chosen = found[scenario]
-    with command.results_folder(out) as directory:
+    with run_folder(out) as directory:
         return play(app, replace(chosen, settings=replace(chosen.settings, seed=seed)), directory, rpc_port, port)

@@ -8,29 +8,31 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import click
-from rich.console import Console
 
-from lab.demo.scenario import Scenario, Scene
+from lab.corpus import small_llama, standard_library
+from lab.demo.scenario import JobSettings, Scenario, Scene
 from sentinel_market.chain.deployer import read_settings
+from sentinel_market.cli import tuning
 from sentinel_market.cli.common import App
+from sentinel_market.cli.local.crew import Cast, Crew
+from sentinel_market.cli.local.market import LocalMarket, local_params
+from sentinel_market.cli.local.processes import Nursery
+from sentinel_market.client.draft import post_job
+from sentinel_market.data.job_data import with_data
 from sentinel_market.demo.claim import Claim
-from sentinel_market.demo.display import Display
-from sentinel_market.demo.market import LocalMarket
-from sentinel_market.demo.processes import Nursery
-from sentinel_market.demo.run import Cast, JobRun, collect, make_cast, prepare, train
+from sentinel_market.demo.run import JobRun, collect
+from sentinel_market.domain.job_spec import JobSpec, parse_job, template
+from sentinel_market.domain.quote import quote
 from sentinel_market.errors import Fatal
 
 
 def play(app: App, scenario: Scenario, directory: Path, rpc_port: int, port: int) -> int:
     """The whole of it; 0 only when every claim holds. Fatal names those that do not."""
-    console = Console(stderr=app.as_json)
-
-    def say(text: str) -> None:
-        console.print(text, highlight=False, markup=False, soft_wrap=True)
-
+    say = partial(tuning.say, app)
     began = time.monotonic()
     say(f"{scenario.name}: {scenario.summary}")
     market = LocalMarket(directory.absolute(), rpc_port, port, Nursery())
@@ -40,16 +42,17 @@ def play(app: App, scenario: Scenario, directory: Path, rpc_port: int, port: int
         market.start(with_unbonding(scenario.params), panel)
         for name in panel:
             market.start_verb(name, name, ("arbitrate", name, "--watch"))
-        run = prepare(market, scenario.settings, cast_of(scenario))
+        spec, data = job_of(scenario.settings)
+        crew = Crew(market, spec, cast_of(scenario))
+        job_id, _ = post_job(market.client(crew.cast.submitter), market.coordinator, spec, [data], say)
+        run = JobRun(crew.cast, spec, job_id, crew.deposits)
         scene = Scene(market, run, say)
-        with _beside(scenario, scene), Display(console, f"job {run.job_id}", run.settings.steps) as display:
-            if scenario.stopped is None:
-                train(market, run, display)
-            else:
-                train_until_it_stops(market, run, display)
+        crew.start(job_id)
+        with _beside(scenario, scene):
+            run.stopped = _train(app, crew, job_id, must_stop=scenario.stopped is not None)
         if scenario.stopped is not None:
             scenario.stopped(scene)
-            collect(market, run)
+        collect(crew, run)
         claims = [*common_claims(scene), *scenario.claims(scene)]
     finally:
         market.close()
@@ -74,21 +77,47 @@ def play(app: App, scenario: Scenario, directory: Path, rpc_port: int, port: int
 
 def cast_of(scenario: Scenario) -> Cast:
     """The usual names, with the command lines of the scenario."""
-    cast = make_cast(replace(scenario.settings, hostile=False))
-    cast = replace(cast, verifiers=tuple(f"verifier-{number}" for number in range(scenario.num_verifiers)))
+    cast = Cast.of(scenario.settings.stages * scenario.settings.replicas, scenario.num_verifiers)
     workers = {cast.workers[slot]: more for slot, more in scenario.workers.items()}
     verifiers = {cast.verifiers[number]: more for number, more in scenario.verifiers.items()}
     return replace(cast, arguments={**workers, **verifiers})
 
 
-def train_until_it_stops(market: LocalMarket, run: JobRun, display: Display) -> None:
-    """The same where a seat loses its place, so that the run does not come to its end. Raises Fatal when it does."""
+def job_of(settings: JobSettings) -> tuple[JobSpec, bytes]:
+    """A tiny model on source code, with a fifth more budget than it needs; and its file of tokens."""
+    model = small_llama(dim=32, num_layers=settings.stages, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=32)
+    corpus = standard_library().corpus(model.seq_len)
+    text = template(
+        seed=settings.seed,
+        training__steps=settings.steps,
+        training__epoch_steps=settings.epoch_steps,
+        training__microbatches=3,
+        training__learning_rate="0.01",
+        training__warmup_steps=10,
+        training__validation_sequences=8,
+        parallelism__stages=settings.stages,
+        parallelism__replicas=settings.replicas,
+        verification__audit_ppm=settings.audit_ppm,
+        verification__warmup_audit_ppm=max(settings.audit_ppm, 100_000),
+        market__planned_seconds=60,
+    )
+    spec = with_data(replace(parse_job(text), model=model), corpus)
+    budget = quote(spec, local_params()).minimum * 6 // 5
+    return replace(spec, market=replace(spec.market, budget=budget)).checked(), corpus.to_bytes()
+
+
+def _train(app: App, crew: Crew, job_id: int, *, must_stop: bool) -> str:
+    """Why the run stopped before its end; "" if it did not. Raises Fatal where that is not as it must be."""
     try:
-        train(market, run, display)
+        tuning.follow(app, crew.market.submitter(crew.cast.submitter), job_id, crew)
+        crew.wait()
     except Fatal as why:
-        run.stopped = str(why)
-    else:
+        if must_stop:
+            return str(why)
+        raise
+    if must_stop:
         raise Fatal("the run came to its end, though a seat should have stopped it")
+    return ""
 
 
 def with_unbonding(params: Mapping[str, int]) -> dict[str, int]:
@@ -115,7 +144,7 @@ def common_claims(scene: Scene) -> Iterator[Claim]:
     reader, run = scene.market.reader, scene.run
     money = reader.escrow.money(run.job_id)
     if not run.stopped:
-        yield Claim(f"all {run.settings.steps} steps were trained", len(run.losses) == run.settings.steps)
+        yield Claim(f"all {run.spec.training.steps} steps were trained", len(run.losses) == run.spec.training.steps)
     yield Claim("the job is settled", reader.market.job(run.job_id).state == "settled")
     yield Claim("budget = paid + refund + fee", money.budget == money.paid + money.refund + money.fee)
     honest = [name for name in (*run.cast.workers, *run.cast.verifiers) if name not in run.cast.arguments]

@@ -8,18 +8,28 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
-from sentinel_market.demo.settings import DemoSettings
 from sentinel_market.errors import Fatal
 
 if TYPE_CHECKING:  # a list of scenarios needs neither chain nor torch
     from sentinel_market.chain.violation_court import Case
+    from sentinel_market.cli.local.market import LocalMarket, Participant
     from sentinel_market.demo.claim import Claim
-    from sentinel_market.demo.market import LocalMarket, Participant
     from sentinel_market.demo.run import JobRun
 
-SMALL = DemoSettings(
-    steps=40, stages=2, replicas=3, dim=32, seq_len=32, microbatches=3, epoch_steps=20, validation_sequences=8
-)
+
+@dataclass(frozen=True, kw_only=True)
+class JobSettings:
+    """What scenarios vary in their job."""
+
+    seed: int = 0
+    steps: int = 40
+    epoch_steps: int = 20
+    stages: int = 2
+    replicas: int = 3
+    audit_ppm: int = 10_000
+
+
+SMALL = JobSettings()
 """Two stages of three replicas, tiny steps: a scenario takes about a minute."""
 POLL_SECONDS = 0.3
 
@@ -113,7 +123,7 @@ class Scenario:
     num_verifiers: int = 3
     """Who apply for the job's three seats."""
     stopped: Callable[[Scene], None] | None = None
-    settings: DemoSettings = SMALL
+    settings: JobSettings = SMALL
     params: Mapping[str, int] = field(default_factory=dict)
     workers: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
     verifiers: Mapping[int, tuple[str, ...]] = field(default_factory=dict)

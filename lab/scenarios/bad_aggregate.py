@@ -64,7 +64,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
         "the arbitrators upheld it", (case.state, case.outcome, case.ruling) == ("executed", "upheld", "upheld")
     )
     lost = run.stake_before[liar.name] - run.stake_after[liar.name]
-    half = run.settings.seat_stake * terms.slash_bad_aggregate_bps // 10_000
+    half = run.spec.market.seat_stake * terms.slash_bad_aggregate_bps // 10_000
     bond = terms.arbitration_fee + half * terms.appeal_share_bps // 10_000
     yield Claim("it lost half of its seat's lock and the bond of its appeal", lost == half + bond)
     yield Claim("it is banned", run.banned[liar.name])

@@ -31,14 +31,14 @@ def draw(scene: Scene) -> None:
 def replaced(scene: Scene) -> None:
     """From the first candidate to the middle of the run."""
     draw(scene)
-    market, job_id, deposit = scene.market, str(scene.run.job_id), scene.run.settings.deposit_worker
+    market, job_id, deposit = scene.market, str(scene.run.job_id), scene.run.stake_before[scene.worker(GONE).name]
     market.enroll([SPARE])
     market.fund({SPARE: deposit})
     market.stake({SPARE: deposit})
     market.start_verb(SPARE, SPARE, ("worker", "start", SPARE, "--job", job_id, "--wait"))
-    scene.until("some steps", lambda: len(scene.run.losses) > 5 or None)
+    scene.until("some steps", lambda: (market.coordinator.job(scene.run.job_id).last_step or 0) >= 5 or None)
     market.nursery.stop_one(scene.worker(GONE).name)
-    scene.say(f"{scene.worker(GONE).name} is gone after {len(scene.run.losses)} steps")
+    scene.say(f"{scene.worker(GONE).name} is gone")
 
 
 def claims(scene: Scene) -> Iterable[Claim]:
@@ -54,7 +54,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
     told = all(
         "not drawn: 4 verifiers applied for 3 seats" in one and "waiting for the next job" in one for one in said
     )
-    yield Claim("it was told so, and waits for the next job", told and run.exit_codes[others[0]] == -1)
+    yield Claim("it was told so, and waits for the next job", told and run.exit_codes[others[0]] is None)
     first, second = (reader.market.assignment(run.job_id, GONE, nonce) for nonce in (0, 1))
     yield Claim("the worker that was gone had the slot, and was evicted", first.account == scene.worker(GONE).account)
     yield Claim("who had waited took the slot", second.account == scene.market.people[SPARE].account)

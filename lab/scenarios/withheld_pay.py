@@ -17,10 +17,10 @@ def claims(scene: Scene) -> Iterable[Claim]:
     from worker.receipts import kept_receipts, receipts_folder
 
     reader, run = scene.market.reader, scene.run
-    stages, replicas = pay_terms(run.spec, keccak256).stages, run.settings.replicas
+    stages, replicas = pay_terms(run.spec, keccak256).stages, run.spec.parallelism.replicas
     yield Claim("no verifier ever signed a pay root", reader.escrow.last_epoch(run.job_id) == 0)
     earned, paid = [], []
-    for slot in range(run.settings.stages * replicas):
+    for slot in range(run.spec.parallelism.stages * replicas):
         worker = scene.worker(slot)
         kept = kept_receipts(receipts_folder(worker.home, reader.label), run.job_id, reader.network.domain("JobMarket"))
         earned.append(sum(one.message.units for one in kept) * stages[slot // replicas].price // 2)

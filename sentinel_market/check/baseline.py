@@ -15,9 +15,9 @@ from sentinel_market.check.policy import MAX_WINDOW
 from sentinel_market.check.verdict import E6
 from sentinel_market.errors import ProtocolError
 
-VERSION = 2
+VERSION = 3
 # Distances and norms are kept as logarithms: fences on ratios follow shrinking gradients.
-FRAME_METRICS = ("l1", "l2", "sfr", "sw", "align", "rms", "even", "cosine", "blur", "gain", "change", "drift")
+FRAME_METRICS = ("l1", "l2", "sfr", "sw", "align", "rms", "even", "cosine", "blur", "gain", "change", "drift", "peak")
 LOSS_METRICS = ("mean", "std", "zeros")
 # Each step sketches with other signs, so only the length of a sketch can be held against earlier ones.
 SKETCH_METRICS = ("norm",)

@@ -12,7 +12,7 @@ from sentinel_market.check.baseline import FRAME_METRICS, LOSS_METRICS, SKETCH_M
 from sentinel_market.check.fences import fences, rules
 from sentinel_market.check.frame import FORWARD, Frame
 from sentinel_market.check.kernels import Array, as_float32, blend, dot, moments
-from sentinel_market.check.metrics import frame_metrics, log_of, loss_metrics
+from sentinel_market.check.metrics import frame_metrics, log_of, loss_metrics, without_outliers
 from sentinel_market.check.policy import PPM, Policy
 from sentinel_market.check.structure import structural_problem
 from sentinel_market.check.verdict import E6, Score, Verdict, VerdictKind
@@ -33,6 +33,7 @@ FLOORS = {
     "gain": 0.02,
     "change": 0.02,
     "drift": 0.1,
+    "peak": 0.4,
     "mean": 0.04,
     "std": 0.04,
     "zeros": 0.005,
@@ -40,7 +41,7 @@ FLOORS = {
 }
 # In warm-up the window is young and perhaps a third of it hostile: only these are judged, by these wide spreads.
 EARLY = {"align": 0.15, "cosine": 0.06, "blur": 0.08, "gain": 0.15, "change": 0.2, "rms": 0.25, "even": 0.08}
-EARLY |= {"norm": 0.4}
+EARLY |= {"peak": 0.5, "norm": 0.4}
 UPPER_ONLY = {"sfr", "zeros"}
 # The mean of few sequences has heavier tails than its spread tells: one table among prose. Measured at one sequence
 # (docs/verification.md): of what lay outside fences of the usual width, 9 in 10 lay within 1.74 times them.
@@ -117,6 +118,10 @@ def _screen_tensor(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: 
     if not math.isfinite(found.in2):
         verdict = Verdict(VerdictKind.INCONCLUSIVE, "input: NaN or Inf in what the frame was made from")
         return Screening(verdict, policy, frame.worker, in_warmup=in_warmup)
+    peak = float(found.lengths[0].max())
+    if frame.direction == FORWARD and (usual := without_outliers(x, found.lengths[0])) is not x:
+        y = None if y is None else without_outliers(y, found.lengths[1])
+        found = moments(usual, y, ema, baseline.directions(x.shape[2]))
     values = frame_metrics(
         found,
         num_tokens=x.shape[0] * x.shape[1],
@@ -124,6 +129,7 @@ def _screen_tensor(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: 
         has_input=y is not None,
         has_ema=ema is not None,
         change=change,
+        peak=peak,
     )
     absolute = _absolute(frame, values, in_warmup)
     return _judge(

@@ -37,8 +37,6 @@ class Moments:
     l2: float  # sum of (x - m)^2
     ema2: float  # sum of m^2, B times
     flips: float  # elements whose sign differs from m's
-    norms: float  # sum over tokens of |x_token|
-    log_norms: float  # sum over tokens of ln |x_token|, 1e-30 for a token of no length
     in2: float  # sum of y^2
     change2: float  # sum of (x - y)^2
     cosines: float  # sum over tokens of cos(x_token, y_token); 0 for a token of no length
@@ -46,6 +44,7 @@ class Moments:
     sliced: float  # sliced Wasserstein distance of sampled rows to the EMA's rows
     mean: Array  # batch mean [T, D], float32
     change_mean: Array  # mean of x - y over batch and tokens [D], float32
+    lengths: Array  # |x_token| and |y_token| [2, B, T], float64
 
 
 @lru_cache(maxsize=64)
@@ -95,11 +94,12 @@ def moments_torch(x: Array, y: Array | None, ema: Array | None, directions: Arra
         align = float((mean * m).sum()) / length if length > 0 else 0.0
         sliced = _sliced_torch(torch.from_numpy(x), torch.from_numpy(ema), torch.from_numpy(directions))
     token2 = out.square().sum(dim=2)
+    other2 = torch.zeros_like(token2) if counterpart is None else counterpart.square().sum(dim=2)
     if counterpart is not None:
         change = out - counterpart
         in2, change2 = float(counterpart.square().sum()), float(change.square().sum())
         change_mean = change.mean(dim=(0, 1))
-        below = (token2 * counterpart.square().sum(dim=2)).sqrt()
+        below = (token2 * other2).sqrt()
         cosine = (out * counterpart).sum(dim=2) / below
         cosines = float(torch.where(below > 0, cosine, torch.zeros_like(cosine)).sum())
     return Moments(
@@ -108,8 +108,6 @@ def moments_torch(x: Array, y: Array | None, ema: Array | None, directions: Arra
         l2=l2,
         ema2=ema2,
         flips=flips,
-        norms=float(token2.sqrt().sum()),
-        log_norms=float(token2.sqrt().clamp_min(1e-30).log().sum()),
         in2=in2,
         change2=change2,
         cosines=cosines,
@@ -117,6 +115,7 @@ def moments_torch(x: Array, y: Array | None, ema: Array | None, directions: Arra
         sliced=sliced,
         mean=narrow(mean.numpy()),
         change_mean=narrow(change_mean.numpy()),
+        lengths=torch.stack([token2, other2]).sqrt().numpy(),
     )
 
 
@@ -171,17 +170,16 @@ def _add_up(parts: Array, rows: int, found: Array) -> bool:
 
 @compiled
 def _pass(
-    x: Array, y: Array, has_in: bool, m: Array, has_ema: bool, mean: Array, change_mean: Array
-) -> tuple[tuple[float, float, float, float, float, float, float, float, float, float, float], float]:
+    x: Array, y: Array, has_in: bool, m: Array, has_ema: bool, mean: Array, change_mean: Array, lengths: Array
+) -> tuple[tuple[float, float, float, float, float, float, float, float, float], float]:
     """x, y [B, T, D], m, mean [T, D], change_mean [D] float32. Returns the sums of ``Moments``, and that of the mean
     changes, which is not finite where one of them left float32's range on the way.
 
     Where y or m is absent, any array of its shape stands in, and its sums are dropped at the end.
     """
     batch, tokens, width = x.shape
-    out2 = l1 = l2 = ema2 = flips = norms = log_norms = in2 = change2 = cosines = 0.0
+    out2 = l1 = l2 = ema2 = flips = in2 = change2 = cosines = 0.0
     mean2 = mean_dot = 0.0
-    lengths = 1.0  # product of squares of lengths: one logarithm for many
     share = np.float32(1.0 / batch)
     change, change_sum = np.zeros(width, dtype=np.float32), np.zeros(width)
     parts, found = np.empty((16, LANES), dtype=np.float32), np.empty(16)
@@ -215,11 +213,8 @@ def _pass(
                 token2, other2 = found[3 * row], found[3 * row + 1]
                 out2 += token2
                 in2 += other2
-                norms += math.sqrt(token2)
-                lengths *= max(token2, 1e-60)
-                if not 1e-200 < lengths < 1e200:
-                    log_norms += 0.5 * math.log(lengths)
-                    lengths = 1.0
+                lengths[0, b + row, t] = math.sqrt(token2)
+                lengths[1, b + row, t] = math.sqrt(other2) if has_in else 0.0
                 below = math.sqrt(token2 * other2)
                 if below > 0.0:
                     cosines += found[3 * row + 2] / below
@@ -236,7 +231,6 @@ def _pass(
             mean2 += row_mean2
             ema2 += row_m2 * batch
             mean_dot += row_dot
-    log_norms += 0.5 * math.log(lengths)
     length = math.sqrt(mean2 * ema2 / batch)
     align = mean_dot / length if length > 0.0 else 0.0
     if not has_in:
@@ -248,7 +242,7 @@ def _pass(
         change_sum[d] = (change_sum[d] + change[d]) / (batch * tokens)
         total += change_sum[d]
         change_mean[d] = np.float32(min(max(change_sum[d], -_LARGEST), _LARGEST))
-    return (out2, l1, l2, ema2, flips, norms, log_norms, in2, change2, cosines, align), total
+    return (out2, l1, l2, ema2, flips, in2, change2, cosines, align), total
 
 
 @compiled
@@ -335,13 +329,14 @@ def moments_numba(x: Array, y: Array | None, ema: Array | None, directions: Arra
     usual = x[0] if ema is None else np.ascontiguousarray(ema)
     mean = np.empty(x.shape[1:], dtype=np.float32)
     change_mean = np.empty(x.shape[2], dtype=np.float32)
-    sums, total = _pass(x, there, y is not None, usual, ema is not None, mean, change_mean)
+    lengths = np.empty((2, *x.shape[:2]))
+    sums, total = _pass(x, there, y is not None, usual, ema is not None, mean, change_mean, lengths)
     sliced = 0.0
     if ema is not None:
         sliced = _sliced(x, usual, sampled_rows(x.shape[1], x.shape[0]), directions)
     if not math.isfinite(total) and math.isfinite(sums[0]) and math.isfinite(sums[7]):  # rare, so slowly
         change_mean = narrow((x.astype(np.float64) - there).mean(axis=(0, 1)))
-    return Moments(*sums, sliced, mean, change_mean)
+    return Moments(*sums, sliced, mean, change_mean, lengths)
 
 
 @compiled

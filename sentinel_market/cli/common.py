@@ -32,7 +32,7 @@ EXIT_CODES: Final[Mapping[int, str]] = {
     3: "a contract refused the transaction",
     4: "the run cannot go on; money and finished work are safe",
     5: "the evidence gives another verdict than the one that it states",
-    6: "the evidence proves nothing: it is no bundle, or something in it does not hold",
+    6: "the evidence or the model's folder proves nothing: something in it does not hold",
     130: "interrupted (Ctrl-C); what was sent stays sent, and the same command again tells its end",
 }
 DEVICE_HELP: Final = "Where torch computes, always in fp32: cpu, cuda, cuda:1. It has never been run on a GPU."

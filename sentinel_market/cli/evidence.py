@@ -84,8 +84,12 @@ sentinel evidence replay bundle.tar --job job.toml --signer 0x... --chain-id 313
     "--job",
     "job_file",
     type=click.Path(path_type=Path),
-    help="The job's file, or its spec: pins model, layout, policy and tolerance, and checks data rows where the data "
-    "is at hand.",
+    help="The job's spec, as the coordinator serves it: pins model, layout, policy and tolerance.",
+)
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="With --job: the job's file of tokens, as the coordinator serves it. Pins the token rows.",
 )
 @click.option(
     "--weights",
@@ -99,6 +103,7 @@ def replay_(
     chain_id: int | None,
     contract: str | None,
     job_file: Path | None,
+    data: Path | None,
     weights: Path | None,
 ) -> int:
     """Re-derive a verdict from its files and the public base model, on this CPU, with no chain.
@@ -121,7 +126,7 @@ def replay_(
             result = replay_update(update, bundle_digest(directory), pinned)
             return _tell(app, result, notes, _update_json(update))
         bundle = read_any(directory, weights_directory=folder, weights_path=file)
-        known, notes = _known(app, bundle, signer, chain_id, contract, job_file)
+        known, notes = _known(bundle, signer, chain_id, contract, job_file, data)
         require_base(known.model or bundle.model)
         result = replay_any(bundle, bundle_digest(directory), known)
     return _tell(app, result, notes, _bundle_json(bundle))
@@ -179,7 +184,12 @@ def _replay_json(about: dict[str, Any], result: ReplayResult, notes: list[str], 
 
 
 def _known(
-    app: App, bundle: AnyBundle, signer: str | None, chain_id: int | None, contract: str | None, job_file: Path | None
+    bundle: AnyBundle,
+    signer: str | None,
+    chain_id: int | None,
+    contract: str | None,
+    job_file: Path | None,
+    data: Path | None,
 ) -> tuple[Known, list[str]]:
     """What the command line pins, and what it leaves to be believed."""
     from sentinel_market.evidence import Known
@@ -196,7 +206,7 @@ def _known(
         notes.append("model, layout, policy and tolerance are the bundle's own; pin them with --job")
         return Known(domain=domain, signers=signers), notes
     spec = load_spec(job_file)
-    return Known.of_job(spec, domain, signers, _data_hashes(app, bundle, spec, notes)), notes
+    return Known.of_job(spec, domain, signers, _data_hashes(bundle, spec, data, notes)), notes
 
 
 def _known_update(
@@ -247,16 +257,15 @@ def load_spec(path: Path) -> JobSpec:
     return spec
 
 
-def _data_hashes(app: App, bundle: AnyBundle, spec: JobSpec, notes: list[str]) -> frozenset[bytes] | None:
+def _data_hashes(bundle: AnyBundle, spec: JobSpec, data: Path | None, notes: list[str]) -> frozenset[bytes] | None:
     """Hashes of the rows that the job's data gives for these microbatches; None where the data is not at hand."""
     from sentinel_market.data.batches import Batches
-    from sentinel_market.data.job_data import fetch_corpus
+    from sentinel_market.data.job_data import read_corpus
 
-    try:
-        rows = Batches(spec, fetch_corpus(spec, app.coordinator))
-    except ConfigError as error:
-        notes.append(f"the token rows are believed, since the job's data is not here: {error}")
+    if data is None:
+        notes.append(f"the token rows are believed; pin them with --data and the coordinator's blob {spec.data.digest}")
         return None
+    rows = Batches(spec, read_corpus(spec, data.read_bytes()))
     return rows.hashes(bundle.commitment.message.step, *bundle.microbatches)
 
 

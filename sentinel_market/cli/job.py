@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.checkpoint import check_record, export_checkpoint, newest_checkpoint
 from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb
 from sentinel_market.cli.job_file import own_job_file
+from sentinel_market.cli.result import pull
+from sentinel_market.cli.tune import continue_
 from sentinel_market.errors import ConfigError, PeerGone
 
 if TYPE_CHECKING:
@@ -153,7 +154,7 @@ def post(app: App, name: str, path: Path) -> None:
     if app.dry_run:
         client.market.post_job(terms, uri)
         return
-    job_id, transaction = post_job(client, app.coordinator, spec, data, app.note)
+    job_id, transaction = post_job(client, app.coordinator, spec, [data], app.note)
     posted = client.market.job(job_id)  # perhaps by an earlier try, with the deadlines of then
     app.emit(
         {
@@ -386,27 +387,5 @@ def _step_text(step: Any) -> str:
     return "  ".join(parts)
 
 
-@verb(job, "pull", example="sentinel job pull 1 model/")
-@click.argument("job_id", metavar="JOB", type=int)
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
-@click.option("--manifest", help="Digest of the checkpoint's manifest (64 hex digits); by default the newest one's.")
-@click.option("--force", is_flag=True, help="Overwrite the model that is in DIR.")
-def pull(app: App, job_id: int, directory: Path, manifest: str | None, force: bool) -> None:
-    """Collect the model of a job: safetensors and a Hugging Face config. Every part is checked against its digest, and
-    the checkpoint against a step record that a quorum of the job's seats (as the chain names them) signed."""
-    found = job_or_fail(app, job_id)
-    client = app.coordinator
-    spec = client.spec(found.spec_digest)
-    if manifest is not None and (len(manifest) != 64 or set(manifest) - set("0123456789abcdef")):
-        raise ConfigError(f"--manifest {manifest!r} is not 64 lower-case hex digits")
-    if (directory / "model.safetensors").exists() and not force:
-        raise ConfigError(f"there is a model in {directory} already; name another folder, or --force to overwrite it")
-    digest, record = newest_checkpoint(client, job_id) if manifest is None else (manifest, None)
-    proof = "believed: --manifest names it and no record was asked for"
-    if record is not None:
-        proof = check_record(app, job_id, found.quorum, digest, client.get(record))
-    step, files = export_checkpoint(client, spec, job_id, digest, directory)
-    app.emit(
-        {"job_id": job_id, "step": step, "manifest": digest, "proof": proof, "files": [str(path) for path in files]},
-        f"the model after step {step} is in {directory} ({proof}):\n" + "\n".join(f"  {path}" for path in files),
-    )
+job.add_command(pull)
+job.add_command(continue_)

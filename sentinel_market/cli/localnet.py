@@ -1,4 +1,4 @@
-"""A local network as one thing: node, contracts, coordinator, network file. Used by ``net up`` and by the demo."""
+"""A local network as one thing: node, contracts, coordinator, network file. Used by ``net up`` and by ``tune``."""
 
 from __future__ import annotations
 

@@ -15,7 +15,10 @@ from sentinel_market.config import SETTINGS
 Nouns = dict[str, tuple[str, str]]
 """Name -> (module:command, one line of help)."""
 NOUNS: Final[Nouns] = {
+    "tune": ("sentinel_market.cli.tune:tune", "Train a public model on your data."),
     "demo": ("sentinel_market.demo.command:demo", "The whole market on this machine: train, cheat, catch, pay."),
+    "generate": ("sentinel_market.cli.result:generate", "Ask a trained model."),
+    "model": ("sentinel_market.cli.result:model", "Check a trained model; add a base model to this machine."),
     "net": ("sentinel_market.cli.net:net", "Start, stop and look at a local network."),
     "network": ("sentinel_market.cli.network:network", "Join a network, choose which one is used."),
     "deploy": ("sentinel_market.cli.deploy:deploy", "Put the contracts on any EVM chain."),

@@ -1,1 +1,7 @@
-"""What a submitter does: describe a job, price it, post it, follow it, collect its result."""
+"""Train a model from Python: ``Client.quote``, ``tune``, ``follow``, ``result``. See docs/train.md."""
+
+from sentinel_market.client.client import Client, Progress
+from sentinel_market.client.offer import Offer
+from sentinel_market.client.options import Options
+
+__all__ = ["Client", "Offer", "Options", "Progress"]

@@ -3,13 +3,12 @@ the checks, then the download of the weights, then the upload of the data, then 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.job_market import JobTerms
+from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.job_data import with_data
 from sentinel_market.data.prepare import Prepared, prepare
 from sentinel_market.domain.job_spec import JobSpec
@@ -18,6 +17,7 @@ from sentinel_market.errors import ConfigError, PeerGone, SentinelError
 from sentinel_market.models.architecture import max_seq_len
 from sentinel_market.models.base import has_weights, look_up, with_weights
 from sentinel_market.models.jobs import require_trainable
+from sentinel_market.result.answers import load_tokenizer
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 
 
@@ -27,10 +27,10 @@ def read_sources(spec: JobSpec) -> tuple[JobSpec, Prepared]:
     Raises ConfigError, also where the job pins other data, and HubUnreachable.
     """
     model, folder = look_up(spec.model)
-    given = spec.data
+    given, tokenizer = spec.data, load_tokenizer(folder)
     prepared = prepare(
         given.path,
-        _tokenizer(model.name, folder),
+        tokenizer,
         mapping=given.map,
         seq_len=model.seq_len,
         max_seq_len=max_seq_len(model),
@@ -43,20 +43,17 @@ def read_sources(spec: JobSpec) -> tuple[JobSpec, Prepared]:
             f"the job names the data {given.digest[:16]}, but {given.path} gives {prepared.corpus.digest[:16]}; "
             "remove the line data.digest, or use the data that it was made with"
         )
-    return with_data(replace(spec, model=model), prepared.corpus), prepared
-
-
-def _tokenizer(name: str, folder: Path) -> Any:
-    from transformers import AutoTokenizer
-
-    missing = ConfigError(f"{name} has no tokenizer that can be read; save one beside its config.json")
-    try:
-        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-    except Exception as error:  # transformers raises errors of many classes here
-        raise missing from error
-    if len(tokenizer) <= len(tokenizer.all_special_ids):  # without files it makes an empty one
-        raise missing
-    return tokenizer
+    if (largest := max(tokenizer.get_vocab().values())) >= model.vocab_size:
+        # Some tokenizers have such tokens and never use them, so it is the data that decides.
+        try:
+            Corpus.from_bytes(prepared.corpus.to_bytes(), seq_len=prepared.corpus.seq_len, vocab_size=model.vocab_size)
+        except ConfigError:
+            raise ConfigError(
+                f"the tokenizer of {model.name} has {largest + 1} tokens, and the model only {model.vocab_size}; "
+                "use the model's own tokenizer"
+            ) from None
+    data = replace(given, chat=prepared.chat, system=prepared.system)
+    return with_data(replace(spec, model=model, data=data), prepared.corpus), prepared
 
 
 def require_runnable(spec: JobSpec) -> None:
@@ -85,19 +82,23 @@ def with_base(spec: JobSpec) -> JobSpec:
 
 
 def post_job(
-    chain: ChainClient, coordinator: CoordinatorClient, spec: JobSpec, data: bytes, say: Callable[[str], None]
+    chain: ChainClient,
+    coordinator: CoordinatorClient,
+    spec: JobSpec,
+    files: Sequence[bytes],
+    say: Callable[[str], None],
 ) -> tuple[int, str]:
-    """Upload a job from ``with_base`` and its data, and pay its budget into the escrow. Returns the job's number and
+    """Upload a job from ``with_base`` and its files, and pay its budget into the escrow. Returns the job's number and
     the hash of the transaction. Raises UserError or PeerGone before any money moves."""
     params = chain.params.get()
     check_budget(spec, params.quote_params())
-    _upload(coordinator, spec, data)
+    _upload(coordinator, spec, files)
     terms = JobTerms.of(spec, now=chain.now(), params_version=params.version)
     receipt, job_id = chain.market.post_job(terms, spec_uri(coordinator.url, spec))
     assert job_id is not None, "a client with a key sends"
     # Until the job was posted, the uploads of strangers may have pushed these out.
     try:
-        _upload(coordinator, spec, data)
+        _upload(coordinator, spec, files)
     except SentinelError as error:
         say(f"job {job_id} is posted, but its files could not be handed in a second time: {error}")
     return job_id, receipt.hash
@@ -108,10 +109,11 @@ def spec_uri(coordinator: str, spec: JobSpec) -> str:
     return f"{coordinator}/specs/{spec.digest().hex()}"
 
 
-def _upload(coordinator: CoordinatorClient, spec: JobSpec, data: bytes) -> None:
+def _upload(coordinator: CoordinatorClient, spec: JobSpec, files: Sequence[bytes]) -> None:
     coordinator.put_spec(spec)
     try:
-        coordinator.put(data)
+        for file in files:
+            coordinator.put(file)
     except Refused as error:
         reason = str(error).rpartition(": ")[2]
-        raise ConfigError(f"the coordinator does not take the data ({reason}); train on less data") from None
+        raise ConfigError(f"the coordinator does not take a file of the job ({reason}); train on less data") from None

@@ -25,7 +25,7 @@ class Batches:
     def batch(self, step: int, microbatch: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Tokens, targets."""
         training, count = self._spec.training, len(self._corpus.train)
-        first = (step * training.microbatches + microbatch) * training.microbatch_size
+        first = self._spec.start.sequences + (step * training.microbatches + microbatch) * training.microbatch_size
         places = (divmod(first + row, count) for row in range(training.microbatch_size))
         return self._corpus.train.take([int(_order(self._spec.seed, number, count)[at]) for number, at in places])
 

@@ -5,14 +5,11 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-ATTACKS: dict[str, range] = {
-    "sign_flip": range(3),
-    "noise:direction=backward": range(1, 4),
-    "identity": range(3),
-}
-"""Attack -> stages of a four-stage job where it acts: a forward attack on 0-2, one on gradients on 1-3."""
-LAST_STEPS = 100
-"""An attack begins at least this many steps before the end."""
+ATTACKS: tuple[tuple[str, ...], ...] = (
+    ("sign_flip", "identity", "random_value", "scale", "zeros"),
+    ("ones:direction=backward", "random_value:direction=backward", "grad_sign_flip:consistent=0"),
+)
+"""For each of the two stages, attacks that spoil the result if nobody stops them."""
 
 
 @dataclass(frozen=True)
@@ -31,16 +28,14 @@ class Hostile:
 
 
 def draw_hostiles(seed: int, steps: int, replicas: int) -> tuple[Hostile, ...]:
-    """Three attacks, at most one a stage; replica and onset from the seed, one onset 0."""
+    """One for each stage. It works honestly at first, and begins in the first third of the run."""
     rng = random.Random(f"sentinel-demo-{seed}")
-    while True:
-        stages = {name: rng.choice(list(where)) for name, where in ATTACKS.items()}
-        if len(set(stages.values())) == len(stages):
-            break
-    first = rng.choice(sorted(ATTACKS))
-    latest = max(1, steps - LAST_STEPS)
-    found = []
-    for name in sorted(ATTACKS):
-        onset = 0 if name == first else rng.randint(min(20, latest), latest)
-        found.append(Hostile(stages[name] * replicas + rng.randrange(replicas), name, onset, rng.randrange(2**31)))
-    return tuple(found)
+    return tuple(
+        Hostile(
+            slot=stage * replicas + rng.randrange(replicas),
+            attack=rng.choice(attacks),
+            onset=rng.randint(steps // 6, steps // 3),
+            seed=rng.randrange(2**31),
+        )
+        for stage, attacks in enumerate(ATTACKS)
+    )

@@ -1,27 +1,20 @@
-"""After a run: is everything that it claims true on the chain? Then summary, report, model, and money back."""
+"""After a run: is everything that it claims true on the chain? Then summary, report, and money back."""
 
 from __future__ import annotations
 
 import json
 import shutil
 import time
-from pathlib import Path
 from statistics import median
 from typing import Any
 
-from rich import box
-from rich.console import Console
-from rich.table import Table
-
+from sentinel_market.cli.common import table, tokens, wrapped
+from sentinel_market.cli.local.market import LocalMarket
 from sentinel_market.demo.claim import Claim
-from sentinel_market.demo.market import LocalMarket
 from sentinel_market.demo.run import JobRun, evidence_dirs, verification_share
-from sentinel_market.demo.settings import TOKEN
-from sentinel_market.domain.amounts import format_amount
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.web.report import Curve, DistanceSeries, ReportExtras, write_report
 
-PROMPT = "def "
-SAMPLE_TOKENS = 200
 UNBOND_PATIENCE_SECONDS = 90.0
 
 
@@ -29,7 +22,7 @@ def detections(run: JobRun) -> list[tuple[int, float]]:
     """Steps from the first bad frame to the quarantine, and seconds from there to the ban on chain, of each hostile
     worker caught."""
     found = []
-    for hostile in run.cast.hostiles:
+    for hostile in run.hostiles:
         quarantined, executed = run.verdict(hostile.slot, "quarantined"), run.verdict(hostile.slot, "executed")
         if quarantined is not None and executed is not None:
             first = run.first_bad_step.get(hostile.slot, hostile.onset)
@@ -44,7 +37,7 @@ def summarize(
     Settled; pay is what the chain has paid out. ``clean``, ``unverified``: losses of the runs to compare with."""
     money, found = market.reader.escrow.money(run.job_id), detections(run)
     return {
-        "seed": run.settings.seed,
+        "seed": run.spec.seed,
         "steps": len(run.losses),
         "tokens_per_second": run.tokens_per_second,
         "verification_share": verification_share(run),
@@ -72,12 +65,12 @@ def summarize(
 
 
 def _worker(market: LocalMarket, run: JobRun, slot: int) -> dict[str, Any]:
-    name, hostile = run.cast.workers[slot], run.cast.attack_of(slot)
+    name, hostile = run.cast.workers[slot], run.attack_of(slot)
     quarantined, executed = run.verdict(slot, "quarantined"), run.verdict(slot, "executed")
     return {
         **_paid(market, run, name),
-        "stage": slot // run.settings.replicas,
-        "replica": slot % run.settings.replicas,
+        "stage": slot // run.spec.parallelism.replicas,
+        "replica": slot % run.spec.parallelism.replicas,
         "attack": hostile.attack if hostile else None,
         "quarantined_at_step": int(quarantined["step"]) if quarantined else None,
         "banned": run.banned[name],
@@ -98,13 +91,13 @@ def check(market: LocalMarket, run: JobRun, summary: dict[str, Any]) -> list[Cla
     reader, cast = market.reader, run.cast
     money = reader.escrow.money(run.job_id)
     claims = [
-        Claim(f"all {run.settings.steps} steps were trained", len(run.losses) == run.settings.steps),
+        Claim(f"all {run.spec.training.steps} steps were trained", len(run.losses) == run.spec.training.steps),
         Claim("the job is settled", reader.market.job(run.job_id).state == "settled"),
         Claim("budget = paid + refunded + fee", money.budget == money.paid + money.refunded + money.fee),
         Claim("everything promised is claimed", money.claimed == money.paid),
     ]
     for slot, name in enumerate(cast.workers):
-        hostile, row = cast.attack_of(slot), summary["workers"][slot]
+        hostile, row = run.attack_of(slot), summary["workers"][slot]
         slashed = int(row["stake_before"]) - int(row["stake_after"])
         if hostile is None:
             claims.append(Claim(f"{name} (honest) keeps its stake", not row["banned"] and slashed == 0))
@@ -123,9 +116,7 @@ def check(market: LocalMarket, run: JobRun, summary: dict[str, Any]) -> list[Cla
 def claim_and_unbond(market: LocalMarket, run: JobRun) -> list[str]:
     """`pay claim` for everybody, then `stake unbond --all`; returns complaints."""
     people = [run.cast.submitter, *run.cast.workers, *run.cast.verifiers]
-    verbs: list[tuple[str, tuple[str, ...]]] = [(name, ("pay", "claim", name)) for name in people]
-    verbs += [(name, ("stake", "unbond", name, "--all")) for name in people[1:]]
-    return _run_verbs(market, verbs)
+    return _all_run(market, people, "pay", "claim") + _all_run(market, people[1:], "stake", "unbond", "--all")
 
 
 def withdraw(market: LocalMarket, run: JobRun) -> list[str]:
@@ -135,35 +126,34 @@ def withdraw(market: LocalMarket, run: JobRun) -> list[str]:
     until = time.monotonic() + UNBOND_PATIENCE_SECONDS
     while matures and market.reader.now() < max(matures) and time.monotonic() < until:
         time.sleep(0.5)
-    complaints = _run_verbs(market, [(name, ("stake", "withdraw", name)) for name in people])
-    complaints += _run_verbs(market, [(name, ("pay", "claim", name)) for name in (run.cast.submitter, *people)])
+    complaints = _all_run(market, people, "stake", "withdraw")
+    owed = [name for name, one in market.people.items() if market.reader.vault.stake_of(one.account).credits]
+    complaints += _all_run(market, owed, "pay", "claim")
     for name in people:
         stake = market.reader.vault.stake_of(market.people[name].account)
         if stake.bonded or stake.unbonding or stake.credits:
             complaints.append(
-                f"{name} still has {format_amount(stake.bonded)} bonded, {format_amount(stake.unbonding)} unbonding, "
-                f"{format_amount(stake.credits)} credits"
+                f"{name} still has {show_amount(stake.bonded)} bonded, {show_amount(stake.unbonding)} unbonding, "
+                f"{show_amount(stake.credits)} credits"
             )
     return complaints
 
 
-def _run_verbs(market: LocalMarket, verbs: list[tuple[str, tuple[str, ...]]]) -> list[str]:
-    complaints = []
-    for name, arguments in verbs:
-        code, output = market.verb(name, *arguments)
-        if code != 0:
-            complaints.append(f"sentinel {' '.join(arguments)}: exit code {code}: {output.strip()[-300:]}")
-    return complaints
+def _all_run(market: LocalMarket, names: list[str], *verb: str) -> list[str]:
+    """Each of them runs the verb, all at once; returns complaints."""
+    children = [market.start_verb(name, f"{name}-money", (*verb, name)) for name in names]
+    for child in children:
+        child.process.join()
+    return [f"{one.name}: sentinel {' '.join(verb)}: {one.tail(2)}" for one in children if one.exit_code]
 
 
 # ---- files
 
 
-def write_files(market: LocalMarket, runs: dict[str, JobRun], summary: dict[str, Any], directory: Path) -> str:
-    """summary.json, model/, evidence/, report.html; returns the text sample. ``runs``: verified, clean, unverified."""
-    run = runs["verified"]
+def write_files(market: LocalMarket, runs: dict[str, JobRun], summary: dict[str, Any], sample: str) -> None:
+    """summary.json, evidence/, report.html. ``runs``: verified, clean, unverified."""
+    run, directory = runs["verified"], market.directory
     (directory / "summary.json").write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
-    sample = _export(market, run, directory / "model")
     for source in evidence_dirs(market, run):
         shutil.copytree(source, directory / "evidence" / source.name, dirs_exist_ok=True)
         if (source.parent / "weights").is_dir():  # over 2 GB they stay with the seat
@@ -176,32 +166,17 @@ def write_files(market: LocalMarket, runs: dict[str, JobRun], summary: dict[str,
         distances=_distances(market, run),
         ledger_rows=ledger,
         extras=ReportExtras(
-            title="Sentinel Market: the main job",
-            sample=PROMPT + sample,
-            links={"summary.json": "summary.json", "model": "model/config.json"},
+            title="Sentinel Market: the demo",
+            sample=sample,
+            links={"summary.json": "summary.json", "model": "model/README.md"},
         ),
     )
-    return sample
-
-
-def _export(market: LocalMarket, run: JobRun, directory: Path) -> str:
-    """`job pull`, then a sample of the pulled model."""
-    from sentinel_market.data.export import read_export
-    from sentinel_market.models.generate import sample
-
-    code, output = market.verb(run.cast.submitter, "job", "pull", str(run.job_id), str(directory))
-    if code != 0:
-        raise RuntimeError(f"job pull failed: {output}")
-    config = run.spec.model
-    flats = read_export(directory, config, run.settings.stages)
-    tokens = sample(config, flats, list(PROMPT.encode()), SAMPLE_TOKENS, 0.8, run.settings.seed)
-    return bytes(tokens).decode("utf-8", errors="replace")
 
 
 def _distances(market: LocalMarket, run: JobRun) -> list[DistanceSeries]:
     """For each convict the metric that crossed its fence farthest, over its last frames."""
     found = []
-    for hostile in run.cast.hostiles:
+    for hostile in run.hostiles:
         verdict = run.verdict(hostile.slot, "quarantined")
         if verdict is None:
             continue
@@ -220,8 +195,8 @@ def _distances(market: LocalMarket, run: JobRun) -> list[DistanceSeries]:
         found.append(
             DistanceSeries(
                 worker=market.people[run.cast.workers[hostile.slot]].account,
-                stage=hostile.slot // run.settings.replicas,
-                replica=hostile.slot % run.settings.replicas,
+                stage=hostile.slot // run.spec.parallelism.replicas,
+                replica=hostile.slot % run.spec.parallelism.replicas,
                 metric=metric,
                 points=[(step, value / 1e6) for step, value, _, _ in points],
                 fence=[(step, fence / 1e6) for step, fence in fences if fence is not None],
@@ -243,53 +218,18 @@ def _excess(points: list[tuple[int, int, int | None, int | None]]) -> float:
 # ---- the table
 
 
-def print_table(console: Console, run: JobRun, summary: dict[str, Any]) -> None:
-    """Who did what: one narrow row each, then the reasons of the bans in full lines."""
-    title = f"Job {run.job_id}: who did what (stakes and pay in tokens)"
-    table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=0)
-    for name in ("who", "stage", "attack", "quarantined", "banned"):
-        table.add_column(name, no_wrap=True)
-    for name in ("stake", "after", "pay"):
-        table.add_column(name, justify="right", no_wrap=True)
-    for slot, row in enumerate(summary["workers"]):
-        table.add_row(
-            f"worker {slot}",
-            str(row["stage"]),
-            row["attack"] or "",
-            _step(row["quarantined_at_step"]),
-            _step(row["banned_at_step"]) if row["banned"] else "",
-            _tokens(row["stake_before"], 0),
-            _tokens(row["stake_after"], 0),
-            _tokens(row["paid"]),
-        )
-    for index, row in enumerate(summary["verifiers"]):
-        name = run.cast.verifiers[index]
-        before, after = (_tokens(stakes[name], 0) for stakes in (run.stake_before, run.stake_after))
-        table.add_row(f"verifier {index}", "", "", "", "", before, after, _tokens(row["paid"]))
-    console.print(table)
+def who_did_what(run: JobRun, summary: dict[str, Any]) -> str:
+    """Who was caught and why, and everybody's money, within 80 columns."""
+    lines, rows = [], []
     for slot, row in enumerate(summary["workers"]):
         if row["reason"]:
-            console.print(f"worker {slot}: {row['reason']}", highlight=False, markup=False, soft_wrap=True)
-    job = summary["job"]
-    console.print(
-        f"budget {_tokens(job['budget'])} = paid {_tokens(job['paid'])} + refunded {_tokens(job['refunded'])} + "
-        f"fee {_tokens(job['fee'])} tokens",
-        highlight=False,
-        soft_wrap=True,
-    )
-    found = detections(run)
-    if found:
-        console.print(
-            f"median {median(steps for steps, _ in found):g} steps from first bad frame to quarantine, "
-            f"at most {max(seconds for _, seconds in found):.1f} s from there to the ban",
-            highlight=False,
-            soft_wrap=True,
-        )
-
-
-def _step(value: int | None) -> str:
-    return "" if value is None else f"step {value}"
-
-
-def _tokens(value: object, decimals: int = 3) -> str:
-    return f"{int(str(value)) / TOKEN:,.{decimals}f}"
+            lines.append(wrapped(f"Worker {slot} was caught in step {row['quarantined_at_step']}. {row['reason']}"))
+    people = zip((*run.cast.workers, *run.cast.verifiers), (*summary["workers"], *summary["verifiers"]), strict=True)
+    for name, row in people:
+        attack = (row.get("attack") or "").partition(":")[0]
+        amounts = (run.stake_before[name], run.stake_after[name], int(row["paid"]))
+        rows.append((name.replace("-", " "), attack, "yes" * run.banned[name], *map(show_amount, amounts)))
+    money = {name: int(summary["job"][name]) for name in ("budget", "paid", "refunded", "fee")}
+    parts = " + ".join(f"{tokens(money[name])} {name}" for name in ("paid", "refunded", "fee"))
+    lines += ["", table(("WHO", "CHEAT", "BANNED", "STAKE BEFORE", "STAKE AFTER", "PAY"), rows), ""]
+    return "\n".join([*lines, f"The budget of {show_amount(money['budget'])} = {parts}."])

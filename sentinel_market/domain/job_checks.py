@@ -19,7 +19,9 @@ MIB: Final = 1 << 20
 MAX_EVIDENCE_BYTES: Final = 480 * MIB
 """Of all tensors that a seat shows the others when it accuses. The coordinator stores little more in one piece."""
 MAX_UPDATE_BYTES: Final = 2000 * MIB
-"""Of all tensors in one answer: no protobuf message has more than 2 GiB."""
+"""Of all tensors that prove a false update: no protobuf message and no bundle has more than 2 GiB."""
+MAX_CHECKPOINT_BYTES: Final = 12 * 1024 * MIB
+"""Of all checkpoints of a job: three quarters of what a coordinator stores."""
 _HEX_32: Final = re.compile(r"[0-9a-f]{64}")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._ -]{0,63}")
 
@@ -67,13 +69,18 @@ def _digest_problems(flat: Mapping[str, Any]) -> Iterator[str]:
         digest = flat.get(key)
         if digest and not _HEX_32.fullmatch(digest):
             yield f"{key} = {quoted(digest)} must be 64 lower-case hex digits"
+    if any(value for key, value in flat.items() if key.startswith("start.")):
+        for key in ("start.weights", "start.states"):
+            hashes = flat.get(key, "").split()
+            if len(hashes) != flat.get("parallelism.stages") or not all(map(_HEX_32.fullmatch, hashes)):
+                yield f"{key} must have one hash for each stage; a job that continues another keeps its stages"
 
 
 def _run_problems(flat: Mapping[str, Any]) -> Iterator[str]:
     steps = flat.get("training.steps")
     if steps is not None:
-        for key in ("training.warmup_steps", "training.epoch_steps"):
-            if flat.get(key, 0) > steps:
+        for key, done in (("training.warmup_steps", flat.get("start.steps", 0)), ("training.epoch_steps", 0)):
+            if flat.get(key, 0) > done + steps:
                 yield f"{key} = {flat[key]} is more than training.steps = {steps}"
     peak, least = flat.get("training.learning_rate"), flat.get("training.min_learning_rate")
     if peak and least and Decimal(least) > Decimal(peak):
@@ -107,12 +114,14 @@ def _verification_problems(flat: Mapping[str, Any]) -> Iterator[str]:
 
 
 def too_large(model: ModelSection, training: TrainingSection, parallelism: ParallelismSection) -> Iterator[str]:
-    """What the wire cannot carry: the largest stage, or beside it the activations of a microbatch."""
+    """What cannot travel or be stored: the largest stage, the activations of a microbatch, the checkpoints."""
     stages, batch = parallelism.stages, training.microbatch_size
     weights = 4 * model.trained_in_stage(stages)
-    activations = 4 * batch * model.seq_len * model.dim
-    # A false sum is shown beside the weights. An update is shown with two moments a weight and the sum of each replica.
-    most = min(MAX_EVIDENCE_BYTES // 2, MAX_UPDATE_BYTES // (parallelism.replicas + 2))
+    activations = 4 * batch * model.seq_len * (model.dim if stages > 1 else 2)  # in one stage: int64 ids
+    checkpoints = -(-training.steps // training.epoch_steps)
+    checkpoint = 3 * 4 * min(model.trained_in_stage(1), stages * model.trained_in_stage(stages))  # with two moments
+    # A false sum is shown beside the weights. A false update needs old and new weights, two moments and all sums.
+    most = min(MAX_EVIDENCE_BYTES // 2, MAX_UPDATE_BYTES // (parallelism.replicas + 4))
     # A bundle has the input of a pass, the incoming gradient, the answer, a replay's and a recompute's.
     room = (MAX_EVIDENCE_BYTES - weights) // 5
     if weights > most:
@@ -124,6 +133,13 @@ def too_large(model: ModelSection, training: TrainingSection, parallelism: Paral
         yield (
             f"training.microbatch_size = {batch}: a microbatch has {activations // MIB} MiB of activations, and "
             f"{room // MIB} can travel as evidence; take fewer or shorter sequences, or more stages"
+        )
+    elif checkpoints * checkpoint > MAX_CHECKPOINT_BYTES:
+        fit = MAX_CHECKPOINT_BYTES // checkpoint
+        way = f"set it to {-(-training.steps // fit)} or more" if fit else "take LoRA or a smaller model"
+        yield (
+            f"training.epoch_steps = {training.epoch_steps}: the checkpoints have {checkpoints * checkpoint // MIB} "
+            f"MiB, and {MAX_CHECKPOINT_BYTES // MIB} can be stored; {way}"
         )
 
 

@@ -38,10 +38,11 @@ def text(doc: str, default: Any = MISSING, example: str | None = None) -> Any:
     return field(default=default, metadata={"kind": "text", "doc": doc, "example": example, "high": 1024})
 
 
-def generated(doc: str, default: str | int | bool, high: int = 64) -> Any:
+def generated(doc: str, default: str | int | bool, high: int = 64, *, printable: bool = True) -> Any:
     """Filled in when the job is posted. ``high``: the largest number, or the most characters."""
     kind = {str: "text", int: "int", bool: "flag"}[type(default)]
-    return field(default=default, metadata={"kind": kind, "doc": doc, "low": 0, "high": high, "generated": True})
+    metadata = {"kind": kind, "doc": doc, "low": 0, "high": high, "generated": True, "printable": printable}
+    return field(default=default, metadata=metadata)
 
 
 # ----------------------------------------------------------------------------------------------------------
@@ -68,7 +69,8 @@ class ModelSection:
 
     def trained_in_stage(self, stages: int) -> int:
         """Trained parameters of the largest of so many stages, roughly: ``models.layout`` has the exact number."""
-        tables = 0 if self.method == "lora" else 2 if stages == 1 else 1
+        tied = '"tie_word_embeddings": true' in self.architecture  # one table, which is frozen in several stages
+        tables = 0 if self.method == "lora" else (2 if stages == 1 else 1) - tied
         return -(-self.num_layers // stages) * self.layer_trained + tables * self.vocab_size * self.dim
 
 
@@ -82,6 +84,8 @@ class DataSection:
     validation_ppm: int = integer("share that is split off, in parts per million", 1, 500_000, 50_000)
     digest: str = generated("BLAKE3 of the file of tokens, 64 hex digits", "")
     packed: bool = generated("whether a sequence may hold several documents", False)
+    chat: bool = generated("whether the examples went through the chat template", False)
+    system: str = generated("the system message that most chats share", "", 32_768, printable=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -154,6 +158,17 @@ class MarketSection:
     planned_seconds: int = integer("seconds the run is meant to take; caps the pay rate", 1, 7_776_000, 3600)
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StartSection:
+    """The checkpoint of another job that this one continues. The steps of each job are numbered from 0."""
+
+    job: int = generated("the job that made the checkpoint; 0 for none", 0, 2**63 - 1)
+    steps: int = generated("optimizer steps that are done, over all earlier jobs", 0, 2**40)
+    sequences: int = generated("sequences of the data that those steps have read", 0, 2**63 - 1)
+    weights: str = generated("the hash of each stage's weights, with spaces between", "", 65 * 128)
+    states: str = generated("the same of each stage's optimizer state", "", 65 * 128)
+
+
 SECTIONS: Final[Mapping[str, type[Any]]] = {
     "model": ModelSection,
     "data": DataSection,
@@ -162,4 +177,5 @@ SECTIONS: Final[Mapping[str, type[Any]]] = {
     "seats": SeatsSection,
     "verification": VerificationSection,
     "market": MarketSection,
+    "start": StartSection,
 }

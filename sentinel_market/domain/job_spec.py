@@ -31,6 +31,7 @@ from sentinel_market.domain.job_settings import (
     ModelSection,
     ParallelismSection,
     SeatsSection,
+    StartSection,
     TrainingSection,
     VerificationSection,
     integer,
@@ -56,6 +57,7 @@ class JobSpec:
     seats: SeatsSection
     verification: VerificationSection
     market: MarketSection
+    start: StartSection = dataclasses.field(default_factory=StartSection)
 
     def canonical_json(self) -> bytes:
         """UTF-8 JSON: sorted keys, no spaces, amounts as decimal strings of base units."""
@@ -164,7 +166,7 @@ class _Reader:
         if kind == "text":
             if not isinstance(raw, str):
                 raise ValueError(f"{quoted(raw)} must be a text in quotes")
-            if len(raw) > meta["high"] or not raw.isprintable():
+            if len(raw) > meta["high"] or (meta.get("printable", True) and not raw.isprintable()):
                 raise ValueError(f"must be at most {meta['high']} printable characters")
             return raw
         if kind == "real":
@@ -282,11 +284,9 @@ def template(**overrides: Any) -> str:
     ]
     lines += [_template_line(row, left, "") for row in fields_of(JobSpec)]
     for key, cls in SECTIONS.items():
-        lines += [
-            "",
-            f"[{key}]" + ("  # amounts are decimal strings of whole tokens" if key == "market" else ""),
-        ]
         rows = [row for row in fields_of(cls) if not row.get("generated") or f"{key}__{row['name']}" in left]
+        if rows:
+            lines += ["", f"[{key}]" + ("  # amounts are decimal strings of whole tokens" if key == "market" else "")]
         lines += [_template_line(row, left, f"{key}__") for row in rows]
     if left:
         raise KeyError(f"no such setting: {', '.join(sorted(left))}")

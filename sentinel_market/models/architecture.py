@@ -144,7 +144,12 @@ def _configuration(settings: Mapping[str, Any]) -> Any:
     except Exception as error:
         raise _not_built(error) from error
     rotary = json.dumps(getattr(config, "rope_parameters", None))
+    queries = config.num_attention_heads
+    keys, width = getattr(config, "num_key_value_heads", queries), getattr(config, "head_dim", None)
+    if min(keys, queries) < 1 or queries % keys:
+        raise ConfigError(f"the model has {keys} key heads for {queries} query heads; one must divide the other")
     for found, what in (
+        (rotary != "null" and (width or config.hidden_size // queries) % 2, "rotary positions on heads of odd width"),
         (settings.get("quantization_config"), "quantized weights"),
         (settings.get("use_bidirectional_attention"), "attention in both directions"),
         (settings.get("add_cross_attention"), "cross attention"),

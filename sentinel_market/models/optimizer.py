@@ -1,8 +1,8 @@
 """AdamW as specified: the same bits from every IEEE machine and every number of threads.
 
 Order of operations on fp32 buffers, one rounding an operation (no fused multiply-add, no foreach, no fused kernel);
-scalars are computed in double and rounded once to fp32 where they meet a tensor. With t = step + 1 and
-lr = learning_rate_at(step):
+scalars are computed in double and rounded once to fp32 where they meet a tensor. With
+t = steps_before + step + 1 and lr = learning_rate_at(step):
 
 1. m <- m * beta1                    m <- m + grad * (1 - beta1)
 2. v <- v * beta2                    v <- v + (grad * grad) * (1 - beta2)
@@ -24,6 +24,9 @@ from torch import Tensor
 
 from sentinel_market.models.layout import ALIGNMENT, ParamSpec
 
+_CHUNK = 1 << 17
+"""Elements that are updated at once: no temporary is as large as a stage."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class AdamWConfig:
@@ -33,6 +36,8 @@ class AdamWConfig:
     min_learning_rate: float
     warmup_steps: int
     total_steps: int
+    steps_before: int = 0
+    """Done by the jobs that this one continues. They count in ``warmup_steps`` and ``total_steps``."""
     beta1: float = 0.9
     beta2: float = 0.95
     eps: float = 1e-8
@@ -49,6 +54,8 @@ class AdamWConfig:
             problems.append(f"total_steps is {self.total_steps}; it must be at least 1")
         if not 0 <= self.warmup_steps <= self.total_steps:
             problems.append(f"warmup_steps is {self.warmup_steps}; it must lie in 0..total_steps")
+        if not 0 <= self.steps_before <= max(self.total_steps, 0):
+            problems.append(f"steps_before is {self.steps_before}; it must lie in 0..total_steps")
         for name, beta in (("beta1", self.beta1), ("beta2", self.beta2)):
             if not 0 <= beta < 1:
                 problems.append(f"{name} is {beta}; it must lie in 0 <= {name} < 1")
@@ -60,6 +67,7 @@ class AdamWConfig:
 
     def learning_rate_at(self, step: int) -> float:
         """Linear warm-up to ``learning_rate``, then a cosine to ``min_learning_rate`` at the last step, then flat."""
+        step += self.steps_before
         if step < self.warmup_steps:
             return round(self.learning_rate * (step + 1) / self.warmup_steps, 12)
         last = self.total_steps - 1
@@ -95,14 +103,16 @@ def step_(
 ) -> None:
     """Update ``weights``, ``m`` and ``v`` (fp32 [N]) in place by ``grad`` (fp32 [N], not changed)."""
     lr = config.learning_rate_at(step)
-    correction1 = 1.0 - _power(config.beta1, step + 1)
-    correction2 = 1.0 - _power(config.beta2, step + 1)
-    m.mul_(config.beta1).add_(grad * (1.0 - config.beta1))
-    v.mul_(config.beta2).add_((grad * grad).mul_(1.0 - config.beta2))
-    if config.weight_decay:
-        weights.sub_((weights * decay_mask).mul_(lr * config.weight_decay))
-    denominator = v / correction2
-    # Not torch's own: on some processors it is off by one in the last place.
-    np.sqrt(denominator.numpy(), out=denominator.numpy())
-    denominator.add_(config.eps)
-    weights.sub_((m / denominator).mul_(lr / correction1))
+    correction1 = 1.0 - _power(config.beta1, config.steps_before + step + 1)
+    correction2 = 1.0 - _power(config.beta2, config.steps_before + step + 1)
+    for first in range(0, len(weights), _CHUNK):
+        w, g, mean, square, mask = (one[first : first + _CHUNK] for one in (weights, grad, m, v, decay_mask))
+        mean.mul_(config.beta1).add_(g * (1.0 - config.beta1))
+        square.mul_(config.beta2).add_((g * g).mul_(1.0 - config.beta2))
+        if config.weight_decay:
+            w.sub_((w * mask).mul_(lr * config.weight_decay))
+        denominator = square / correction2
+        # Not torch's own: on some processors it is off by one in the last place.
+        np.sqrt(denominator.numpy(), out=denominator.numpy())
+        denominator.add_(config.eps)
+        w.sub_((mean / denominator).mul_(lr / correction1))

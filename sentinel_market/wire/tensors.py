@@ -17,6 +17,8 @@ import torch
 
 from sentinel_market.errors import ProtocolError
 
+Data = bytes | memoryview
+
 MAGIC = b"SNT1"
 HEADER_BYTES = 64
 MAX_DIMENSIONS = 7
@@ -61,7 +63,7 @@ def _pieces(tensor: torch.Tensor) -> tuple[bytes, memoryview]:
 
 
 def decode(
-    data: bytes,
+    data: Data,
     *,
     shape: Sequence[int] | None = None,
     dtype: torch.dtype | None = None,

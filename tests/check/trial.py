@@ -39,7 +39,7 @@ from sentinel_market.check import (
 )
 from sentinel_market.check.audit import spot_check_share_ppm
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.layout import FINAL_NORM, LM_HEAD
+from sentinel_market.models.layout import table_names
 from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
 from sentinel_market.models.stage import Stage
 
@@ -185,7 +185,7 @@ class Trial:
         loss = outputs[-1].mean()
         loss.backward()
         last = self.stages[-1]
-        head = last._weights[LM_HEAD].detach()[targets] * last._weights[FINAL_NORM].detach()
+        head = last.weight(table_names(self.config)[1]).detach()[targets] * last.weight("model.norm.weight").detach()
         incoming = None
         for s in range(NUM_STAGES - 1, 0, -1):
             if s < NUM_STAGES - 1:

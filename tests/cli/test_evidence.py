@@ -12,11 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from sentinel_market.check import BACKWARD, FORWARD, Verdict, VerdictKind
 from sentinel_market.check.history import Event
+from sentinel_market.data.batches import Batches
+from sentinel_market.data.corpus import Corpus, Sequences
+from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.evidence import Happened, pack, write_bundle, write_gradient_bundle
 from sentinel_market.evidence.update import write_update_bundle
 from tests.cli.test_cli import Cli
@@ -141,59 +145,42 @@ def test_pins(sentinel: Cli, bundle: Path) -> None:
     assert "is not an address" in sentinel("evidence", "replay", bundle, "--signer", "bob", code=2).output
 
 
+ROWS = Sequences(*torch.randint(32, (2, 40, 8), dtype=torch.int32, generator=torch.Generator().manual_seed(0)))
+CORPUS = Corpus(ROWS, ROWS)
+
+
 def job_toml(**changes: object) -> str:
-    values: dict[str, object] = {
-        "model__dim": CONFIG.dim,
-        "model__num_layers": CONFIG.num_layers,
-        "model__num_heads": CONFIG.num_heads,
-        "model__num_kv_heads": CONFIG.num_kv_heads,
-        "model__ffn_dim": CONFIG.ffn_dim,
-        "model__vocab_size": CONFIG.vocab_size,
-        "model__seq_len": CONFIG.seq_len,
-        "parallelism__stages": NUM_STAGES,
-        "parallelism__replicas": NUM_REPLICAS,
-        **changes,
-    }
-    return job_file(**values)
+    return job_file(
+        CONFIG, CORPUS, **{"parallelism__stages": NUM_STAGES, "parallelism__replicas": NUM_REPLICAS, **changes}
+    )
 
 
 def test_a_job_file_pins_the_job_and_the_data_its_rows(
     sentinel: Cli, world: World, bundle: Path, tmp_path: Path
 ) -> None:
-    import numpy as np
-
-    from sentinel_market.data.corpus import batch, load_corpus
-
-    np.save(tmp_path / "ids.npy", np.random.default_rng(0).integers(0, 32, 4_000).astype(np.uint8))
-    data = {
-        "data__kind": "tokens",
-        "data__tokenizer": "none",
-        "data__path": str(tmp_path / "ids.npy"),
-        "training__microbatch_size": 2,
-    }
+    data, tokens = {"training__microbatch_size": 2}, tmp_path / "tokens"
+    tokens.write_bytes(CORPUS.to_bytes())
     job = tmp_path / "job.toml"
     job.write_text(job_toml(**data))
     found = sentinel.json("evidence", "replay", bundle, "--job", job)
     assert {"layout", "model", "tolerance", "policy"} <= {c["name"] for c in found["checks"]}
-    for key, value in (("model__ffn_dim", 32), ("parallelism__replicas", 3), ("verification__audit_ppm", 20_000)):
+    for key, value in (("model__name", "other"), ("parallelism__replicas", 3), ("verification__audit_ppm", 20_000)):
         job.write_text(job_toml(**data, **{key: value}))
         assert "inadmissible" in sentinel.json("evidence", "replay", bundle, "--job", job, code=6)["reason"]
     job.write_text(job_toml(**data))
     first = tmp_path / "first stage"
     write_bundle(first, world.bundle(0, FORWARD, lambda t: -t))
-    found = sentinel.json("evidence", "replay", first, "--job", job, code=6)
+    found = sentinel.json("evidence", "replay", first, "--job", job, "--data", tokens, code=6)
     assert "chain of input" in found["reason"], "these rows are not the data's"
-    corpus = load_corpus("tokens", tmp_path / "ids.npy", vocab_size=32, seq_len=8)
-    rows = batch(corpus.train, seed=0, step=STEP, microbatch=MICROBATCH, batch_size=2, seq_len=8)
+    rows = Batches(parse_job(job.read_text()), CORPUS).batch(STEP, MICROBATCH)
     for stage in (0, NUM_STAGES - 1):
         directory = tmp_path / f"from the data {stage}"
         write_bundle(directory, make_world(rows).bundle(stage, BACKWARD, lambda t: -t))
-        found = sentinel.json("evidence", "replay", directory, "--job", job)
+        found = sentinel.json("evidence", "replay", directory, "--job", job, "--data", tokens)
         assert "rows that the job's data gives" in str(found["checks"]), "now they are"
         assert "believed" not in str(found["checks"])
-    job.write_text(job_toml(**{**data, "data__path": str(tmp_path / "gone.npy")}))
     found = sentinel.json("evidence", "replay", first, "--job", job)
-    assert any("rows are believed" in note and "gone.npy" in note for note in found["notes"])
+    assert any("rows are believed" in note and CORPUS.digest in note for note in found["notes"])
     assert "cannot read the job file" in sentinel("evidence", "replay", bundle, "--job", tmp_path / "no", code=2).output
 
 

@@ -24,7 +24,6 @@ from tests.support.models import job_file
 pytestmark = pytest.mark.chain
 SPEC = parse_job(
     job_file(
-        model__num_layers=2,
         parallelism__stages=2,
         parallelism__replicas=1,
         market__budget="100",

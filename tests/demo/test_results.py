@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from sentinel_market.demo.settings import DemoSettings, job_toml
 
 from sentinel_market.demo.plan import Hostile
 from sentinel_market.demo.results import check, detections
 from sentinel_market.demo.run import Cast, JobRun, verification_share
-from sentinel_market.demo.settings import DemoSettings, job_toml
 from sentinel_market.domain.job_spec import parse_job
 
 SETTINGS = DemoSettings(steps=2, stages=1, replicas=2)

@@ -23,7 +23,7 @@ from sentinel_market.domain.job_settings import SECTIONS
 from sentinel_market.domain.job_spec import MAX_SPEC_BYTES, JobSpec, fields_of, parse_job, template
 from sentinel_market.errors import JobSpecError
 from sentinel_market.evidence.gradient import MAX_BUNDLE_BYTES
-from sentinel_market.models.jobs import frame_shapes
+from tests.support.models import job_file
 from verifier.links.message_sizes import SEAT_MESSAGE_BYTES
 
 
@@ -34,7 +34,7 @@ def problems(text: str) -> list[str]:
 
 
 def test_template_parses_and_round_trips() -> None:
-    spec = parse_job(template(name="mine", training__steps=50, market__budget="80"))
+    spec = parse_job(job_file(name="mine", training__steps=50, market__budget="80"))
     assert (spec.name, spec.training.steps, spec.market.budget) == ("mine", 50, 80 * 10**18)
     assert spec.training.learning_rate == "0.003"
     again = JobSpec.from_canonical(spec.canonical_json())
@@ -44,11 +44,11 @@ def test_template_parses_and_round_trips() -> None:
 
 def test_template_refuses_unknown_overrides() -> None:
     with pytest.raises(KeyError, match="training__step"):
-        template(training__step=3)
+        job_file(training__step=3)
 
 
 def test_every_setting_changes_the_digest() -> None:
-    base = parse_job(template())
+    base = parse_job(job_file())
     seen = {base.digest()}
     for key, cls in SECTIONS.items():
         for item in dataclasses.fields(cls):
@@ -61,17 +61,16 @@ def test_every_setting_changes_the_digest() -> None:
 
 def test_all_problems_are_reported_at_once() -> None:
     text = (
-        template(model__num_heads=3, model__tie_embeddings=True, parallelism__stages=9, parallelism__replicas=0)
+        job_file(model__method="qlora", parallelism__stages=9, parallelism__replicas=0)
         .replace('policy = "screen+confirm+audit"', 'policy = "papr"\nauditppm = 3')
         .replace('aggregation = "mean"', 'aggregation = "median"')
         .replace('budget = "500"', "budget = 5")
         .replace("quorum = 2", "quorum = 4")
-        .replace("num_kv_heads = 2", 'dtype = "bf16"\nnum_kv_heads = 2')
+        .replace("lora_rank = 16", 'dtype = "bf16"\nlora_rank = 16')
     )
     found = "\n".join(problems(text))
     for part in (
-        "model.num_heads = 3 does not divide model.dim = 64",
-        "tie_embeddings = true is not built yet",
+        "model.method = 'qlora' is not known; available: lora, full",
         "parallelism.stages = 9 is more than model.num_layers = 4",
         "parallelism.replicas: 0 must be from 1",
         "verification.auditppm is not a setting; did you mean audit_ppm?",
@@ -89,20 +88,14 @@ def test_all_problems_are_reported_at_once() -> None:
     [
         ("seed = 0", "seed = -1", "seed: -1 must be from 0"),
         ("seed = 0", "seed = true", "seed: True must be a whole number"),
-        ("seed = 0", 'device = "cuda"\nseed = 0', "CUDA is not built yet"),
+        ("seed = 0", 'device = "cuda"\nseed = 0', "chooses its own, with --device"),
         ("learning_rate = 0.003", "learning_rate = nan", "not a finite number"),
         ("learning_rate = 0.003", "learning_rate = 1e-400", "too many digits"),
         ("learning_rate = 0.003", "learning_rate = [1]", "must be a number"),
         ("min_learning_rate = 0", "min_learning_rate = 1", "is above training.learning_rate"),
-        ("dim = 64", "dim = 12", "must be even"),
-        ("num_kv_heads = 2", "num_kv_heads = 3", "does not divide model.num_heads"),
-        ("vocab_size = 256", "vocab_size = 255", "below the 256"),
+        ('digest = ""', 'digest = "../x"', "model.digest = '../x' must be 64 lower-case hex digits"),
         ("epoch_steps = 50", "epoch_steps = 601", "more than training.steps"),
         ("quorum = 2", "quorum = 1", "must be more than half"),
-        ('kind = "stdlib"', 'kind = "jsnl"', "did you mean jsonl?"),
-        ('kind = "stdlib"', 'kind = "text"', "data.path is missing"),
-        ('path = ""', 'path = "/x"', "has no meaning"),
-        ('tokenizer = "bytes"', 'tokenizer = "bpe"', "available for kind stdlib: bytes"),
         ('budget = "500"', 'budget = "1e3"', "is not an amount"),
         ('budget = "500"', 'budget = "0"', "market.budget must be above 0"),
         ('budget = "500"', 'budget = "0.0000000000000000001"', "finer than one base unit"),
@@ -111,7 +104,7 @@ def test_all_problems_are_reported_at_once() -> None:
         ("[model]", "[modell]", "modell is not a setting; did you mean model?"),
         ("[model]", "[[model]]", "model must be a table"),
         ("[model]", "[model", "not TOML"),
-        ('name = "standard-library"', 'name = "a/b"', "name: 'a/b' must be"),
+        ('name = "my-model"', 'name = "a/b"', "name: 'a/b' must be"),
         ("planned_seconds = 3600", "planned_seconds = 7776001", "planned_seconds: 7776001 must be from 1 to 7776000"),
         ("steps = 600", "steps = 1000001", "training.steps: 1000001 must be from 1 to 1000000"),
         ("replicas = 3", "replicas = 257", "parallelism.replicas: 257 must be from 1 to 256"),
@@ -119,7 +112,7 @@ def test_all_problems_are_reported_at_once() -> None:
     ],
 )
 def test_bad_settings_are_named(old: str, new: str, expected: str) -> None:
-    text = template()
+    text = job_file()
     assert old in text
     assert expected in "\n".join(problems(text.replace(old, new, 1)))
 
@@ -127,9 +120,8 @@ def test_bad_settings_are_named(old: str, new: str, expected: str) -> None:
 BILLION = {
     "model__dim": 2048,
     "model__num_layers": 16,
-    "model__num_heads": 16,
-    "model__num_kv_heads": 16,
-    "model__ffn_dim": 7168,
+    "model__layer_weights": 2048 * (4 * 2048 + 3 * 7168),
+    "model__layer_trained": 2048 * (4 * 2048 + 3 * 7168),
     "model__seq_len": 1024,
     "parallelism__stages": 16,
     "training__microbatch_size": 6,
@@ -138,19 +130,19 @@ BILLION = {
 
 
 def test_a_job_of_too_many_is_refused() -> None:
-    text = template(model__num_layers=64, parallelism__stages=64, parallelism__replicas=22)
+    text = job_file(model__num_layers=64, parallelism__stages=64, parallelism__replicas=22)
     assert problems(text) == ["stages x replicas x seats.num = 4224 is more than 4096: lower one of them"]
 
 
 def test_a_model_that_cannot_travel_is_refused() -> None:
-    whole = 4 * frame_shapes(parse_job(template(**BILLION))).largest_stage // MIB
-    assert problems(template(**{**BILLION, "parallelism__stages": 4})) == [
+    whole = 4 * parse_job(job_file(**BILLION)).model.trained_in_stage(16) // MIB
+    assert problems(job_file(**{**BILLION, "parallelism__stages": 4})) == [
         "parallelism.stages = 4: the largest stage has 930 MiB of weights, and 240 can travel; take more stages, fewer "
         "replicas or a smaller model"
     ]
-    [problem] = problems(template(**BILLION, parallelism__replicas=7))
+    [problem] = problems(job_file(**BILLION, parallelism__replicas=7))
     assert f"has {whole} MiB of weights, and 222 can travel" in problem
-    [problem] = problems(template(**{**BILLION, "training__microbatch_size": 7}))
+    [problem] = problems(job_file(**{**BILLION, "training__microbatch_size": 7}))
     assert problem.startswith("training.microbatch_size = 7: a microbatch has 56 MiB of activations, and 49 can travel")
 
 
@@ -165,16 +157,16 @@ def test_a_huge_file_is_refused() -> None:
 
 
 def test_policy_without_audits_needs_no_shares() -> None:
-    lines = [line for line in template().splitlines() if "audit_ppm" not in line]
+    lines = [line for line in job_file().splitlines() if "audit_ppm" not in line]
     spec = parse_job("\n".join(lines).replace("screen+confirm+audit", "none", 1))
     assert (spec.verification.audit_ppm, spec.audit_ppm(0)) == (0, 0)
     with pytest.raises(JobSpecError, match="papr"):
-        parse_job(template().replace("screen+confirm+audit", "papr", 1))
+        parse_job(job_file().replace("screen+confirm+audit", "papr", 1))
 
 
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "centred-clipping", "multi-krum"])
 def test_every_aggregation_rule_is_known_to_the_engine(rule: str) -> None:
-    text = template().replace('aggregation = "mean"', f'aggregation = "{rule}"')
+    text = job_file().replace('aggregation = "mean"', f'aggregation = "{rule}"')
     assert parse_job(text).verification.aggregation == rule
     assert rule in RULES and len(RULES) == len(AGGREGATIONS)
     assert POLICIES == ENGINE_POLICIES
@@ -183,7 +175,7 @@ def test_every_aggregation_rule_is_known_to_the_engine(rule: str) -> None:
 @pytest.mark.parametrize("stages", [1, 2, 4, 8])
 @pytest.mark.parametrize("warm", [False, True])
 def test_the_quote_and_the_engine_draw_the_same_shares(stages: int, warm: bool) -> None:
-    spec = parse_job(template(parallelism__stages=stages, model__num_layers=stages))
+    spec = parse_job(job_file(parallelism__stages=stages, model__num_layers=stages))
     step = 0 if warm else spec.training.steps - 1
     assert spec.audit_ppm(step) == audit_share_ppm(Policy(), in_warmup=warm) == (100_000 if warm else 10_000)
     for stage, direction in ((0, FORWARD), (stages - 1, BACKWARD)):
@@ -191,16 +183,14 @@ def test_the_quote_and_the_engine_draw_the_same_shares(stages: int, warm: bool) 
         assert drawn == spec.spot_check_ppm(step)
 
 
-def test_digests_are_filled_at_post() -> None:
-    spec = parse_job(template())
-    posted = spec.with_data(train_digest="ab" * 32, validation_digest="cd" * 32, python="3.11.2")
-    assert JobSpec.from_canonical(posted.canonical_json()) == posted
-    with pytest.raises(JobSpecError, match="64 lower-case hex"):
-        spec.with_data(train_digest="AB" * 32, validation_digest="cd" * 32, python="")
+def test_only_a_complete_job_is_taken_from_others() -> None:
+    assert parse_job(job_file()).checked().is_complete
+    with pytest.raises(JobSpecError, match="lacks the sizes of its model or the digest of its data"):
+        parse_job(template()).checked()
 
 
 def test_only_the_canonical_bytes_are_accepted() -> None:
-    data = parse_job(template()).canonical_json()
+    data = parse_job(job_file()).canonical_json()
     tree = json.loads(data)
     hostile = [
         b"",
@@ -212,13 +202,13 @@ def test_only_the_canonical_bytes_are_accepted() -> None:
         data.replace(b'"seed":0', b'"seed":0.0'),
         data.replace(b'"seed":0', b'"seed":false'),
         data.replace(b'"seed":0', b'"seed":' + b"9" * 5000),
-        data.replace(b'"version":1', b'"version":2'),
+        data.replace(b'"version":2', b'"version":1'),
         data.replace(b'"0.003"', b'"0.0030"'),
         data.replace(b'"0.003"', b"0.003"),
         data.replace(b'"0.003"', b'"3E-3"'),
         data.replace(b'"500000000000000000000"', b'"0500000000000000000000"'),
         data.replace(b'"policy":"screen+confirm+audit"', b'"policy":"papr"'),
-        data.replace(b'"kind":"stdlib",', b""),
+        data.replace(b'"method":"full",', b""),
         b"\xff" + data,
         b" " * (MAX_SPEC_BYTES + 1),
     ]

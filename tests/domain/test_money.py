@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sha3 import keccak_256
 
+from lab.corpus import small_llama
 from sentinel_market.domain import merkle
 from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import WorkReceipt
@@ -27,7 +28,7 @@ from sentinel_market.domain.quote import (
 )
 from sentinel_market.domain.settlement import SeatWork, newest_units, settle
 from sentinel_market.errors import JobSpecError
-from sentinel_market.models import config as models_config
+from sentinel_market.models.layout import flat_size
 from tests.support.models import job_file
 
 PARAMS = QuoteParams(fee_bps=200, slash_bad_compute_bps=5000, evidence_tail=4, objection_window=2, gas_settlement=7)
@@ -57,10 +58,10 @@ def test_stage_flops_are_about_six_a_parameter_and_token() -> None:
     """Forward and backward. The embedding takes no matrix product, so it is left out."""
     for stages, layers in ((1, 1), (4, 4), (3, 8), (2, 5)):
         sizes = {"dim": 256, "num_layers": layers, "num_heads": 4, "num_kv_heads": 2, "ffn_dim": 704, "seq_len": 2}
-        config = models_config.small_llama(**sizes)  # type: ignore[arg-type]
-        found = stage_flops(dataclasses.replace(SPEC.model, **sizes), stages)
+        config = small_llama(**sizes)
+        found = stage_flops(config, stages)
         for stage, one in enumerate(found):
-            parameters = models_config.num_parameters(config, stage, stages) - (stage == 0) * 256 * config.dim
+            parameters = flat_size(config, stage, stages) - (stage == 0) * 256 * config.dim
             assert 3 * one / 2 == pytest.approx(6 * parameters, rel=0.01)
 
 

@@ -7,7 +7,7 @@ import json
 import math
 import tarfile
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -52,6 +52,7 @@ from tests.evidence.world import (
     STEP,
     World,
     sign,
+    with_ffn_dim,
 )
 
 FRAMES = [(s, d) for s in range(NUM_STAGES) for d in (FORWARD, BACKWARD)]
@@ -125,7 +126,7 @@ def test_a_bundle_of_another_job_pins_nothing_of_this_one(world: World, tmp_path
     known = Known(model=CONFIG, policy=Policy(), layout=(NUM_STAGES, NUM_REPLICAS))
     assert replay(bundle, bytes(32), known).admissible
     for wrong in (
-        replace(known, model=replace(CONFIG, norm_eps=1e-6)),
+        replace(known, model=replace(CONFIG, digest="ab" * 32)),
         replace(known, policy=Policy(k_init=4.0)),
     ):
         assert not replay(bundle, bytes(32), wrong).admissible
@@ -297,7 +298,7 @@ def test_the_screening_is_rederived_from_the_baseline_before(
             assert "screening" not in checks, "nothing is returned there that could be screened"
             continue
         assert checks["screening"].ok, checks["screening"].text
-        assert len(bundle.screening.scores) in (3, 12)
+        assert len(bundle.screening.scores) in (3, 13)
         assert (name == "flip") == (bundle.screening.kind is VerdictKind.SUSPECT)
 
 
@@ -355,10 +356,11 @@ def rewrite(directory: Path, change: Callable[[dict[str, object]], object]) -> N
 
 def test_a_huge_model_is_refused_before_it_is_built(world: World, tmp_path: Path) -> None:
     """Sizes that would fill the memory: the weights are held against them first."""
-    for name, value in (("seq_len", 1 << 40), ("vocab_size", 1 << 40), ("num_layers", 1 << 40), ("ffn_dim", 1 << 50)):
+    huge = {name: {name: 1 << 40} for name in ("seq_len", "vocab_size", "num_layers")}
+    for name, values in {**huge, "ffn_dim": asdict(with_ffn_dim(1 << 33))}.items():
         directory = tmp_path / name
         write_bundle(directory, world.bundle(0, FORWARD, lambda t: -t))
-        rewrite(directory, lambda m, name=name, value=value: m["model"].update({name: value}))  # type: ignore[attr-defined]
+        rewrite(directory, lambda m, values=values: m["model"].update(values))  # type: ignore[attr-defined]
         try:
             result = replay_bundle(directory)
         except ProtocolError as error:

@@ -37,7 +37,7 @@ from sentinel_market.evidence.replay import Known
 from sentinel_market.models.layout import ALIGNMENT
 from sentinel_market.wire.tensors import encode, encoded_hash, tensor_hash
 from tests.evidence.sums import SUMMED, Lie, flipped, make_worlds, sign_sum, summed
-from tests.evidence.world import CONFIG, DOMAIN, JOB, KEYS, NUM_REPLICAS, NUM_STAGES, STEP, World, sign
+from tests.evidence.world import CONFIG, DOMAIN, JOB, KEYS, NUM_REPLICAS, NUM_STAGES, STEP, World, sign, with_ffn_dim
 
 Change = Callable[[GradientBundle], GradientBundle]
 
@@ -194,7 +194,7 @@ FRAMING: dict[str, tuple[str, Change]] = {
     "no weights": ("weights", lambda b: replace(b, weights=None)),
     "weights of another stage": ("weights", lambda b: other_weights(b)),
     "another contract": ("signature", lambda b: replace(b, domain=replace(DOMAIN, chain_id=1))),
-    "a model of other width": ("weights", lambda b: replace(b, model=replace(CONFIG, ffn_dim=32))),
+    "a model of other width": ("weights", lambda b: replace(b, model=with_ffn_dim(32))),
 }
 
 

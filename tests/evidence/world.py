@@ -3,6 +3,7 @@ golden bundle of ``tests/vectors/evidence.tar`` anew, for when the format or the
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -19,6 +20,7 @@ from sentinel_market.check import BACKWARD, FORWARD, Baseline, Frame, Policy, To
 from sentinel_market.check.confirm import Event
 from sentinel_market.check.frame_screen import accept, screen
 from sentinel_market.check.tolerance import compare, compare_sketch
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.evidence import (
     Bundle,
@@ -29,8 +31,9 @@ from sentinel_market.evidence import (
     recompute_frame,
     write_bundle,
 )
+from sentinel_market.models.architecture import described
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.layout import EMBEDDING, LM_HEAD, layout
+from sentinel_market.models.layout import layout, table_names
 from sentinel_market.models.stage import Stage
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.tensors import tensor_hash
@@ -87,11 +90,11 @@ class World:
         if direction == FORWARD:
             shown = None if stage == NUM_STAGES - 1 else self.inputs[stage]
             if stage == 0:
-                shown = self._matrix(0, EMBEDDING)[self.inputs[0]]
+                shown = self._matrix(0, table_names(CONFIG)[0])[self.inputs[0]]
         else:
             shown = self.incoming[stage]
             if stage == NUM_STAGES - 1:
-                shown = -self._matrix(stage, LM_HEAD)[self.targets]
+                shown = -self._matrix(stage, table_names(CONFIG)[1])[self.targets]
         return Frame(
             output=output,
             input=shown,
@@ -210,6 +213,11 @@ def _pass(
         if gradient is not None:
             incoming.insert(0, gradient)
     return World(modules, inputs[:NUM_STAGES], targets, incoming, forward, backward, baselines)
+
+
+def with_ffn_dim(size: int) -> ModelSection:
+    """Another model, which states its sizes truly."""
+    return described(CONFIG, {**json.loads(CONFIG.architecture), "intermediate_size": size})
 
 
 def golden_bundle() -> bytes:

@@ -58,7 +58,7 @@ def scene(*, state: str = "settled", stake: int = 5) -> Any:
     )
     run = SimpleNamespace(
         job_id=1,
-        settings=SimpleNamespace(steps=2),
+        spec=SimpleNamespace(training=SimpleNamespace(steps=2)),
         losses=[(0, 1.0), (1, 1.0)],
         cast=SimpleNamespace(workers=("w",), verifiers=(), arguments={}),
         banned={"w": False},

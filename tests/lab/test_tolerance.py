@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lab.bench.calibrate import Sample, calibrate, passes
+from lab.bench.calibrate import CRITERIA, Sample, calibrate
 from lab.sim.conditions import TOLERANCES
 from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.errors import ConfigError
@@ -21,29 +21,23 @@ samples = st.lists(st.builds(Sample, noise, noise, noise), min_size=1, max_size=
 @given(samples, st.integers(1, 50))
 def test_every_honest_sample_passes_with_its_margin(honest: list[Sample], margin: int) -> None:
     found = calibrate(honest, margin=margin)
-    assert all(passes(one, found.tolerance) for one in honest)
-    for name, value in found.margins(found.tolerance).items():
-        assert value >= margin * (1 - 1e-9)
+    for name in CRITERIA:
         worst = max(getattr(one, name) for one in honest)
         # not wider than it must be: the next finer step would be below the margin
-        limit = getattr(found.tolerance, f"{name}_e6")
+        limit = getattr(found, f"{name}_e6")
+        assert limit >= worst * margin * 1e6 * (1 - 1e-9)
         assert limit == 1 or limit / 2.5 - 1e-6 <= worst * margin * 1e6 * (1 + 1e-9)
 
 
 @given(samples, samples)
 def test_order_and_repeats_change_nothing(one: list[Sample], two: list[Sample]) -> None:
-    assert calibrate([*one, *two]).tolerance == calibrate([*two, *one, *one]).tolerance
+    assert calibrate([*one, *two]) == calibrate([*two, *one, *one])
 
 
 def test_figures() -> None:
     honest = [Sample(4e-7, 5e-6, None), Sample(None, None, 3e-5), Sample(1e-7, 1e-6, 1e-6)]
-    cheats = [Sample(5e-4, 2e-3, 3e-3), Sample(9e-6, 1e-6, None), Sample(math.inf, 0.0, 0.0), Sample(None, None, 1e-4)]
-    found = calibrate(honest, cheats, margin=20)
-    assert found.tolerance == Tolerance(relative_e6=10, element_e6=100, sketch_e6=1_000)
-    assert found.noise == Sample(4e-7, 5e-6, 3e-5)
-    assert found.missed == (1, 3)
-    assert found.margins(Tolerance())["relative"] == pytest.approx(250)
-    assert calibrate([Sample(0.0, 0.0, 0.0)]).margins(Tolerance())["sketch"] == math.inf
+    found = calibrate(honest, margin=20)
+    assert found == Tolerance(relative_e6=10, element_e6=100, sketch_e6=1_000)
 
 
 @pytest.mark.parametrize(
@@ -68,8 +62,8 @@ def test_a_live_job_states_what_was_measured_in_fp32() -> None:
 
 def test_bf16_convicts_none_of_the_honest_frames_that_it_once_did() -> None:
     """The farthest of thousands, in simulated honest meshes; docs/verification.md, Measured: tolerance."""
-    element, sketch = Sample(0.004, 0.24, None), Sample(0.004, None, 0.0255)
-    assert passes(element, TOLERANCES["bfloat16"]) and passes(sketch, TOLERANCES["bfloat16"])
+    stated = TOLERANCES["bfloat16"]
+    assert stated.relative_e6 >= 4_000 and stated.element_e6 >= 240_000 and stated.sketch_e6 >= 25_500
 
 
 def test_the_measurement_holds_the_stated_tolerance(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
@@ -78,12 +72,9 @@ def test_the_measurement_holds_the_stated_tolerance(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(bench, "ROUNDS", 1)
     assert bench.main(["--dim", "64"]) == 0
-    assert "0 cheated frames would pass" in capsys.readouterr().out
+    assert "0 honest frames would be convicted; 0 cheated frames would pass" in capsys.readouterr().out
     monkeypatch.setitem(TOLERANCES, "float32", Tolerance(relative_e6=900_000, element_e6=10**6, sketch_e6=10**6))
     assert bench.main(["--dim", "64"]) == 1
-    monkeypatch.delitem(TOLERANCES, "float32")
-    assert bench.main(["--dim", "64"]) == 0
-    assert "no tolerance is stated" in capsys.readouterr().out
     with pytest.raises(SystemExit):
         bench.main(["--dim", "64", "--margin", "10000000"])
     assert "smaller --margin" in capsys.readouterr().err

@@ -6,10 +6,10 @@ import blake3
 import numpy as np
 import pytest
 import torch
-from sentinel_market.models.export import to_state_dict
 
 from lab.corpus import small_llama
 from sentinel_market.models.init import EMBEDDING_STD, init_flat, normals
+from tests.support.models import to_state_dict
 
 CONFIG = small_llama(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
 
@@ -54,5 +54,5 @@ def test_the_bits_are_pinned() -> None:
     """Seats on different machines and versions sign this digest: a change of it is a change of the protocol."""
     flat = init_flat(CONFIG, 1, 4, seed=42)
     assert blake3.blake3(flat.numpy().tobytes()).hexdigest() == (
-        "b51ab11d5398dceaf67d579c77b6126680430c8efa3ba5b8e48cd7ba4f1e8279"
+        "f7820ebb3aecdeac30f669f6e7abe0d109af21490b73f41e6b8ba2740312716f"
     )

@@ -1,4 +1,4 @@
-"""The reference loop, the export and the sampler."""
+"""The reference loop."""
 
 from __future__ import annotations
 
@@ -6,21 +6,20 @@ import math
 
 import pytest
 import torch
-from sentinel_market.models.export import from_state_dict, hf_config, to_state_dict
-from sentinel_market.models.generate import sample
 
 from lab.corpus import small_llama
-from lab.sim.evaluate import Batch, evaluate
+from sentinel_market.models.evaluate import evaluate
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.optimizer import AdamWConfig
 from sentinel_market.models.stage import Stage
+from tests.support.models import to_state_dict
 from tests.support.plain import plain_loop
 
 CONFIG = small_llama(dim=16, num_layers=3, num_heads=2, num_kv_heads=1, ffn_dim=24, vocab_size=8, seq_len=8)
 OPTIM = AdamWConfig(learning_rate=0.02, min_learning_rate=0.002, warmup_steps=2, total_steps=60)
 
 
-def counting(step: int, microbatch: int) -> Batch:
+def counting(step: int, microbatch: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Sequences that count up modulo the vocabulary from a start that depends on (step, microbatch)."""
     starts = torch.tensor([[step * 5 + microbatch], [microbatch * 3 + 1]])
     rows = (starts + torch.arange(9)) % CONFIG.vocab_size
@@ -45,8 +44,6 @@ def test_it_learns_and_reports() -> None:
     assert result.losses[-1] < 0.2
     held_out = [counting(1000, 77)]
     assert evaluate(CONFIG, result.flats, held_out) < 0.3
-    assert sample(CONFIG, result.flats, [2, 3, 4], 12, temperature=0) == [(5 + i) % 8 for i in range(12)]
-    assert sample(CONFIG, result.flats, [2], 9, 0.5, seed=4) == sample(CONFIG, result.flats, [2], 9, 0.5, seed=4)
 
 
 def test_a_step_is_the_mean_over_the_multiset() -> None:
@@ -81,44 +78,6 @@ def test_multisets_may_differ_by_stage() -> None:
     assert same == [True, False, True]
     with pytest.raises(ValueError, match="names 1 stages, the model has 3"):
         plain_loop(CONFIG, counting, 1, 1, OPTIM, [[[[0, 1]]]], num_stages=3)
-
-
-@pytest.mark.parametrize("num_stages", [1, 2, 3])
-def test_weights_survive_names(num_stages: int) -> None:
-    flats = [init_flat(CONFIG, stage, num_stages, 5) for stage in range(num_stages)]
-    weights = to_state_dict(CONFIG, flats)
-    for found, wanted in zip(from_state_dict(CONFIG, weights, num_stages), flats, strict=True):
-        assert torch.equal(found, wanted)
-
-
-def test_weights_that_do_not_fit_are_named() -> None:
-    weights = to_state_dict(CONFIG, [init_flat(CONFIG, 0, 1, 5)])
-    weights["surplus"] = weights.pop("lm_head.weight")
-    weights["model.norm.weight"] = torch.ones(3)
-    with pytest.raises(
-        ValueError, match=r"lm_head\.weight is missing.*surplus is unknown.*model\.norm\.weight has shape"
-    ):
-        from_state_dict(CONFIG, weights, 1)
-    with pytest.raises(ValueError, match="flat weights of stage 0"):
-        to_state_dict(CONFIG, [torch.zeros(64)])
-
-
-def test_hugging_face_description() -> None:
-    described = hf_config(CONFIG)
-    assert described["architectures"] == ["LlamaForCausalLM"]
-    assert described["hidden_size"] == 16
-    assert described["num_key_value_heads"] == 1
-    assert described["tie_word_embeddings"] is False
-
-
-def test_sampling_refuses_nonsense() -> None:
-    flats = [init_flat(CONFIG, 0, 1, 5)]
-    with pytest.raises(ValueError, match="prompt is empty"):
-        sample(CONFIG, flats, [], 1)
-    with pytest.raises(ValueError, match="token 8 is outside"):
-        sample(CONFIG, flats, [8], 1)
-    with pytest.raises(ValueError, match="temperature is -1"):
-        sample(CONFIG, flats, [1], 1, -1)
 
 
 def test_a_fresh_model_knows_nothing() -> None:

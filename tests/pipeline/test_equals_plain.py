@@ -1,4 +1,4 @@
-"""Figures 4 and 5 of issue "The main job": the pipeline computes what a plain single-process loop computes."""
+"""The pipeline computes what a plain single-process loop computes."""
 
 from __future__ import annotations
 
@@ -9,27 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.data.corpus import batch
+from sentinel_market.data.batches import Batches
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire.tensors import decode
 from tests.support.mesh import Mesh, job_toml
 from tests.support.plain import Multiset, PlainResult, plain_loop
-
-
-def batches(mesh: Mesh):
-    spec = mesh.spec
-
-    def get(step: int, microbatch: int) -> tuple[torch.Tensor, torch.Tensor]:
-        return batch(
-            mesh.corpus.train,
-            seed=spec.seed,
-            step=step,
-            microbatch=microbatch,
-            batch_size=spec.training.microbatch_size,
-            seq_len=spec.model.seq_len,
-        )
-
-    return get
 
 
 def plain_of(mesh: Mesh, multisets: Sequence[Multiset]) -> PlainResult:
@@ -37,7 +21,7 @@ def plain_of(mesh: Mesh, multisets: Sequence[Multiset]) -> PlainResult:
     spec = mesh.spec
     return plain_loop(
         spec.model,
-        batches(mesh),
+        Batches(spec, mesh.corpus).batch,
         spec.training.steps,
         spec.seed,
         optimizer_config(spec),

@@ -27,13 +27,13 @@ from sentinel_market.chain.eip712 import Domain, pair_digest
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import check_policy
 from sentinel_market.data.corpus import Corpus
+from sentinel_market.data.job_start import fetch_start, first_weights
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import SeatSigned, Signed, SlotEviction, Work
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Fatal, PeerGone, Rejected
-from sentinel_market.models.init import init_flat
 from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.ports import (
     CaseInfo,
@@ -357,14 +357,14 @@ class Mesh:
 
     def __init__(
         self,
-        toml: str,
+        toml: str | JobSpec,
         home: Path,
         attacks: Mapping[int, tuple[str, int]] | None = None,
         corpus: Corpus | None = None,
     ) -> None:
         """``attacks``: slot -> (attack name, onset step). ``corpus``: the one that ``job_toml`` was given."""
         torch.set_num_threads(1)
-        self.spec = parse_job(toml)
+        self.spec = parse_job(toml) if isinstance(toml, str) else toml
         self.roster = FixedRoster(self.spec)
         self.corpus = corpus or corpus_for(self.spec.model)
         self.home = home
@@ -397,6 +397,7 @@ class Mesh:
             quorum=self.spec.seats.quorum,
             me=index,
             policy=check_policy(self.spec),
+            start=fetch_start(self.spec, self.blobs),
         )
         outside = Outside(
             slots=self.chain_slots,
@@ -434,7 +435,7 @@ class Mesh:
             shapes=frame_shapes(spec),
             state_dir=home or self.home / f"worker-{slot}",
         )
-        flat = init_flat(config, stage, spec.parallelism.stages, spec.seed)
+        flat = first_weights(spec, stage, fetch_start(spec, self.blobs, moments=False))
         make_runner: Callable[..., StageRunner] = StageRunner
         make_worker: Callable[..., Worker] = Worker
         if name in LIARS:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from sentinel_market.data.corpus import Corpus
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import template
 from sentinel_market.models.base import look_up, with_weights
+from sentinel_market.models.layout import layout
 
 _SIZES = {
     "hidden_size": 32,
@@ -69,6 +71,12 @@ def model_of(name: Path | str, **settings: Any) -> ModelSection:
     return with_weights(look_up(ModelSection(name=str(name), **{"seq_len": 16, "lora_rank": 4, **settings}))[0])
 
 
+def to_state_dict(model: ModelSection, flats: list[torch.Tensor]) -> dict[str, torch.Tensor]:
+    """The trained parameters of all stages by name."""
+    return {spec.name: spec.of(flat) for stage, flat in enumerate(flats) for spec in layout(model, stage, len(flats))}
+
+
+@cache
 def corpus_for(model: ModelSection) -> Corpus:
     """The data that ``job_file`` names."""
     return standard_library().corpus(model.seq_len)

@@ -35,12 +35,11 @@ from sentinel_market.ports import SignedReport, SlotInfo
 from sentinel_market.wire.http_client import CoordinatorClient
 from sentinel_market.wire.tensors import pair_hash, tensor_hash
 from tests.support.localnet import TOKEN, Actor, LocalNet
-from tests.support.models import job_file
+from tests.support.models import corpus_for, job_file
 from verifier.cases.cosigner import BAD_COMPUTE
 
 SPEC = parse_job(
     job_file(
-        model__num_layers=3,
         parallelism__stages=3,
         parallelism__replicas=1,
         market__budget="100",
@@ -50,7 +49,7 @@ SPEC = parse_job(
     )
 )
 ACCUSED = 1
-"""The slot in the middle: nothing of its frames comes from the job's data."""
+"""The slot in the middle."""
 PRIMARY = 1
 """The seat that makes the updates of stage 1."""
 
@@ -191,6 +190,7 @@ def coordinator_of(net: LocalNet, folder: Path) -> Iterator[CoordinatorClient]:
         time.sleep(0.02)
     with CoordinatorClient(f"http://127.0.0.1:{port}") as client:
         client.put_spec(SPEC)
+        client.put(corpus_for(SPEC.model).to_bytes())
         yield client
     server.should_exit = True
     thread.join(10)

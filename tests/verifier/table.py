@@ -48,7 +48,7 @@ def material(home: Path) -> Material:
                 return answer
 
             below = await judged(FIRST, 0, pb.FORWARD)
-            held.go_up(0, below)
+            held.go_up(0, below, packed=False)
             held.go_down(1, await judged(LAST, 1, pb.LOSS))
             await judged(FIRST, 0, pb.BACKWARD, below)
             tamper(one.mesh.workers[LAST], _wrong)

@@ -219,7 +219,7 @@ ALTERED: dict[str, Callable[[Path, dict[str, Any]], None]] = {
     "no weights": no_weights,
     "tighter tolerance": put("tolerance", "relative_e6", 1),
     "wider tolerance": put("tolerance", "sketch_e6", 500_000),
-    "other model": put("model", "norm_eps", "0.1"),
+    "other model": put("model", "digest", "ab" * 32),
     "other width": put("model", "dim", 32),
     "other stages": put("num_stages", 3),
     "other replicas": put("num_replicas", 2),

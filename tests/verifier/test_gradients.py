@@ -544,7 +544,7 @@ def forged(directory: Path, manifest: dict[str, Any]) -> None:
 
 ALTERED: dict[str, Callable[[Path, dict[str, Any]], object]] = {
     "tighter tolerance": put("tolerance", "sketch_e6", 1),
-    "other model": put("model", "norm_eps", "0.1"),
+    "other model": put("model", "digest", "ab" * 32),
     "other stages": put("num_stages", 3),
     "other replicas": put("num_replicas", 2),
     "other chain": put("domain", "chain_id", 1),

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from sentinel_market.errors import ProtocolError
-from sentinel_market.models.layout import EMBEDDING, LM_HEAD, parameter
+from sentinel_market.models.base import parameter
 from sentinel_market.wire import relay_pb2 as pb
 from tests.verifier.rig import small_mesh
 from verifier.work import weights as weights_module
@@ -51,7 +51,9 @@ def test_embedding_and_head_come_alone_and_are_those_of_the_whole(tmp_path: Path
         return both
 
     config, stages = pair.asker.context.config, pair.asker.context.num_stages
-    for got, stage, name in zip(asyncio.run(ask()), (0, pair.last), (EMBEDDING, LM_HEAD), strict=True):
+    for got, stage, name in zip(
+        asyncio.run(ask()), (0, pair.last), ("model.embed_tokens.weight", "lm_head.weight"), strict=True
+    ):
         assert torch.equal(got, parameter(pair.flat(stage), config, stage, stages, name))
         whole = pair.holder.payload(0, stage)
         assert whole is not None
@@ -100,7 +102,12 @@ def test_a_matrix_that_is_not_in_the_signed_weights_is_refused(tmp_path: Path, k
 
 def test_nothing_else_is_served_alone_and_old_steps_are_forgotten(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
-    for stage, name in ((0, LM_HEAD), (1, EMBEDDING), (pair.last, "model.norm.weight"), (0, "x" * 10_000)):
+    for stage, name in (
+        (0, "lm_head.weight"),
+        (1, "model.embed_tokens.weight"),
+        (pair.last, "model.norm.weight"),
+        (0, "x" * 10_000),
+    ):
         query = pb.WeightsQuery(stage=stage, step=0, parameter=name)
         with pytest.raises(ProtocolError, match="not served by itself") as caught:
             asyncio.run(pair.holder.serve(query, ahead=1))

@@ -232,7 +232,7 @@ def test_the_forward_of_one_seat_is_no_forward_of_another(rig_of: MakeRig) -> No
 
 def test_tokens_beyond_the_vocabulary_are_refused(rig_of: MakeRig) -> None:
     rig = rig_of(stage=0).ready()
-    for token in (1 << 40, 100_000, -1):
+    for token in (1 << 40, 100_000, ~256):
         assert refused(rig.seats[0], rig.forward(rig.seats[0], input=encode(torch.full((4, 8), token)))) == "compute"
         rig.seats[0]._sequence = rig.worker.links[0].watermark.next_sequence
     served(rig.seats[0], rig.forward(rig.seats[0]))

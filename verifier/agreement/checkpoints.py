@@ -1,5 +1,5 @@
-"""Checkpoints: at the end of an epoch each primary stores the new weights of its stages. The digest of a manifest that
-names them goes into the record."""
+"""Checkpoints: at the end of an epoch each primary stores the new weights and moments of its stages. The digest of a
+manifest that names the weights goes into the record."""
 
 from __future__ import annotations
 

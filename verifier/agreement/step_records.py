@@ -61,6 +61,14 @@ def _report_of(certificate: pb.Quarantine) -> tuple[bytes, bytes, int]:
     return certificate.commitment_hash, certificate.evidence_hash, certificate.deadline
 
 
+def check_moments(context: SeatContext, state: StepState, last: pb.SignedRecord | None) -> None:
+    """ProtocolError unless each update began with the moments of the last record, or of the job's checkpoint."""
+    due = context.spec.start.states.split() if last is None else [one.hex() for one in last.new_states]
+    for stage, digest in enumerate(due):
+        if update_of(state.aggregates[stage]).old_state.hex() != digest:
+            raise ProtocolError("aggregate", f"stage {stage} began step {state.step} with other moments than agreed")
+
+
 def build(
     context: SeatContext,
     state: StepState,

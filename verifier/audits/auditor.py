@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 
@@ -64,6 +65,8 @@ class Found:
     offence: AuditOffence | None = None
     truth: FrameContent | None = None
     update: UpdateBundle | None = None
+    precise: Callable[[], Awaitable[FrameContent]] | None = None
+    """Computes ``truth`` again in fp64."""
 
 
 class Auditor:
@@ -124,11 +127,12 @@ class Auditor:
         bundle = self._returned(bundle, await self._ask(draw, query))
         self._hold(bundle, "")
         claimed = FrameContent(bundle.output, bundle.sketch)
+        precise = partial(self._recompute, bundle, precise=True)
         verdict, _ = judge(claimed, truth, c.tolerance)
         if verdict.kind is VerdictKind.VIOLATION:
-            verdict, _ = judge(claimed, truth, c.tolerance, await self._recompute(bundle, precise=True))
+            verdict, _ = judge(claimed, truth, c.tolerance, await precise())
         if verdict.kind is VerdictKind.ACCEPT:
-            return Found(Outcome.AGREES, verdict.reason, truth=truth)
+            return Found(Outcome.AGREES, verdict.reason, truth=truth, precise=precise)
         if verdict.kind is VerdictKind.INCONCLUSIVE:
             return Found(Outcome.UNCLEAR, verdict.reason, truth=truth)
         reason = f"cross-audit of a frame that seat {draw.accused} accepted: {verdict.reason}"[:500]

@@ -242,18 +242,22 @@ class CrossAudits:
         x, incoming = leaf.held.given(stage, leaf.answer.operation, self.context.shapes)
         try:
             truth = await self._recomputer.run(message.step, stage, x, incoming)
+            precise = (await self._recomputer.run(message.step, stage, x, incoming, precise=True)).frame(
+                message.direction
+            )
         except (PeerGone, ProtocolError) as error:
             log.info("the proof of seat %s cannot be looked into: %s", auditor, error)
             return
         claim = truth.frame(message.direction)
-        verdict, _ = judge(content_of(leaf), claim, self.context.tolerance)
-        if verdict.kind is VerdictKind.ACCEPT and self._unlike(claim, auditor, query):
+        verdict, _ = judge(content_of(leaf), claim, self.context.tolerance, precise)
+        if verdict.kind is VerdictKind.ACCEPT and self._unlike(claim, precise, auditor, query):
             log.warning("seat %s did not recompute what it was to audit in step %d", auditor, query.step)
             self.faults.claim(fault, query.SerializeToString())
 
-    def _unlike(self, truth: FrameContent, auditor: str, query: pb.AuditQuery) -> bool:
-        proof = self._proof(auditor, query)
-        return not compare_sketch(proof, proof_of(truth, auditor, query.commitment), self.context.tolerance).agrees
+    def _unlike(self, truth: FrameContent, precise: FrameContent, auditor: str, query: pb.AuditQuery) -> bool:
+        """Whether rounding cannot explain the proof. As for a worker's frame, the recompute in fp64 decides."""
+        rounded, exact = (proof_of(one, auditor, query.commitment) for one in (truth, precise))
+        return not compare_sketch(self._proof(auditor, query), exact, self.context.tolerance, rounded).agrees
 
     async def _was_lazy(self, fault: Fault, evidence: bytes) -> bool:
         """A driver shows a proof of work that is none: this seat recomputes the frame itself."""
@@ -271,9 +275,10 @@ class CrossAudits:
             return (
                 found.outcome is Outcome.AGREES
                 and found.truth is not None
-                and self._unlike(found.truth, fault.seat, query)
+                and found.precise is not None
+                and self._unlike(found.truth, await found.precise(), fault.seat, query)
             )
-        except ProtocolError:
+        except (PeerGone, ProtocolError):
             return False
 
     # ---- life
@@ -286,8 +291,9 @@ class CrossAudits:
     async def ended(self) -> None:
         """At the end of a run, also of one that stops for what a seat did: stay until that seat is slashed, if that
         is soon."""
+        pace = self.context.pace
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.faults.settled(), CLAIM_SECONDS)
+            await asyncio.wait_for(self.faults.settled(), CLAIM_SECONDS + pace.microbatch + pace.transfer)
         await self._seat_reports.ended()
 
     def cancel(self) -> None:

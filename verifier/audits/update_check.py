@@ -14,6 +14,7 @@ from sentinel_market.evidence.update import UpdateBundle, judge_update
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import from_wire
+from sentinel_market.wire.spill import spilled
 from sentinel_market.wire.tensors import decode, encoded_hash, pair_hash, tensor_hash
 from verifier.agreement.step_state import to_stage_sum, update_of
 from verifier.context import SeatContext
@@ -41,8 +42,8 @@ def served_update(
     if len(answer.sums) != len(aggregate.sums):
         raise ProtocolError("audit", f"{len(answer.sums)} sums were served, {len(aggregate.sums)} were signed")
     sums = [_sum(context, agreed, entry, data, size) for entry, data in zip(aggregate.sums, answer.sums, strict=True)]
-    m = decode(answer.m, shape=size, dtype=torch.float32)
-    v = decode(answer.v, shape=size, dtype=torch.float32)
+    m = decode(spilled(answer.m), shape=size, dtype=torch.float32, shared=True)
+    v = decode(spilled(answer.v), shape=size, dtype=torch.float32, shared=True)
     if pair_hash(tensor_hash(m), tensor_hash(v)) != signed.message.old_state:
         raise ProtocolError("audit", "the served optimizer state is not the one that the aggregate names")
     return UpdateBundle(
@@ -82,4 +83,4 @@ def _sum(context: SeatContext, agreed: AgreedUpdate, entry: pb.StageSum, data: b
         check(signed, slot.hot_key)
         if (signed.message.step, signed.message.weights_hash) != (update.step, update.old_weights):
             raise ProtocolError("audit", f"the sum of slot {slot.slot} is of another step")
-    return decode(data, shape=size, dtype=torch.float32)
+    return decode(spilled(data), shape=size, dtype=torch.float32, shared=True)

@@ -83,7 +83,7 @@ class Accuser:
     async def accuse(self, offence: AnyOffence) -> pb.Quarantine | None:
         """Ask the others. Returns a certificate of q signatures, in no step yet, or None: then nobody else saw it."""
         context, message = self.context, offence.signed.message
-        patience = JUDGE_SECONDS * (len(offence.backwards) if isinstance(offence, GradientOffence) else 1)
+        patience = self._patience(len(offence.backwards) if isinstance(offence, GradientOffence) else 1)
         directory = self._dir / bundle_name(message, offence.signed.digest)
         accuse = await self._accusation(offence, directory, self._dir / "weights")
         self._remember(accuse.evidence_hash, message.step)
@@ -115,7 +115,7 @@ class Accuser:
         that it is wrong did not look."""
         with TemporaryDirectory() as name:
             accuse = await self._accusation(canary, Path(name) / "bundle", Path(name) / "weights")
-        opened = await self._poll(accuse, JUDGE_SECONDS)
+        opened = await self._poll(accuse, self._patience(1))
         told = pb.SeatMessage(canary_reveal=pb.CanaryReveal(evidence_hash=accuse.evidence_hash))
         await asyncio.gather(*(self._tell(seat.account, told) for seat in self.context.others))
         answers = {account: "convicts" if one.agrees else "does not" for account, one in opened.items()}
@@ -127,6 +127,11 @@ class Accuser:
                 self._on_fault(
                     FaultKind.RUBBER_STAMP, account, accuse.step, accuse.evidence_hash, stamp.SerializeToString()
                 )
+
+    def _patience(self, frames: int) -> float:
+        """Seconds for another seat's recomputes: in fp32, then in fp64 at a quarter of the speed. A silent seat must
+        not make the others' signatures expire."""
+        return min(frames * (JUDGE_SECONDS + 5 * self.context.pace.microbatch), REPORT_SECONDS / 2)
 
     async def _accusation(self, offence: AnyOffence, directory: Path, weights: Path) -> pb.Accuse:
         """The question; it says nothing of whether it is meant in earnest. The bundle is written to ``directory``."""

@@ -7,6 +7,8 @@ from verifier.context import SeatContext
 
 SEAT_MESSAGE_BYTES = 512 << 20
 """No message between seats is larger: evidence holds at most 480 MiB of tensors."""
+WITH_TENSORS = frozenset({"accuse", "fault_claim", "weights_query", "update_query", "audit_query", "held_query"})
+"""Questions that bring tensors, or are answered with them."""
 
 
 def control_bytes(context: SeatContext) -> int:

@@ -21,7 +21,7 @@ from sentinel_market.wire.parts import CHANNEL_OPTIONS, TELL, Assembler, split
 from sentinel_market.wire.signed import to_wire
 from verifier.context import SeatContext
 from verifier.links import timeouts
-from verifier.links.message_sizes import answer_bytes, number_of
+from verifier.links.message_sizes import WITH_TENSORS, answer_bytes, number_of
 
 log = logging.getLogger("verifier")
 
@@ -76,7 +76,10 @@ class PeerClient:
         return channel
 
     async def ask(self, account: str, message: pb.SeatMessage, time_limit: float = 10.0) -> pb.SeatMessage:
-        """One question, one answer. Raises PeerGone, or ProtocolError with the peer's own code."""
+        """One question, one answer. The time that tensors need to travel is added to ``time_limit``. Raises PeerGone,
+        or ProtocolError with the peer's own code."""
+        if message.WhichOneof("kind") in WITH_TENSORS:
+            time_limit += self.context.pace.transfer
         until = timeouts.now() + time_limit
         met = False
         while True:

@@ -82,9 +82,13 @@ class WorkerSession:
         """Since it was given the first task that it has not answered in time, and has said nothing at all; 0: none."""
         return 0.0 if self._silent_since is None else timeouts.now() - self._silent_since
 
+    @property
+    def _unread_seconds(self) -> float:
+        return UNREAD_SECONDS + self.context.pace.step + self.context.pace.transfer
+
     def send(self, message: pb.ToWorker) -> None:
         if not self.closed:
-            self._outbox.put_nowait((time.monotonic() + UNREAD_SECONDS, message))
+            self._outbox.put_nowait((time.monotonic() + self._unread_seconds, message))
 
     def next_dispatch(self) -> int:
         self._next_dispatch += 1
@@ -189,7 +193,7 @@ class WorkerSession:
                     for part in split(message.SerializeToString()):
                         await write(part)
             except TimeoutError:
-                raise PeerGone(f"it reads nothing of what it was sent {UNREAD_SECONDS:g} s ago") from None
+                raise PeerGone(f"it reads nothing of what it was sent {self._unread_seconds:g} s ago") from None
 
     def close(self, reason: str) -> None:
         if self.closed:

@@ -390,7 +390,8 @@ class Payroll:
 
     async def _ask(self, peers: PeerClient, account: str, ask: pb.SeatMessage) -> pb.SettlementSignature | None:
         try:
-            return (await peers.ask(account, ask, time_limit=30.0)).settlement_signature
+            limit = 30.0 + self.context.num_stages * self.context.pace.transfer  # it reads the checkpoint first
+            return (await peers.ask(account, ask, time_limit=limit)).settlement_signature
         except (PeerGone, ProtocolError) as error:
             log.warning("seat %s did not sign: %s", account, error)
             return None

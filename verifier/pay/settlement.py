@@ -33,7 +33,6 @@ KEPT_EPOCHS = 8
 """More than end within the steps that cross-audits take."""
 AUDITED_SECONDS = 15.0
 """The lead's audits are done before it proposes; another seat's may take a moment longer."""
-"""Not the job's: jobs on one corpus are measured on the same held-out sequences, so that their losses compare."""
 
 
 @dataclass(frozen=True)
@@ -176,7 +175,9 @@ class JobSettlement:
         limit = max(CLOSE_SECONDS, float(self.context.spec.market.planned_seconds))
         await self._tasks.ended()
         if not self.is_lead:
-            await asyncio.wait_for(self._job_closed.wait(), limit)
+            # The lead may still be measuring the held-out loss of several epochs.
+            epoch = self.context.pace.validation + self.context.num_stages * self.context.pace.transfer
+            await asyncio.wait_for(self._job_closed.wait(), limit + len(self._epochs) * epoch)
             return
         step = last.record.step
         until = time.monotonic() + limit

@@ -206,8 +206,11 @@ class Driver:
     # ---- asking
 
     def time_limit(self) -> float:
-        """Seconds for one task: far above what workers need, bounded below for small models."""
-        return max(15.0, 50 * self._worker_server.usual_seconds)
+        """Seconds for one task: far above what workers have needed. In the first step nothing is measured yet, and a
+        task may wait behind all others."""
+        pace = self.context.pace
+        work = pace.microbatch if self._state.step > 0 else pace.step
+        return max(15.0 + pace.transfer + work, 50 * self._worker_server.usual_seconds)
 
     async def _work(
         self, session: WorkerSession, stage: int, held: Held, operation: int, forward: Answer | None

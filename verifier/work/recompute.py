@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -29,6 +30,8 @@ class Recomputer:
         self._weights = weights
         self._meter = meter
         self._lock = asyncio.Lock()
+        self._computing = threading.Lock()
+        """A caller that is cancelled gives up ``_lock``, while its thread still computes with the stage."""
         self._stages: dict[int, Stage] = {}
         self.count = 0
 
@@ -67,7 +70,7 @@ class Recomputer:
             module = self._stages.get(stage)
             if module is None:
                 module = self._stages[stage] = Stage(self.context.config, stage, self.context.num_stages)
-            with self._meter.section("recompute"):
+            with self._computing, self._meter.section("recompute"):
                 module.load_flat(weights)
                 return work(module)
 

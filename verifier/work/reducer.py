@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 
 import torch
@@ -19,10 +19,10 @@ from sentinel_market.check import audit, robust
 from sentinel_market.check.frame_screen import Screening
 from sentinel_market.check.tolerance import compare_sketch
 from sentinel_market.check.verdict import Verdict, VerdictKind
+from sentinel_market.data.job_start import first_moments, first_weights
 from sentinel_market.domain import step_record
 from sentinel_market.domain.messages import AggregateCommitment, Signed, StageGradient
 from sentinel_market.errors import PeerGone, ProtocolError
-from sentinel_market.models.init import init_flat
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.layout import layout
 from sentinel_market.models.optimizer import decay_mask, step_
@@ -30,6 +30,7 @@ from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import SessionKey
 from sentinel_market.wire.signed import from_wire, to_wire
+from sentinel_market.wire.spill import spilled_flat
 from sentinel_market.wire.tensors import all_finite, decode, encode, encoded_hash, pair_hash, tensor_hash
 from verifier.agreement.step_state import SlotSession, StepState, parts_of, to_stage_sum, update_of
 from verifier.audits.audit_material import KeptUpdate
@@ -60,6 +61,9 @@ class StageState:
 
     def copy(self) -> StageState:
         return StageState(self.weights.clone(), self.m.clone(), self.v.clone())
+
+    def spilled(self) -> StageState:
+        return StageState(*map(spilled_flat, (self.weights, self.m, self.v)))
 
 
 @dataclass(frozen=True)
@@ -141,10 +145,10 @@ class Reducer:
         self._exclude = exclude
         self._charge = charge
         self._judged = _Judged()
-        weights = init_flat(context.config, stage, context.num_stages, context.spec.seed)
-        self.state = StageState(weights, torch.zeros_like(weights), torch.zeros_like(weights))
+        weights = first_weights(context.spec, stage, context.start)
+        self.state = StageState(weights, *first_moments(context.spec, stage, context.start)).spilled()
         self._config = optimizer_config(context.spec)
-        self._mask = decay_mask(layout(context.config, stage, context.num_stages))
+        self._mask = spilled_flat(decay_mask(layout(context.config, stage, context.num_stages)))
         self._state_hash = self.state.hash
         self._sketch: tuple[int, Sketch] | None = None
         self._weights_hash = encoded_hash(encode(weights))
@@ -215,7 +219,8 @@ class Reducer:
             return Lost("the worker is gone, and its sum with it")
         request = pb.SumRequest(step=state.step, round=round_, commitments=commitments, weights_hash=self._weights_hash)
         try:
-            answer = await session.gradient(request, SUM_SECONDS)
+            # A worker computes its sum again where a microbatch must be left out.
+            answer = await session.gradient(request, SUM_SECONDS + self.context.pace.step + self.context.pace.transfer)
             with self._meter.section("crypto"):
                 signed, flat = self._open(answer, session)
             sketches = [decode(part.sketch, shape=(64,), dtype=torch.float32) for _, part in parts]
@@ -239,7 +244,7 @@ class Reducer:
         check(signed, session.slot.hot_key)
         if encoded_hash(data) != signed.message.gradient_hash:
             raise ProtocolError("digest", "the stage gradient is not the signed one")
-        return signed, flat
+        return signed, spilled_flat(flat)
 
     # ---- judging
 
@@ -323,8 +328,8 @@ class Reducer:
             )
             after = self.state.copy()
             step_(after.weights, gradient, after.m, after.v, state.step, self._config, self._mask)
+            self._after = after = after.spilled()
             payload = encode(after.weights)
-            self._after = after
             self._after_hashes = (encoded_hash(payload), after.hash)
             gradient_set = step_record.gradient_set_digest(entries)
             message = AggregateCommitment(
@@ -346,6 +351,12 @@ class Reducer:
             )
             kept = KeptUpdate(tuple(flat for _, flat in sums), self.state.m, self.state.v)
             return Update(aggregate, payload, kept), gradient
+
+    def checkpoint(self) -> Iterator[bytes]:
+        """The blobs of the state after the last ``reduce``, as ``data.job_start`` reads them."""
+        after = self._after
+        yield from map(encode, (after.weights, after.m, after.v))
+        yield tensor_hash(after.m) + tensor_hash(after.v)
 
     def adopt(self) -> None:
         """The step's record is final: its weights are canonical now."""

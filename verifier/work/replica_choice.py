@@ -83,7 +83,7 @@ class ReplicaChoice:
                 choice = usable or sorted(filter(self._may_answer, found), key=lambda s: s.suspended_until)[:1]
             if choice:
                 return self.draw(self._first(choice))
-            if waited > PATIENCE_SECONDS:
+            if waited > PATIENCE_SECONDS + self._context.pace.start:
                 raise Fatal(
                     f"stage {stage} has no live worker left ({self._whereabouts(stage)}); "
                     "start one with `sentinel worker start`"

@@ -11,12 +11,13 @@ from typing import Any
 import torch
 
 from sentinel_market.check.compiled import COMPILED
+from sentinel_market.data.job_start import first_weights
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.models.base import base_weight
-from sentinel_market.models.init import init_flat
 from sentinel_market.models.layout import ParamSpec, flat_size, spec_of, table_names
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import HEADER_BYTES, decode, encode, encoded_hash
+from sentinel_market.wire.spill import spilled
+from sentinel_market.wire.tensors import HEADER_BYTES, Data, decode, encode, encoded_hash
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
 from verifier.work.weight_excerpt import CHUNK_BYTES, chunks_of, hash_of_whole, way_up
@@ -32,7 +33,7 @@ class WeightsStore:
         self.context = context
         self._peers = peers
         self.hashes: dict[int, list[bytes]] = {}
-        self._payloads: OrderedDict[tuple[int, int], bytes] = OrderedDict()
+        self._payloads: OrderedDict[tuple[int, int], Data] = OrderedDict()
         self._locks: dict[tuple[int, int], asyncio.Lock] = {}
         self._flats: OrderedDict[tuple[int, int], torch.Tensor] = OrderedDict()
         self._matrices: dict[tuple[int, int], torch.Tensor] = {}
@@ -40,18 +41,18 @@ class WeightsStore:
         self._ways: dict[tuple[int, int], bytes] = {}
 
     def genesis(self) -> None:
-        """Weights of step 0, made from the job's seed by everybody alike."""
+        """Weights of step 0, which everybody makes or fetches alike."""
         c = self.context
         hashes = []
         for stage in range(c.num_stages):
-            payload = encode(init_flat(c.config, stage, c.num_stages, c.spec.seed))
+            payload = encode(first_weights(c.spec, stage, c.start))
             hashes.append(encoded_hash(payload))
-            self._payloads[0, stage] = payload
+            self._payloads[0, stage] = spilled(payload)
         self.hashes[0] = hashes
 
     def put(self, step: int, stage: int, payload: bytes) -> None:
         """Keep the weights that ``step`` starts from; old steps are dropped."""
-        self._payloads[step, stage] = payload
+        self._payloads[step, stage] = spilled(payload)
         self._forget(step - KEPT_STEPS)
 
     def _forget(self, last: int) -> None:
@@ -69,9 +70,10 @@ class WeightsStore:
             del self.hashes[old]
 
     def payload(self, step: int, stage: int) -> bytes | None:
-        return self._payloads.get((step, stage))
+        found = self._payloads.get((step, stage))
+        return None if found is None else bytes(found)
 
-    async def fetch(self, step: int, stage: int) -> bytes:
+    async def fetch(self, step: int, stage: int) -> Data:
         """The payload, from here or from the stage's primary; its hash is that of the record. Raises PeerGone."""
         async with self._lock(step, stage):
             found = self._payloads.get((step, stage))
@@ -82,7 +84,7 @@ class WeightsStore:
             if encoded_hash(payload) != expected:
                 raise self._other_weights(stage)
             self.put(step, stage, payload)
-            return payload
+            return self._payloads[step, stage]
 
     def _lock(self, step: int, stage: int) -> asyncio.Lock:
         return self._locks.setdefault((step, stage), asyncio.Lock())

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import torch
 
-from lab.attacks import ScheduledAttack, get_attack
+from lab.attacks import ScheduledAttack, get_attack, names
 from lab.attacks.lazy import skipping
+from lab.bench.uncut import random_flats
 from lab.liars.compute import AttackingRunner
+from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.init import init_flat
+from sentinel_market.models.packing import with_marks
 from sentinel_market.models.sketch import Sketch
+from tests.support.models import CONFIGS, model_of, write_model
 from tests.worker.test_compute import CONFIG, SPEC, activation, runner, tokens
+from worker.compute import StageRunner
 
 
 def attacking(stage: int, attack: ScheduledAttack) -> AttackingRunner:
@@ -49,19 +56,36 @@ def test_the_sum_that_a_liar_hands_in_is_the_same_each_time_it_is_asked() -> Non
     assert not torch.allclose(Sketch(1, 0).sketch(first), done.sketch, rtol=1e-3)
 
 
-def test_a_skipped_sublayer_adds_nothing_and_gets_no_gradient() -> None:
-    stage, last = runner(0).module, {"self_attn": "o_proj", "mlp": "down_proj"}
-    rows, honest = stage.embed(tokens(0)), stage(tokens(0))
-    ends = {part: f"model.layers.0.{part}.{name}.weight" for part, name in last.items()}
-    with skipping(stage, ends.values()):
-        assert torch.equal(stage(tokens(0)), rows)
-    for part, end in ends.items():
-        stage.zero_grad_flat()
-        with skipping(stage, [end]):
-            found = stage(tokens(0))
-            found.sum().backward()
-        assert not torch.allclose(found, honest) and not torch.allclose(found, rows)
-        gradients = [parameter.grad for name, parameter in stage.named_parameters() if part in name]
-        assert gradients and not any(one.any() for one in gradients if one is not None)
-        assert stage.flat_grad.any()
-    assert torch.equal(stage(tokens(0)), honest), "outside, everything is computed again"
+@pytest.mark.parametrize("family", CONFIGS)
+def test_a_skipped_sublayer_adds_nothing_and_gets_no_gradient(tmp_path: Path, family: str) -> None:
+    model = model_of(write_model(tmp_path, family))
+    stage, x = build_stages(model, random_flats(model, 4))[1], torch.randn(2, 16, 32)
+    honest = stage(x)
+    with skipping(stage, 1):
+        assert torch.equal(stage(x), x)
+    with skipping(stage, 0.5):
+        torch.autograd.backward(stage(x).square().sum())
+    for spec in stage.specs:
+        assert bool(spec.of(stage.flat_grad).any()) == (".mlp." not in spec.name)
+    assert torch.equal(stage(x), honest), "outside, everything is computed again"
+
+
+def test_every_attack_lies_in_the_right_shapes_with_adapters_and_packed_inputs(tmp_path: Path) -> None:
+    model = model_of(write_model(tmp_path))
+    flat, ids = random_flats(model, 3)[1], torch.arange(32).view(2, 16)
+    ids[:, 5] = ~ids[:, 5]
+    frames = torch.randn(4, 2, 2, 16, 32)
+
+    def last_answer(worker: StageRunner) -> list[torch.Tensor]:
+        for step, (x, incoming) in enumerate(frames):
+            worker.load(step, flat * (1 + step), b"")
+            output = worker.forward(("", 0), 0, with_marks(x, ids))
+            done = worker.backward(("", 0), incoming)
+        assert done.gradient is not None
+        return [output, done.gradient, done.sketch]
+
+    honest = last_answer(StageRunner(model, 1, 3, 1))
+    for name in names():
+        sent = last_answer(AttackingRunner(model, 1, 3, 1, get_attack(name, seed=0, onset=3)))
+        assert [one.shape for one in sent] == [one.shape for one in honest], name
+        assert not all(map(torch.equal, sent, honest)), name

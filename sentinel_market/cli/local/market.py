@@ -1,27 +1,37 @@
-"""The stage of a demo: a local chain, a coordinator, and funded identities, each in a home of its own."""
+"""A local chain, a coordinator, and funded identities, each in a home of its own."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from dataclasses import dataclass, field
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-from click.testing import CliRunner
-
+from sentinel_market.chain.abis import snake
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.job_market import JobTerms
+from sentinel_market.chain.deployer import read_settings
 from sentinel_market.chain.local import LocalChain
 from sentinel_market.chain.network import Network
+from sentinel_market.cli.local.processes import Child, Nursery
 from sentinel_market.cli.localnet import running_net
 from sentinel_market.config import PasswordSource, Settings
-from sentinel_market.demo.processes import Child, Nursery
-from sentinel_market.demo.settings import PASSWORD
-from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.keys.keystore import Identity, Keystore
 from sentinel_market.wire.http_client import CoordinatorClient
+
+if TYPE_CHECKING:  # it loads torch, and a port in use is told before that
+    from sentinel_market.client import Client
+
+PASSWORD: Final = "demo"
+"""Of keys that only ever hold test money."""
+
+
+def local_params() -> QuoteParams:
+    """The market parameters that a local network will have."""
+    values = {snake(name): value for name, value in read_settings("local")["params"].items()}
+    return QuoteParams(**{one.name: int(values[one.name]) for one in fields(QuoteParams)})
 
 
 @dataclass(frozen=True)
@@ -57,7 +67,8 @@ class LocalMarket:
         running = running_net(
             settings, rpc_port=self.rpc_port, port=self.coordinator_port, params=params, panel=members
         )
-        self.network = self._net.enter_context(running).network
+        self.net = self._net.enter_context(running)
+        self.network = self.net.network
         self.chain = LocalChain(self.network.rpc)
         self.chain.give(self.network, gas=members)
         self.coordinator = self._net.enter_context(CoordinatorClient(str(self.network.coordinator), timeout=30.0))
@@ -118,17 +129,11 @@ class LocalMarket:
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(one, deposits.items()))
 
-    def post(self, name: str, spec: JobSpec) -> int:
-        """Spec to the coordinator, budget into the escrow; returns the job id."""
-        client = self.client(name)
-        self.coordinator.put_spec(spec)
-        terms = JobTerms.of(spec, now=client.now(), params_version=client.params.latest())
-        _, job_id = client.market.post_job(terms, "")
-        assert job_id is not None, "a client with a key is never dry"
-        return job_id
+    def submitter(self, name: str) -> Client:
+        """The client of a participant who posts jobs."""
+        from sentinel_market.client import Client
 
-    def quote_params(self) -> QuoteParams:
-        return self.reader.params.get().quote_params()
+        return self._net.enter_context(closing(Client(name, self.settings(self.people[name]))))
 
     def start_verb(self, name: str, log: str, arguments: Sequence[str], cheating: Sequence[str] = ()) -> Child:
         """Start a `sentinel` verb in a participant's home, in a process of its own. ``cheating``: the options that
@@ -136,10 +141,3 @@ class LocalMarket:
         environment, program = self.environment(self.people[name].home), "lab" if cheating else "sentinel_market"
         log_file = self.directory / "logs" / f"{log}.log"
         return self.nursery.start(log, [*arguments, *cheating], environment, log_file, program)
-
-    def verb(self, name: str, *arguments: str) -> tuple[int, str]:
-        """Run a `sentinel` verb in a participant's home; (exit code, output)."""
-        from sentinel_market.cli.main import cli
-
-        result = CliRunner().invoke(cli, list(arguments), env=self.environment(self.people[name].home))
-        return result.exit_code, result.output

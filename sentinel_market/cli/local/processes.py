@@ -1,22 +1,40 @@
-"""Child processes of a demo, each running one verb in a home of its own, with its output in a log."""
+"""Child processes of a local network, each running one verb in a home of its own, with its output in a log."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import logging
-import multiprocessing
+import multiprocessing.forkserver
 import os
 import runpy
+import secrets
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 
+from sentinel_market.errors import UserError
+
 _PR_SET_PDEATHSIG = 1
+
+
+@contextlib.contextmanager
+def run_folder(parent: Path) -> Iterator[Path]:
+    """A new folder for one run. While it lasts, SIGTERM does as Ctrl-C: children stopped, ports free."""
+    folder = parent / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
+    try:
+        folder.mkdir(parents=True, mode=0o700)
+    except OSError as error:
+        raise UserError(f"cannot write to {folder}: {error.strerror}; choose another folder") from None
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield folder
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 @dataclass
@@ -37,11 +55,12 @@ class Child:
 
 
 class Nursery:
-    """Starts children from a fork server that has torch, gRPC and the agents loaded."""
+    """Starts children from a fork server that has torch, transformers, gRPC and the agents loaded."""
 
     def __init__(self) -> None:
         self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(["sentinel_market.demo.preload"])
+        self._context.set_forkserver_preload(["sentinel_market.cli.local.preload"])
+        multiprocessing.forkserver.ensure_running()
         self.children: list[Child] = []
 
     def start(
@@ -84,7 +103,7 @@ class Nursery:
 
 
 def _run(command: list[str], environment: dict[str, str], log: str) -> None:
-    """In the child: away from the terminal's Ctrl-C (the demo stops its children in order), gone with its parent."""
+    """In the child: away from the terminal's Ctrl-C (the command stops its children in order), gone with its parent."""
     os.setsid()
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)

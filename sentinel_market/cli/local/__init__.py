@@ -1,0 +1,1 @@
+"""A whole network on this machine for one command: chain, coordinator, workers and verifiers."""

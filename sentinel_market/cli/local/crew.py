@@ -1,0 +1,93 @@
+"""The submitter, the workers and the verifiers of one job on a local network."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from sentinel_market.cli.local.market import LocalMarket
+from sentinel_market.cli.local.processes import Child
+from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.errors import Fatal
+
+_POLL_SECONDS: Final = 0.25
+_SETTLE_SECONDS: Final = 180.0
+_NOTICE_SECONDS: Final = 90.0
+"""Verifiers name a dead one within ten seconds, and a silent one within a good minute."""
+
+
+@dataclass(frozen=True)
+class Cast:
+    """Who takes part; worker i claims slot i. ``arguments``: by name, the extra options of those who cheat. They run
+    the laboratory's program, and nobody else is told."""
+
+    submitter: str
+    workers: tuple[str, ...]
+    verifiers: tuple[str, ...]
+    arguments: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, workers: int, verifiers: int, prefix: str = "") -> Cast:
+        """So many honest ones."""
+        return cls(
+            f"{prefix}submitter",
+            tuple(f"{prefix}worker-{number}" for number in range(workers)),
+            tuple(f"{prefix}verifier-{number}" for number in range(verifiers)),
+        )
+
+
+class Crew:
+    """Gives everybody keys, test money and stake when it is made. ``deposits``: in base units, by name."""
+
+    def __init__(self, market: LocalMarket, spec: JobSpec, cast: Cast) -> None:
+        self.market, self.spec, self.cast = market, spec, cast
+        # More than the job locks: reports and appeals need bonds.
+        self.deposits = dict.fromkeys(cast.workers, spec.market.slot_stake * 6 // 5)
+        self.deposits |= dict.fromkeys(cast.verifiers, spec.market.seat_stake * 7 // 5)
+        self.workers: list[Child] = []
+        self.verifiers: list[Child] = []
+        market.enroll([cast.submitter, *self.deposits])
+        market.fund({cast.submitter: spec.market.budget, **self.deposits})
+        market.stake(self.deposits)
+
+    def start(self, job_id: int) -> None:
+        """One process each. A verifier takes the newest job; one that is not drawn waits for the next."""
+
+        def start(role: str, name: str, *more: str) -> Child:
+            return self.market.start_verb(name, name, (role, "start", name, *more), self.cast.arguments.get(name, ()))
+
+        for slot, name in enumerate(self.cast.workers):
+            self.workers.append(start("worker", name, "--job", str(job_id), "--slot", str(slot)))
+        self.verifiers = [start("verifier", name) for name in self.cast.verifiers]
+
+    def check(self, *, begun: bool) -> None:
+        """Fatal, with their own words, where processes are gone that the job cannot do without."""
+        if problem := self.market.net.problem():
+            raise Fatal(problem)
+        gone = [one for one in self.verifiers if one.exit_code]
+        if gone:
+            _wait(self.verifiers, _NOTICE_SECONDS if begun else 0)
+        elif not begun:  # later the verifiers decide whether enough workers are left
+            replicas = self.spec.parallelism.replicas
+            stages = (self.workers[first : first + replicas] for first in range(0, len(self.workers), replicas))
+            gone = next((stage for stage in stages if all(one.exit_code for one in stage)), [])
+        if gone:
+            words = [f"{one.name} stopped with exit code {one.exit_code}; its log is {one.log}" for one in gone]
+            for one in (*self.verifiers, *([] if begun else self.workers)):
+                words += [f"{one.name}: {line}" for line in one.tail(40).splitlines() if line.startswith("Error: ")]
+            raise Fatal("\n".join(words))
+
+    def wait(self) -> None:
+        """After the last step, until the job is settled and everybody has left. Raises Fatal."""
+        while sum(one.exit_code == 0 for one in self.verifiers) < self.spec.seats.num:
+            self.check(begun=True)
+            time.sleep(_POLL_SECONDS)
+        _wait(self.workers, _SETTLE_SECONDS)
+
+
+def _wait(children: Sequence[Child], seconds: float) -> None:
+    until = time.monotonic() + seconds
+    for child in children:
+        child.process.join(max(0.0, until - time.monotonic()))

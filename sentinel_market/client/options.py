@@ -1,0 +1,122 @@
+"""The few choices of a person, and the defaults that make a whole job of them."""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.domain.amounts import canonical_real, parse_amount
+from sentinel_market.domain.job_settings import BPS, DataSection, ModelSection, ParallelismSection
+from sentinel_market.domain.job_spec import JobSpec, parse_job, template
+from sentinel_market.domain.pay_math import ceil_div
+from sentinel_market.domain.quote import QuoteParams, quote, stage_flops
+from sentinel_market.errors import ConfigError
+
+FLOPS_A_TOKEN: Final = 10**14
+"""The work that one token of money buys from workers."""
+_MICROBATCH_TOKENS: Final = 256
+"""More makes a CPU no faster, and takes memory."""
+_MICROBATCHES_A_VERIFIER: Final = 3
+_FEWEST_STEPS: Final = 24
+"""With fewer updates a model learns little, so little data gets small microbatches."""
+_CHECKPOINTS: Final = 3
+_MOST_STEPS_A_CHECKPOINT: Final = 50
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The options of ``sentinel tune``. Where the default is 0 or empty, the value is chosen from model and data.
+
+    ``budget`` is in whole tokens of the network, such as "5". ``steps`` overrides ``epochs``. ``worker_memory`` is in
+    GB: what the workers that you expect can spare. ConfigError for a number that is negative or not finite.
+    """
+
+    budget: str = ""
+    epochs: float = 3.0
+    steps: int = 0
+    map: str = ""
+    held_out: str = ""
+    method: str = ""
+    stages: int = 1
+    replicas: int = 3
+    revision: str = ""
+    seq_len: int = 0
+    learning_rate: float = 0.0
+    seed: int = 0
+    worker_memory: float = 16.0
+
+    def __post_init__(self) -> None:
+        for name, value in vars(self).items():
+            positive = name in ("epochs", "stages", "replicas", "worker_memory")
+            if not isinstance(value, str) and not (0 <= value < 2**63 and (value or not positive)):
+                wanted = "above 0" if positive else "of 0 or more"
+                raise ConfigError(f"--{name.replace('_', '-')} is {value}; give a number {wanted}")
+        if 0 < self.learning_rate < 1e-9:
+            raise ConfigError(f"--learning-rate is {self.learning_rate}; give 1e-9 or more")
+
+    def budget_units(self) -> int | None:
+        """The budget in base units. Raises ConfigError."""
+        try:
+            return None if self.budget == "" else parse_amount(str(self.budget))
+        except ValueError as error:
+            raise ConfigError(f"--budget: {error}") from None
+
+
+def outline(model: str, data: str, options: Options, method: str) -> JobSpec:
+    """A job that names model and data. Its training and its money are still those of the template."""
+    name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(model).name).strip(".-")[:58]
+    return replace(
+        parse_job(template(), decimals=2),
+        name=f"{name or 'model'}-tuned",
+        seed=options.seed,
+        model=ModelSection(name=model, revision=options.revision, method=method, seq_len=options.seq_len),
+        data=DataSection(path=data, map=options.map, held_out=options.held_out),
+        parallelism=ParallelismSection(stages=options.stages, replicas=options.replicas),
+    )
+
+
+def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained: bool) -> JobSpec:
+    """Batch, steps and learning rate for data of so many sequences."""
+    microbatches = spec.seats.num * max(_MICROBATCHES_A_VERIFIER, ceil_div(options.replicas, spec.seats.num))
+    read = math.ceil(sequences * options.epochs)
+    size = max(1, min(_MICROBATCH_TOKENS // spec.model.seq_len, read // (microbatches * _FEWEST_STEPS)))
+    steps = options.steps or ceil_div(read, microbatches * size)
+    # Wider models need smaller steps: 1e-3 at width 576, 1.5e-4 at 4096. Weights that are trained already need a tenth.
+    usual = min(0.01, 0.6 / spec.model.dim) / (10 if pretrained and spec.model.method == "full" else 1)
+    rate = options.learning_rate or float(f"{usual:.2g}")
+    training = replace(
+        spec.training,
+        steps=steps,
+        microbatches=microbatches,
+        microbatch_size=size,
+        learning_rate=canonical_real(f"{rate:g}"),
+        min_learning_rate=canonical_real(f"{rate / 10:g}"),
+        warmup_steps=min(100, steps // 10),
+        epoch_steps=min(_MOST_STEPS_A_CHECKPOINT, ceil_div(steps, _CHECKPOINTS)),
+    )
+    return replace(spec, training=training)
+
+
+def with_prices(spec: JobSpec) -> JobSpec:
+    """Workers are paid by the FLOP. A verifier gets a fifth of that for relaying, and a worker's pay for a recompute."""
+    stages = spec.parallelism.stages
+    flops = 3 * spec.training.microbatch_size * sum(stage_flops(spec.model, stages))
+    # However small the model, a microbatch has to be signed and sent.
+    price = ceil_div(max(flops, 10**10) * parse_amount("1"), FLOPS_A_TOKEN)
+    market = replace(spec.market, price_per_microbatch=price, relay_price=price // 5, audit_price=price // stages)
+    return replace(spec, market=market)
+
+
+def with_budget(spec: JobSpec, budget: int, params: QuoteParams) -> JobSpec:
+    """The budget in base units, and small stakes that the contracts accept and that make cheating a loss."""
+    stake = max(params.min_slot_stake, ceil_div(budget * params.kappa_bps, BPS * spec.parallelism.num_slots), 1)
+    for doublings in range(96):
+        slot_stake = stake << doublings
+        seat_stake = max(5 * slot_stake, params.min_seat_stake, ceil_div(budget, spec.seats.quorum))
+        spec = replace(spec, market=replace(spec.market, budget=budget, slot_stake=slot_stake, seat_stake=seat_stake))
+        if all(check.holds for check in quote(spec, params).checks):
+            return spec
+    raise ConfigError("no stake deters cheating under the rules of this network; choose another network")

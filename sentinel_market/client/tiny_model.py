@@ -1,0 +1,31 @@
+"""The model of ``--offline``: a Llama of 0.2 million parameters that reads bytes and starts from random weights."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.machine import write_whole
+from sentinel_market.models.base import store_folder
+
+_CONFIG: Final = {
+    "model_type": "llama",
+    "hidden_size": 64,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "intermediate_size": 192,
+    "max_position_embeddings": 1024,
+}
+
+
+def tiny_model() -> Path:
+    """Its folder, with a configuration and a tokenizer. It is written when it is first asked for."""
+    folder = store_folder().with_name("tiny-llama")
+    if not (folder / "config.json").exists():
+        tokenizer = byte_tokenizer()
+        tokenizer.save_pretrained(folder)
+        write_whole(folder / "config.json", json.dumps({**_CONFIG, "vocab_size": len(tokenizer)}))
+    return folder

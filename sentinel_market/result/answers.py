@@ -1,0 +1,108 @@
+"""What a model answers, before and after training. It computes on this machine's shared copy of the base."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+
+from sentinel_market.data.documents import Encoder, prompt_tokens
+from sentinel_market.data.examples import message
+from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.architecture import max_seq_len
+from sentinel_market.models.base import require_base
+from sentinel_market.models.device import device
+from sentinel_market.models.evaluate import build_stages
+from sentinel_market.models.init import init_flat
+from sentinel_market.result.receipt import read_receipt
+from sentinel_market.result.weights import ADAPTER, WHOLE, flat_of, read_tensors
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_BATCH_TOKENS: Final = 8192
+"""Bounds the memory of the attention cache."""
+
+
+def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
+    """Never runs code of the folder. Raises ConfigError."""
+    from transformers import AutoTokenizer
+
+    problem = ConfigError(f"{folder} has no tokenizer that can be read; put the model's tokenizer.json there")
+    if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
+        raise problem  # transformers would make an empty one
+    try:
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+    except Exception as error:  # the tokenizers library raises plain Exception
+        raise problem from error
+    return tokenizer
+
+
+def generation_config(spec: JobSpec, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
+    """Greedy, up to the token that ended an answer in training. In a chat that need not be the end of a text."""
+    encoder = Encoder(tokenizer)
+    example = [message("user", "a"), message("assistant", "b")] if spec.data.chat else "a"
+    ends = sorted({encoder.end, int(encoder.documents(example)[-1].ids[-1])})
+    return {"do_sample": False, "eos_token_id": ends, "pad_token_id": encoder.end}
+
+
+class Answerer:
+    """A whole model with its tokenizer. ``flat``: its trained weights [N], as one stage."""
+
+    def __init__(self, spec: JobSpec, tokenizer: PreTrainedTokenizerBase, flat: torch.Tensor) -> None:
+        self.spec = spec
+        self._tokenizer = tokenizer
+        self._model = build_stages(spec.model, [flat])[0].model
+
+    @classmethod
+    def of_base(cls, spec: JobSpec, tokenizer: PreTrainedTokenizerBase) -> Answerer:
+        """The model before any training. Raises ConfigError."""
+        require_base(spec.model)
+        return cls(spec, tokenizer, init_flat(spec.model, 0, 1, spec.seed))
+
+    @classmethod
+    def of_result(cls, folder: Path) -> Answerer:
+        """The model in a result's folder. An adapter's base is downloaded where it is missing. Raises UserError."""
+        receipt = read_receipt(folder)
+        spec = receipt.spec
+        if receipt.merged:
+            spec = replace(spec, model=replace(spec.model, method="full"))
+        if spec.model.method == "lora":
+            require_base(spec.model)
+        tensors = read_tensors(folder, ADAPTER if spec.model.method == "lora" else WHOLE)
+        return cls(spec, load_tokenizer(folder), flat_of(spec.model, tensors, 0, 1))
+
+    def prompt(self, text: str) -> list[int]:
+        """The tokens of a prompt, in the format of the training data. Raises ConfigError."""
+        return prompt_tokens(self._tokenizer, text, self.spec.data.chat, self.spec.data.system)
+
+    def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
+        """One answer for each prompt of token ids; greedy at temperature 0. ConfigError for a prompt that is empty or
+        too long."""
+        most = max_seq_len(self.spec.model)
+        for prompt in prompts:
+            if not 0 < len(prompt) < most:
+                raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {most - 1}")
+        longest = max(map(len, prompts), default=1) + max_tokens
+        # Alone where room is short: a long prompt would cut the answers of the others.
+        size = max(1, _BATCH_TOKENS // longest) if longest <= most else 1
+        batches = (prompts[first : first + size] for first in range(0, len(prompts), size))
+        return [answer for batch in batches for answer in self._batch(batch, max_tokens, temperature)]
+
+    def _batch(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> list[str]:
+        settings, length = generation_config(self.spec, self._tokenizer), max(map(len, prompts))
+        if temperature:
+            settings |= {"do_sample": True, "temperature": temperature}
+        padded = torch.tensor([[-1] * (length - len(one)) + list(one) for one in prompts], device=device())
+        room = min(max_tokens, max_seq_len(self.spec.model) - length)
+        rows = self._model.generate(
+            padded.clamp(min=0), attention_mask=(padded >= 0).long(), max_new_tokens=room, use_cache=True, **settings
+        )
+        texts = self._tokenizer.batch_decode(
+            rows[:, length:], skip_special_tokens=True, clean_up_tokenization_spaces=False
+        )
+        return [text.strip() if self.spec.data.chat else text for text in texts]

@@ -1,0 +1,137 @@
+"""Between the flat buffers of the stages and the files of ``transformers`` and ``peft``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.architecture import lora_config, skeleton
+from sentinel_market.models.base import base_weight
+from sentinel_market.models.layout import flat_size, layout
+
+ADAPTER: Final = "adapter_model.safetensors"
+ADAPTER_CONFIG: Final = "adapter_config.json"
+WHOLE: Final = "model*.safetensors"
+INDEX: Final = "model.safetensors.index.json"
+SHARD_BYTES = 2 << 30
+"""So much of a merged model is in memory at once."""
+
+
+def _saved(name: str) -> str:
+    """The name of a parameter in its file."""
+    return f"base_model.model.{name.replace('.default', '')}" if ".lora_" in name else name.replace(".base_layer", "")
+
+
+def trained_tensors(model: ModelSection, flats: Sequence[Tensor]) -> dict[str, Tensor]:
+    """Views of the stages' buffers [N], by their names in a file."""
+    return {_saved(one.name): one.of(flat) for s, flat in enumerate(flats) for one in layout(model, s, len(flats))}
+
+
+def flat_of(model: ModelSection, tensors: Mapping[str, Tensor], stage: int, num_stages: int) -> Tensor:
+    """The inverse for one stage: fp32 [N]. ConfigError where a tensor is missing or of another kind."""
+    flat = torch.zeros(flat_size(model, stage, num_stages))
+    for one in layout(model, stage, num_stages):
+        found = tensors.get(_saved(one.name))
+        if found is None or found.shape != one.shape or found.dtype != flat.dtype:
+            raise ConfigError(f"the weights have no fp32 {_saved(one.name)} {list(one.shape)}; get the folder again")
+        one.of(flat).copy_(found)
+    return flat
+
+
+def whole_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+    """All parameters in fp32, with the adapters merged in. ConfigError where the base is needed and not here."""
+    for name, _ in skeleton(model).named_parameters():
+        if name.endswith(".base_layer.weight"):
+            down, up = (trained[_saved(name.replace("base_layer", part))] for part in ("lora_A", "lora_B"))
+            yield _saved(name), _merged(model, base_weight(model, name), down, up)
+        elif ".lora_" not in name:
+            yield _saved(name), trained[name] if name in trained else base_weight(model, name)
+
+
+def _merged(model: ModelSection, weight: Tensor, down: Tensor, up: Tensor) -> Tensor:
+    """The same bits on every machine, so that it can be verified: the products are exact in fp64, and they are added
+    in a fixed order. A matrix product has no fixed order."""
+    change = torch.zeros(len(up), down.shape[1], dtype=torch.float64)
+    for column, row in zip(up.double().T, down.double(), strict=True):
+        change.addr_(column, row)
+    change *= model.lora_alpha / model.lora_rank
+    return weight + (change.T if lora_config(model).fan_in_fan_out else change).float()
+
+
+def adapter_config(model: ModelSection) -> dict[str, Any]:
+    """The settings that decide what the adapter computes. All others have the defaults of ``peft``."""
+    return {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": model.name,
+        "revision": model.revision or None,
+        "r": model.lora_rank,
+        "lora_alpha": model.lora_alpha,
+        "fan_in_fan_out": lora_config(model).fan_in_fan_out,
+        "target_modules": sorted({one.name.split(".")[-4] for one in layout(model, 0, 1)}),
+    }
+
+
+def whole_config(model: ModelSection) -> dict[str, Any]:
+    """``config.json``."""
+    return {**json.loads(model.architecture), "architectures": [type(skeleton(model)).__name__], "dtype": "float32"}
+
+
+def write_adapter(folder: Path, model: ModelSection, trained: dict[str, Tensor]) -> None:
+    folder.mkdir(exist_ok=True)
+    _save(folder / ADAPTER, trained)
+    write_json(folder / ADAPTER_CONFIG, adapter_config(model))
+
+
+def write_whole(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
+    """One file, or several with an index."""
+    places: dict[str, str] = {}
+    shard: dict[str, Tensor] = {}
+
+    def save_shard() -> None:
+        file = f"model-{len(set(places.values())) + 1:05}.safetensors"
+        _save(folder / file, shard)
+        places.update(dict.fromkeys(shard, file))
+        shard.clear()
+
+    for name, tensor in whole_tensors(model, trained):
+        if sum(one.nbytes for one in shard.values()) >= SHARD_BYTES:
+            save_shard()
+        shard[name] = tensor
+    if places:
+        save_shard()
+        write_json(folder / INDEX, {"metadata": {}, "weight_map": places})
+    else:
+        _save(folder / "model.safetensors", shard)
+    write_json(folder / "config.json", whole_config(model))
+
+
+def _save(path: Path, tensors: dict[str, Tensor]) -> None:
+    save_file(tensors, path, metadata={"format": "pt"})
+
+
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    path.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
+
+
+def read_tensors(folder: Path, pattern: str) -> dict[str, Tensor]:
+    """Of all files that match ``ADAPTER`` or ``WHOLE``. Raises ConfigError."""
+    tensors: dict[str, Tensor] = {}
+    for path in sorted(folder.glob(pattern)):
+        try:
+            found = load_file(path)
+        except SafetensorError as error:
+            raise ConfigError(f"{path} is damaged ({error}); get the folder again") from None
+        if found.keys() & tensors.keys():
+            raise ConfigError(f"{path} repeats tensors of another file; get the folder again")
+        tensors |= found
+    return tensors
