@@ -17,12 +17,13 @@ HARDHAT := $(BIN)/node node_modules/hardhat/dist/src/cli.js
 SOLIDITY := $(shell find contracts -name '*.sol' -not -path 'contracts/test/*' 2>/dev/null)
 ABI := sentinel_market/chain/abi
 WIRE := sentinel_market/wire
+VENDOR := sentinel_market/web/static/vendor
 
 # npm's own scripts must run under the wheel's Node, not under whatever the system has.
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo bench bench-detect test test-fast test-contracts test-python
+.PHONY: help setup setup-dev contracts demo bench bench-detect test test-fast test-contracts test-python test-browser
 .PHONY: pages fuzz coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt proto abi clean
 
 help: ## list the targets
@@ -62,7 +63,7 @@ $(VENV)/.dev: $(VENV)/.runtime requirements/dev.lock
 	@touch $@
 
 node_modules/.installed: $(VENV)/.runtime package.json package-lock.json .npmrc
-	@echo "Installing the contracts' tools (Hardhat, the Solidity compiler, OpenZeppelin): about 50 MB to download, 160 MB on disk."
+	@echo "Installing the contracts' tools (Hardhat, the Solidity compiler, OpenZeppelin) and uPlot: about 50 MB to download, 160 MB on disk."
 	@$(BIN)/npm ci --no-audit --no-fund --loglevel=error
 	@touch $@
 
@@ -71,7 +72,12 @@ artifacts/.compiled: node_modules/.installed hardhat.config.js $(SOLIDITY)
 	@out=$$($(HARDHAT) build --quiet --no-tests 2>&1) || { echo "$$out" >&2; exit 1; }
 	@touch $@
 
-setup: $(VENV)/.package node_modules/.installed artifacts/.compiled ## virtual environment, Node, npm packages, compiled contracts
+# The coordinator serves the page's chart library itself, so the page loads nothing from other hosts.
+$(VENDOR)/uPlot.iife.min.js: node_modules/.installed
+	@mkdir -p $(VENDOR)
+	@cp node_modules/uplot/{LICENSE,dist/uPlot.min.css,dist/uPlot.iife.min.js} $(VENDOR)
+
+setup: $(VENV)/.package $(VENDOR)/uPlot.iife.min.js artifacts/.compiled ## virtual environment, Node, npm packages, compiled contracts
 
 setup-dev: setup $(VENV)/.dev ## the same and the test tools
 
@@ -105,6 +111,9 @@ test-python: setup-dev
 
 test-fast: setup-dev ## the Python tests that need no chain and no second process
 	@$(BIN)/python -m pytest -rfE -m 'not e2e and not chain' $(PYTEST_ARGS)
+
+test-browser: setup-dev ## the live page in a real browser; needs chromium on the PATH
+	@$(BIN)/python -m pytest -rfE tests/coordinator/in_browser.py $(PYTEST_ARGS)
 
 fuzz: setup-dev ## fuzz the codec and the check until stopped, or as ARGS says, e.g. make fuzz ARGS='frames -max_total_time=600'
 	@$(BIN)/python -m tests.fuzz.run $(or $(ARGS),frames)
@@ -180,7 +189,7 @@ abi: artifacts/.compiled ## the contracts' ABI and bytecode in sentinel_market/c
 pages: artifacts/.compiled ## the tables of docs/contracts, from the contracts' comments and code
 	@$(BIN)/python scripts/contract_pages.py
 
-clean: ## remove what was built and installed; runs/ and .sentinel/ (keys!) stay
-	rm -rf $(VENV) node_modules artifacts cache build *.egg-info
+clean: ## remove what was built and installed; runs/ and ~/.sentinel/ (keys!) stay
+	rm -rf $(VENV) $(VENDOR) node_modules artifacts cache build *.egg-info
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +

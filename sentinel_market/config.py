@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,7 +28,7 @@ class Setting:
 
 
 SETTINGS: Final[tuple[Setting, ...]] = (
-    Setting(name="SENTINEL_HOME", default=".sentinel", meaning="folder of keys, journal and network file"),
+    Setting(name="SENTINEL_HOME", default="~/.sentinel", meaning="folder of keys, journal and network file"),
     Setting(
         name="SENTINEL_NETWORK",
         default="<home>/network.json",
@@ -86,6 +87,8 @@ class Settings:
     confirmations: int | None = None
     password: PasswordSource = PasswordSource()
     debug: bool = False
+    advice: str = ""
+    """What a person should know about these settings, though they work."""
 
     @property
     def keys_dir(self) -> Path:
@@ -108,7 +111,7 @@ def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
         if name.startswith("SENTINEL_") and name not in known:
             problems.append(f"{name} is not a setting; known: {', '.join(sorted(known))}")
 
-    home = Path(env.get("SENTINEL_HOME") or ".sentinel").expanduser().absolute()
+    home = Path(env.get("SENTINEL_HOME") or "~/.sentinel").expanduser().absolute()
     if home.exists() and not home.is_dir():
         problems.append(f"SENTINEL_HOME={home} is not a folder")
     network = env.get("SENTINEL_NETWORK")
@@ -144,7 +147,23 @@ def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
             file=Path(password_file).expanduser().absolute() if password_file else None,
         ),
         debug=debug == "1",
+        advice="" if env.get("SENTINEL_HOME") else _keys_left_behind(home),
     )
+
+
+def _keys_left_behind(home: Path) -> str:
+    """Earlier versions kept keys in ./.sentinel. The whole folder has to move: it also records what each key signed."""
+    old = Path(".sentinel")
+    if not any(old.glob("keys/*.json")) or old.resolve() == home.resolve():
+        return ""
+    source, target = shlex.quote(str(old.absolute())), shlex.quote(str(home))
+    found = f"The keys in {source} are not used: keys now live in {target}."
+    if home.exists():
+        return (
+            f"{found} To use the old ones: `export SENTINEL_HOME={source}`. To move one, run `sentinel key export NAME "
+            "FILE` with that setting, then `sentinel key import FILE` without it."
+        )
+    return f"{found} Stop all sentinel programs, then move them: `mv {source} {target}`."
 
 
 def host_of(url: str) -> str:

@@ -159,6 +159,8 @@ class CaseInfo:
     """Chain time (seconds) at which the present window ends; 0 where there is none."""
     outcome: str = "none"
     """upheld, overturned or inconclusive once the case is executed."""
+    slashed: int = 0
+    """Base units taken from the accused."""
 
 
 @dataclass(frozen=True, kw_only=True)

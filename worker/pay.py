@@ -15,7 +15,7 @@ from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.duties import JOB_OVER, attempt
 from sentinel_market.chain.eip712 import keccak256
 from sentinel_market.chain.root_watch import RootWatch
-from sentinel_market.domain.amounts import format_amount
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.merkle import pay_leaf, verify
 from sentinel_market.domain.messages import Signed, WorkReceipt
@@ -83,7 +83,7 @@ class WorkerPay:
     def _collect(self) -> bool:
         if amount := self._client.escrow.allotted(self._job_id, self._account):
             self._client.escrow.collect(self._job_id, self._account)
-            self._say(f"{format_amount(amount)} tokens were paid for receipts of job {self._job_id}")
+            self._say(f"{show_amount(amount)} were paid for receipts of job {self._job_id}")
         return True
 
     def use_receipts(self) -> bool:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sentinel_market.chain.reverts import RULINGS
-from sentinel_market.cli.common import App, table, tokens, verb
+from sentinel_market.cli.common import App, table, verb
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def list_cases(app: App, job_id: int | None) -> None:
             one.kind.label,
             one.standing,
             time_left(one, now),
-            one.accused,
+            app.name_of(one.accused),
         )
         for one in found
     ]
@@ -58,14 +59,14 @@ def show(app: App, case_id: str) -> None:
     now = client.now()
     lines = [
         f"case       0x{found.case_id.hex()}",
-        f"accused    {found.accused}: {found.accused_name} of job {found.job_id}"
+        f"accused    {app.name_of(found.accused)}: {found.accused_name} of job {found.job_id}"
         + ("" if found.kind.of_seat else f", nonce {found.nonce}"),
         f"kind       {found.kind.label}",
         f"state      {found.standing}" + (f", {time_left(found, now)} left" if found.deadline else ""),
         f"reports    {found.reporters} of {found.quorum} needed, by seats {', '.join(map(str, found.voted))}; "
-        f"bond {tokens(found.bond)} tokens each",
-        f"slash      {tokens(found.slash_ask)} tokens asked for"
-        + (f", {tokens(found.slashed)} taken" if found.state == "executed" else ""),
+        f"bond {show_amount(found.bond)} each",
+        f"slash      {show_amount(found.slash_ask)} asked for"
+        + (f", {show_amount(found.slashed)} taken" if found.state == "executed" else ""),
         *(f"next       {line}" for line in next_steps(client, found, now)),
     ]
     quotes: dict[str, str] = {}
@@ -97,7 +98,7 @@ def appeal(app: App, name: str, case_id: str) -> None:
     until = app.reader.court.case(found.case_id).arbitrate_until if not receipt.dry else 0
     app.emit(
         {"case": f"0x{found.case_id.hex()}", "tx": receipt.hash, "bond": str(bond), "fee": str(fee), "until": until},
-        f"appealed: {tokens(bond)} tokens of bond ({tokens(fee)} of it the arbitrators' fee); they have "
+        f"appealed: {show_amount(bond)} of bond ({show_amount(fee)} of it the arbitrators' fee); they have "
         f"{max(0, until - app.reader.now())} s to rule, then everybody is made whole",
     )
 
@@ -114,7 +115,7 @@ def escalate(app: App, name: str, case_id: str) -> None:
     receipt = app.hot(name).court.escalate(found.case_id)
     app.emit(
         {"case": f"0x{found.case_id.hex()}", "tx": receipt.hash, "added": str(added), "fee": str(fee)},
-        f"escalated: {tokens(added)} tokens more of bond ({tokens(fee)} of it the arbitrators' fee)",
+        f"escalated: {show_amount(added)} more of bond ({show_amount(fee)} of it the arbitrators' fee)",
     )
 
 
@@ -241,12 +242,13 @@ def next_steps(client: ChainClient, found: Case, now: int) -> list[str]:
         if now >= found.collect_until:
             return [f"no quorum came: `sentinel case execute NAME {short}` ends it"]
         added, _ = client.court.quote_escalation(found.case_id)
-        return [f"a reporter may `sentinel case escalate NAME {short}` for {tokens(added)} tokens more of bond"]
+        return [f"a reporter may `sentinel case escalate NAME {short}` for {show_amount(added)} more of bond"]
     if found.state == "appealable":
         bond, fee, in_lock = client.court.quote_appeal(found.case_id)
         return [
-            f"anyone may `sentinel case appeal NAME {short}` for a bond of {tokens(bond)} tokens ({tokens(fee)} of it "
-            f"the fee); the accused may pledge it from its lock ({tokens(in_lock)} is beyond the slash)"
+            f"anyone may `sentinel case appeal NAME {short}` for a bond of {show_amount(bond)} "
+            f"({show_amount(fee)} of it the fee); "
+            f"the accused may pledge it from its lock ({show_amount(in_lock)} is beyond the slash)"
         ]
     if found.state == "arbitrating":
         return [f"its arbitrators may `sentinel arbitrate NAME {short}`"]

@@ -5,14 +5,17 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
+import textwrap
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import click
 
 from sentinel_market.config import Settings, load_settings
+from sentinel_market.domain.amounts import parse_amount, show_amount, use_decimals
 from sentinel_market.errors import ConfigError, KeystoreError, SentinelError, UserError
 from sentinel_market.machine import disk_trouble
 
@@ -36,6 +39,9 @@ EXIT_CODES: Final[Mapping[int, str]] = {
     130: "interrupted (Ctrl-C); what was sent stays sent, and the same command again tells its end",
 }
 COPY_HELP: Final = "Your copy of the job's data, where that is not the standard library."
+COLUMNS: Final = 80
+_NARROWEST: Final = 24
+"""A column of text is not wrapped to less than this."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -49,13 +55,15 @@ class App:
     @cached_property
     def settings(self) -> Settings:
         """The environment, checked."""
-        return load_settings()
+        settings = load_settings()
+        if settings.advice:
+            self.note(settings.advice)
+        return settings
 
     @cached_property
     def network(self) -> Network:
         """The network file, with the overrides of the environment. Amounts are of its token from then on."""
         from sentinel_market.chain.network import network_in_use
-        from sentinel_market.domain.amounts import use_decimals
 
         network = network_in_use(self.settings)
         use_decimals(network.manifest.decimals)
@@ -123,6 +131,18 @@ class App:
         return self.keystore.get(name_or_address).account
 
     @cached_property
+    def _names(self) -> dict[str, str]:
+        try:
+            return {one.account.lower(): one.name for one in self.keystore.identities()}
+        except KeystoreError as error:  # a damaged key must not stop a command that only reads
+            self.note(f"names are not shown: {error}")
+            return {}
+
+    def name_of(self, account: str) -> str:
+        """An account for people: its name where this home has its key, else both ends of its address."""
+        return self._names.get(account.lower(), f"{account[:8]}..{account[-4:]}")
+
+    @cached_property
     def coordinator(self) -> CoordinatorClient:
         """The coordinator of the network."""
         from sentinel_market.wire.http_client import CoordinatorClient
@@ -131,8 +151,6 @@ class App:
 
     def amount(self, text: str) -> int:
         """Whole tokens of the network as typed by a person, in base units; ConfigError when it is no amount."""
-        from sentinel_market.domain.amounts import parse_amount
-
         decimals = self.network.manifest.decimals
         try:
             return parse_amount(text, decimals)
@@ -198,10 +216,8 @@ def address(text: str) -> str:
 
 
 def tokens(base_units: int) -> str:
-    """Base units for people."""
-    from sentinel_market.domain.amounts import format_amount
-
-    return format_amount(base_units)
+    """An amount for a table whose heading names the unit."""
+    return show_amount(base_units, unit=False)
 
 
 def plain(value: Any) -> Any:
@@ -221,13 +237,38 @@ def plain(value: Any) -> Any:
     return value if isinstance(value, float) else str(value)
 
 
+def wrapped(text: str) -> str:
+    """A paragraph within 80 columns. Control characters are replaced: the text may be a stranger's."""
+    return "\n  ".join(_wrap("".join(c if c.isprintable() else "?" for c in text), COLUMNS - 2))
+
+
+def _wrap(text: str, width: int) -> list[str]:
+    return textwrap.wrap(text, width, break_on_hyphens=False) or [""]
+
+
 def table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Columns for people."""
-    lines = [[str(cell) for cell in header], *([str(cell) for cell in row] for row in rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(header))]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines
-    )
+    """A table within 80 columns. Long cells wrap between words. Where that is not enough, each row becomes a block of
+    labelled lines, so that addresses and digests stay whole for copying."""
+    lines = [list(header), *([str(cell) for cell in row] for row in rows)]
+    columns = list(zip(*lines, strict=True))
+    widths = [max(1, *map(len, column)) for column in columns]
+    least = [max([_NARROWEST, *map(len, " ".join(column).split())]) for column in columns]
+    while sum(widths) + 2 * (len(widths) - 1) > COLUMNS:
+        spare, index = max((width - least[index], index) for index, width in enumerate(widths))
+        if spare <= 0:
+            return "\n\n".join(_block(header, line) for line in lines[1:])
+        widths[index] -= 1
+    return "\n".join(_row(line, widths) for line in lines)
+
+
+def _row(cells: Sequence[str], widths: Sequence[int]) -> str:
+    parts = zip_longest(*map(_wrap, cells, widths), fillvalue="")
+    return "\n".join("  ".join(map(str.ljust, part, widths)).rstrip() for part in parts)
+
+
+def _block(header: Sequence[str], cells: Sequence[str]) -> str:
+    label = max(1, *map(len, header))
+    return "\n".join(_row(pair, (label, COLUMNS - label - 2)) for pair in zip(header, cells, strict=True) if pair[1])
 
 
 def verb(

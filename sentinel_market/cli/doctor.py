@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb
+from sentinel_market.cli.common import App, job_or_fail, table, verb
+from sentinel_market.domain.amounts import format_amount, show_amount
 from sentinel_market.errors import UserError
 from sentinel_market.machine import disk_trouble, why_taken
 from sentinel_market.readiness import Check, clock_checks, coordinator_check, job_checks, judged
@@ -128,8 +129,8 @@ def _identity(app: App, client: ChainClient, name: str, transactions: int, min_s
         yield Check("ban", "FAIL", "banned", fix)
         return
     enough = stake.free + stake.locked >= min_stake
-    fix = f"`sentinel stake deposit {name} {tokens(max(0, min_stake - stake.free - stake.locked))}`"
-    shown = f"{tokens(stake.free)} free, {tokens(stake.locked)} locked, {tokens(min_stake)} wanted"
+    fix = f"`sentinel stake deposit {name} {format_amount(max(0, min_stake - stake.free - stake.locked))}`"
+    shown = f"{show_amount(stake.free)} free, {show_amount(stake.locked)} locked, {show_amount(min_stake)} wanted"
     yield judged("stake", enough, shown, fix)
     registered = client.vault.hot_key_of(identity.account)
     fix = f"`sentinel stake deposit {name} AMOUNT` registers {identity.hot}"

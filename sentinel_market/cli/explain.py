@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import App, job_or_fail, table, verb
+from sentinel_market.cli.common import App, job_or_fail, table, verb, wrapped
+from sentinel_market.domain.verdict_text import in_words, of_court
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import ConfigError, Recoverable
 
@@ -18,7 +19,7 @@ FEW = 3
 """So many frames that were cleared are told one by one."""
 EXAMPLE = """
 sentinel explain runs/20260101-120000-abcd
-sentinel explain runs/20260101-120000-abcd --slot 3
+sentinel explain runs/20260101-120000-abcd --slot 3 --numbers
 sentinel explain runs/20260101-120000-abcd/evidence/step12-slot3-0011aabbccdd
 sentinel explain --job 1 --slot 3
 sentinel explain --job 1 --seat 2
@@ -31,11 +32,18 @@ sentinel explain --job 1 --seat 2
 @click.option("--slot", type=int, help="Only this slot; also what was suspected or audited and cleared.")
 @click.option("--seat", type=int, help="With --job: what a verifier was accused of on chain, and how it ended.")
 @click.option("--step", type=int, help="Only this step.")
+@click.option("--numbers", is_flag=True, help="Also show the measurements, signers and transactions.")
 def explain(
-    app: App, source: Path | None, job_id: int | None, slot: int | None, seat: int | None, step: int | None
+    app: App,
+    source: Path | None,
+    job_id: int | None,
+    slot: int | None,
+    seat: int | None,
+    step: int | None,
+    numbers: bool,
 ) -> int:
-    """Why a worker was banned, or cleared: which number crossed which fence, when, what replays and recompute said, who
-    signed, what the chain did. From a run's directory, a seat's home, a bundle (directory or tar), or --job.
+    """Say in plain words why a worker was banned or cleared. Give the folder of a run, a verifier's home, an evidence
+    bundle (folder or tar), or --job.
 
     Exit code 1 when there is no verdict to explain.
     """
@@ -44,7 +52,9 @@ def explain(
             "give either a directory (a run, a seat's home, a bundle) or --job N with --slot M or --seat M"
         )
     if seat is not None:
-        return _explain_seat(app, job_id, seat)
+        return _explain_seat(app, job_id, seat, numbers)
+    if source is not None and _is_bundle(source) and _explain_update(app, source, numbers):
+        return 0
     found, told, chain = _from_job(app, job_id, slot, step) if job_id is not None else _from_files(source, slot, step)
     for problem in found.problems:
         app.note(f"passed over: {problem}")
@@ -53,35 +63,37 @@ def explain(
         "chain": chain,
         "problems": found.problems,
     }
-    parts = _parts(told, all_of_them=step is not None)
+    parts = _parts(told, all_of_them=step is not None, numbers=numbers)
     if chain:
-        parts.append(_chain_text(chain))
+        parts.append(_chain_text(chain, numbers))
+    if parts and not numbers:
+        parts.append("Add --numbers to see the measurements, signers and transactions.")
     where = "" if slot is None else f" of slot {slot}"
     where += "" if step is None else f" in step {step}"
     app.emit(data, "\n\n".join(parts) if parts else f"no verdict{where} is on record here")
     return 0 if parts else 1
 
 
-def _parts(told: list[SlotHistory], *, all_of_them: bool) -> list[str]:
+def _parts(told: list[SlotHistory], *, all_of_them: bool, numbers: bool) -> list[str]:
     """Every accusation in full; of many frames that were cleared only how many there are."""
     cleared = [one for one in told if one.cleared]
     if all_of_them or len(cleared) <= FEW:
-        return [_text(one) for one in told]
+        return [_text(one, numbers) for one in told]
     steps = sorted({one.step for one in cleared})
     count = (
         f"{len(cleared)} audits and suspicions in {len(steps)} steps, {steps[0]} to {steps[-1]}, came to nothing: "
         f"--step {steps[-1]} tells those of one step"
     )
-    return [*(_text(one) for one in told if not one.cleared), count]
+    return [*(_text(one, numbers) for one in told if not one.cleared), wrapped(count)]
 
 
-def _explain_seat(app: App, job_id: int | None, seat: int) -> int:
+def _explain_seat(app: App, job_id: int | None, seat: int, numbers: bool) -> int:
     """Cases against a verifier. What other seats found out besides is its public record."""
     if job_id is None:
         raise ConfigError(f"which job's seat {seat}? give --job N")
     _in_job("seats", seat, job_or_fail(app, job_id).num_seats, job_id)
     chain = _on_chain(app, job_id, seat, of_seat=True)
-    text = _chain_text(chain) if chain else f"nobody accused seat {seat} of job {job_id} on chain"
+    text = _chain_text(chain, numbers) if chain else f"nobody accused seat {seat} of job {job_id} on chain"
     app.emit({"chain": chain}, f"{text}\nfaults of all seats: `sentinel verifier record --job {job_id}`")
     return 0 if chain else 1
 
@@ -91,15 +103,25 @@ def _in_job(what: str, number: int, count: int, job_id: int) -> None:
         raise ConfigError(f"job {job_id} has {what} 0 to {count - 1}, not {number}")
 
 
-def _chain_text(chain: list[dict[str, Any]]) -> str:
+def _chain_text(chain: list[dict[str, Any]], numbers: bool) -> str:
+    first = wrapped(" ".join(["On chain:", *dict.fromkeys(c["sentence"] for c in chain if c["sentence"])]))
+    if not numbers:
+        return first
     rows = [(c["block"], c["event"], c["by"], c["transaction"]) for c in chain]
-    return "on chain:\n" + table(("BLOCK", "EVENT", "BY", "TRANSACTION"), rows)
+    return f"{first}\n" + table(("BLOCK", "EVENT", "BY", "TRANSACTION"), rows)
 
 
-def _text(story: SlotHistory) -> str:
+def _text(story: SlotHistory, numbers: bool) -> str:
     from verifier.reporting.slot_history import score_rows
 
-    lines = [f"slot {story.slot}, step {story.step}: {story.outcome}", *(f"  {line}" for line in story.happened)]
+    first = wrapped(f"Worker {story.slot}, step {story.step}: {story.sentence}")
+    if not numbers:
+        return first
+    lines = [
+        first,
+        f"  slot {story.slot}, step {story.step}: {story.outcome}",
+        *(f"  {line}" for line in story.happened),
+    ]
     if story.scores:
         rows = table(("METRIC", "VALUE", "LOW", "HIGH", ""), score_rows(story.scores))
         lines += [f"    {row}" for row in rows.splitlines()]
@@ -108,21 +130,38 @@ def _text(story: SlotHistory) -> str:
     return "\n".join(lines)
 
 
+def _is_bundle(source: Path) -> bool:
+    return source.is_file() or (source / "manifest.json").is_file()
+
+
+def _explain_update(app: App, source: Path, numbers: bool) -> bool:
+    """Tell of a bundle against a verifier. False if it accuses a worker."""
+    from sentinel_market.cli.evidence import opened
+    from sentinel_market.evidence.update import describe_update, is_update, read_update_bundle
+
+    with opened(source) as (directory, _):
+        if not is_update(directory):
+            return False
+        bundle = read_update_bundle(directory)
+    message, lines = bundle.commitment.message, describe_update(bundle)
+    sentence, _numbers = in_words("violation", bundle.verdict.reason)
+    first = wrapped(f"Verifier {app.name_of(message.verifier)}, step {message.step}: The accuser says: {sentence}")
+    app.emit({"sentence": sentence, "happened": lines}, "\n  ".join([first, *lines]) if numbers else first)
+    return True
+
+
 def _from_files(
     source: Path | None, slot: int | None, step: int | None
 ) -> tuple[Records, list[SlotHistory], list[dict[str, Any]]]:
     from sentinel_market.cli.evidence import opened
     from sentinel_market.evidence import bundle_digest, read_any
-    from sentinel_market.evidence.update import is_update
     from verifier.reporting.slot_history import Records, records_of, stories, story_of_bundle
 
     assert source is not None
     if not source.exists():
         raise ConfigError(f"{source} does not exist; give the directory of a run, a seat's home, or a bundle")
-    if source.is_file() or (source / "manifest.json").is_file():
+    if _is_bundle(source):
         with opened(source) as (directory, _):
-            if is_update(directory):
-                raise ConfigError(f"{source} accuses a verifier; `sentinel evidence show {source}` says of what")
             bundle = read_any(directory)
             digest = bundle_digest(directory).hex()
         found = Records()
@@ -184,6 +223,7 @@ def _published(app: App, job_id: int, slot: int, step: int | None, found: Record
                 )
                 said = f"{event.kind}, says seat {one.verifier}"
                 story = SlotHistory(slot, event.step, said, [line], cleared=event.kind in ("suspect", "cleared"))
+                story.sentence = one.sentence
                 if event.metric is not None and event.value_e6 is not None and event.fence_e6 is not None:
                     above = event.value_e6 > event.fence_e6
                     low, high = (None, event.fence_e6) if above else (event.fence_e6, None)
@@ -215,4 +255,10 @@ def _on_chain(app: App, job_id: int, number: int, *, of_seat: bool = False) -> l
 
 
 def _chain_row(event: Any, by: str) -> dict[str, Any]:
-    return {"block": event.block, "event": event.name, "by": by, "transaction": event.tx_hash}
+    return {
+        "block": event.block,
+        "event": event.name,
+        "by": by,
+        "transaction": event.tx_hash,
+        "sentence": of_court(event.name, event.args),
+    }

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from sentinel_market.cli.common import App, tokens, verb
+from sentinel_market.cli.common import App, verb
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import ConfigError
 
 _group = click.Group()
@@ -28,5 +29,5 @@ def faucet(app: App, name: str, wanted: str) -> None:
     balance = client.token.balance_of(identity.account)
     app.emit(
         {"account": identity.account, "hot": identity.hot, "tokens": str(balance), "gas_wei": str(GAS_GIFT_WEI)},
-        f"{name}: {tokens(balance)} tokens on {identity.account}, gas for both keys",
+        f"{name}: {show_amount(balance)} on {identity.account}, gas for both keys",
     )

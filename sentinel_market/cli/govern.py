@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import App, address, table, tokens, verb
+from sentinel_market.cli.common import App, address, table, verb
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ def _meant(name: str, value: int | str) -> str:
     if name.endswith("Bps"):
         return f"{value / 100:g} %"
     if name.startswith(("min", "gas")) or name == "arbitrationFee":
-        return f"{tokens(value)} tokens"
+        return show_amount(value)
     return str(timedelta(seconds=value))
 
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sentinel_market.cli.checkpoint import check_record, export_checkpoint, newest_checkpoint
-from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb
+from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb, wrapped
 from sentinel_market.cli.job_file import checked_corpus, own_job_file
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import ConfigError, PeerGone, SentinelError
 
 if TYPE_CHECKING:
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from sentinel_market.domain.quote import Quote
     from sentinel_market.domain.verification_cost import WorkerNeeds
 
+PAST_STEPS = 1000
+"""Of a long run, `job watch` begins with so many of the newest steps."""
 OVER = ("settled", "cancelled")
 
 
@@ -182,15 +185,16 @@ def show(app: App, job_id: int) -> None:
     left = f"{max(0, found.deadline - now)} s left" if found.state not in OVER else "over"
     lines = [
         f"job        {job_id}  {found.state.upper()}",
-        f"submitter  {found.submitter}",
+        f"submitter  {app.name_of(found.submitter)}",
         f"spec       {found.spec_digest.hex()}",
         f"slots      {held} of {found.num_slots} held ({found.stages} stages x {found.replicas} replicas), "
-        f"stake {tokens(found.slot_stake)} each",
+        f"stake {show_amount(found.slot_stake)} each",
         f"seats      {found.seats_taken} of {found.num_seats} taken, quorum {found.quorum}, stake "
-        f"{tokens(found.seat_stake)} each",
+        f"{show_amount(found.seat_stake)} each",
         f"deadline   {left}",
-        f"money      budget {tokens(money.budget)}, promised {tokens(money.paid)}, claimed {tokens(money.claimed)}, "
-        f"fee {tokens(money.fee)}, refunded {tokens(money.refunded)}",
+        f"money      budget {show_amount(money.budget)}, promised {show_amount(money.paid)}",
+        f"           claimed {show_amount(money.claimed)}, fee {show_amount(money.fee)}, "
+        f"refunded {show_amount(money.refunded)}",
         f"cases      {found.open_cases} open",
     ]
     if problem := found.stranded(now):
@@ -218,8 +222,8 @@ def list_jobs(app: App, limit: int) -> None:
                 found.state,
                 f"{found.slots_claimed}/{found.num_slots}",
                 f"{found.seats_taken}/{found.num_seats}",
-                tokens(found.budget),
-                found.submitter,
+                show_amount(found.budget),
+                app.name_of(found.submitter),
             )
         )
         data.append(
@@ -259,7 +263,7 @@ def cancel(app: App, name: str, job_id: int) -> None:
         client.market.cancel_job(job_id)
         receipt = client.escrow.withdraw_refund(job_id)
         amount = receipt.event("Refunded").args["amount"]
-        text = f"job {job_id} is cancelled, {tokens(amount)} tokens are refunded"
+        text = f"job {job_id} is cancelled, {show_amount(amount)} are refunded"
         data = {"job_id": job_id, "state": "cancelled", "refunded": str(amount), "tx": receipt.hash}
     else:
         receipt = client.market.close_job(job_id)
@@ -286,8 +290,8 @@ def close(app: App, name: str, job_id: int) -> None:
     receipt = client.market.close_job(job_id)
     app.emit(
         {"job_id": job_id, "state": "closing", "tx": receipt.hash, "evidence_tail": tail, "promised": str(money.paid)},
-        f"job {job_id} is closing: {tokens(money.paid)} of {tokens(found.budget)} tokens are promised so far; the last "
-        f"root may come within {tail} s, then `sentinel pay claim {name}` refunds the rest",
+        f"job {job_id} is closing: {show_amount(money.paid)} of {show_amount(found.budget)} are promised so far; "
+        f"the last root may come within {tail} s, then `sentinel pay claim {name}` refunds the rest",
     )
 
 
@@ -312,7 +316,8 @@ def settle(app: App, name: str, job_id: int) -> None:
 @click.option("--interval", default=1.0, show_default=True, help="Seconds between two looks.")
 @click.option("--once", is_flag=True, help="Look once and return.")
 @click.option("--object", "name", metavar="NAME", help="Object as this identity to pay roots that are provably false.")
-def watch(app: App, job_id: int, interval: float, once: bool, name: str | None) -> None:
+@click.option("--numbers", is_flag=True, help="Also show the measurements behind each verdict.")
+def watch(app: App, job_id: int, interval: float, once: bool, name: str | None, numbers: bool) -> None:
     """Follow a job until its money is divided: steps, losses, verdicts, and pay roots that are provably false. With
     --json one object a line."""
     import json
@@ -325,6 +330,7 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None) 
     seen: tuple[str, int, int] | None = None
     client = app.reader if name is None else app.hot(name)
     roots: RootWatch | None = None
+    status = "running"
 
     def line(kind: str, data: dict[str, Any], text: str) -> None:
         click.echo(json.dumps({"kind": kind, **data}) if app.as_json else text)
@@ -341,6 +347,8 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None) 
             counts = {"slots": found.slots_claimed, "seats": found.seats_taken}
             line("state", {"state": state, **counts}, f"job {job_id} is {state} ({slots})")
         try:
+            view = app.coordinator.job(job_id)
+            since = since or max(0, (view.last_step or 0) - PAST_STEPS + 1)
             metrics = app.coordinator.metrics(job_id, since)
             verdicts = app.coordinator.verdicts(job_id, after)
             roots = roots or RootWatch(
@@ -352,10 +360,10 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None) 
                 line("false root", {"epoch": false.epoch}, roots.object(false) if name else text + advice)
             told = ""
         except (PeerGone, Refused) as exc:  # Refused: the coordinator has not indexed the job yet
-            metrics, verdicts = None, []
+            view, metrics, verdicts = None, None, []
             if str(exc) != told:
                 told = str(exc)
-                line("problem", {"problem": told}, told)
+                line("problem", {"problem": told}, f"No new figures: {told}. If this lasts, run `sentinel doctor`.")
         if metrics is not None:
             since = metrics.next_since
             for step in metrics.steps:
@@ -363,8 +371,13 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None) 
         for one in verdicts:
             after = max(after, one.id)
             event = one.event
-            text = f"  step {event.step}: {event.kind} of slot {event.slot} by {one.verifier}: {event.reason}"
-            line("verdict", {"verifier": one.verifier, **event.model_dump()}, text)
+            text = wrapped(f"Worker {event.slot}, step {event.step}: {one.sentence}")
+            if numbers:
+                text += "\n  " + wrapped(f"{event.kind}, says {app.name_of(one.verifier)}: {one.numbers}")
+            line("verdict", {"verifier": one.verifier, "sentence": one.sentence, **event.model_dump()}, text)
+        if view is not None and view.status.kind not in (status, "waiting"):
+            status = view.status.kind
+            line("status", {"status": status, "text": view.status.text}, view.status.text.replace(". ", ".\n"))
         if state in OVER and not app.as_json:
             model = f"the model: `sentinel job pull {job_id} DIR`; " if state == "settled" else ""
             click.echo(f"{model}pay and refunds: `sentinel pay claim NAME`")

@@ -7,7 +7,8 @@ from typing import Any
 
 import click
 
-from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb
+from sentinel_market.cli.common import App, job_or_fail, table, tokens, verb, wrapped
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import SentinelError
 
 _group = click.Group()
@@ -80,24 +81,16 @@ def ledger(app: App, job_id: int, offline: bool) -> int:
         rows.append(row)
     if money.settled and money.budget != money.paid + money.fee + money.refund:
         problems.append(f"budget {money.budget} is not paid {money.paid} + fee {money.fee} + refund {money.refund}")
-    columns = ("earned", "pending", "claimable", "claimed", "slashed", "bonded", "unbonding", "credits")
-    lines = [
-        (
-            row["account"],
-            row["role"],
-            *("?" if row[c] is None else tokens(int(row[c])) for c in columns),
-            "BANNED" if row["banned"] else "",
-        )
-        for row in rows
-    ]
+    pay = _amounts(app, rows, "Pay", ("earned", "pending", "claimable", "claimed"))
+    stakes = _amounts(app, rows, "Stake", ("slashed", "bonded", "unbonding", "credits"))
     summary = (
-        f"budget {tokens(money.budget)} = paid {tokens(money.paid)} + fee {tokens(money.fee)} + "
+        f"budget {show_amount(money.budget)} = paid {show_amount(money.paid)} + fee {show_amount(money.fee)} + "
         + (
-            f"refund {tokens(money.refund)}"
+            f"refund {show_amount(money.refund)}"
             if money.settled
-            else f"open {tokens(money.budget - money.paid - money.fee)}"
+            else f"open {show_amount(money.budget - money.paid - money.fee)}"
         )
-        + f"; claimed {tokens(money.claimed)}, refunded {tokens(money.refunded)}"
+        + f"; claimed {show_amount(money.claimed)}, refunded {show_amount(money.refunded)}"
     )
     app.emit(
         {
@@ -107,6 +100,19 @@ def ledger(app: App, job_id: int, offline: bool) -> int:
             "lines": rows,
             "problems": problems,
         },
-        "\n".join([table(("ACCOUNT", "ROLE", *(c.upper() for c in columns), ""), lines), summary, *problems]),
+        "\n".join([pay, stakes, wrapped(summary), *problems]),
     )
     return 1 if problems else 0
+
+
+def _amounts(app: App, rows: list[dict[str, Any]], title: str, columns: tuple[str, ...]) -> str:
+    lines = [
+        (
+            app.name_of(row["account"]),
+            row["role"],
+            *("?" if row[c] is None else tokens(int(row[c])) for c in columns),
+            "BANNED" if row["banned"] else "",
+        )
+        for row in rows
+    ]
+    return f"{title}, in tokens:\n{table(('ACCOUNT', 'ROLE', *map(str.upper, columns), ''), lines)}\n"

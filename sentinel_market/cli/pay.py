@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import App, job_or_fail, tokens, verb
+from sentinel_market.cli.common import App, job_or_fail, verb
+from sentinel_market.domain.amounts import format_amount, show_amount
 from sentinel_market.errors import ConfigError, PeerGone
 
 if TYPE_CHECKING:
@@ -43,11 +44,11 @@ def claim(app: App, name: str, job_id: int | None) -> None:
                 problems = [*dict.fromkeys([*problems, f"job {number}: {exc}"])]
     lines += _credits(app, client, name, account)
     paid = client.token.balance_of(account) - before
-    shown = [f"{tokens(int(line['amount']))} tokens: {line['what']}" for line in lines]
+    shown = [f"{show_amount(int(line['amount']))}: {line['what']}" for line in lines]
     shown += problems
     app.emit(
         {"account": account, "received": str(paid), "claims": lines, "problems": problems},
-        "\n".join([*shown, f"received {tokens(paid)} tokens" if lines else "nothing is due to this account now"]),
+        "\n".join([*shown, f"received {show_amount(paid)}" if lines else "nothing is due to this account now"]),
     )
 
 
@@ -72,15 +73,15 @@ def object_(app: App, name: str, job_id: int, epoch: int) -> None:
     free = app.reader.vault.stake_of(account).free
     if free < bond:
         raise ConfigError(
-            f"an objection locks {tokens(bond)} tokens of free stake, {name} has {tokens(free)}; deposit "
-            f"{tokens(bond - free)} more (`sentinel stake deposit {name} {tokens(bond - free)}`)"
+            f"an objection locks {show_amount(bond)} of free stake, {name} has {show_amount(free)}; deposit "
+            f"{format_amount(bond - free)} tokens more (`sentinel stake deposit {name} {format_amount(bond - free)}`)"
         )
     params = app.reader.params.get(job.params_version)
     share = job.seat_stake * params.verifier_share_bps // 10_000
     app.note(
-        f"locks {tokens(bond)} tokens of {name}'s stake for up to {params.arbitration} s. If the root is right they "
-        f"are lost: {tokens(fee)} to the arbitrators, the rest to its signers. If it is false you get {tokens(share)} "
-        "tokens for each verifier that signed it."
+        f"locks {show_amount(bond)} of {name}'s stake for up to {params.arbitration} s. If the root is right they "
+        f"are lost: {show_amount(fee)} to the arbitrators, the rest to its signers. If it is false you get "
+        f"{show_amount(share)} for each verifier that signed it."
     )
     receipt = app.hot(name).roots.object(job_id, epoch)
     told = receipt.event("RootObjected").args

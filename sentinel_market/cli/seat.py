@@ -20,7 +20,7 @@ def list_seats(app: App, job_id: int) -> None:
     """List the taken seats of a job, and how far the draw of the others is."""
     job = job_or_fail(app, job_id)
     found = app.reader.seats.of_job(job_id)
-    rows = [(one.index, one.state, one.account, one.hot_key) for one in found]
+    rows = [(one.index, one.state, app.name_of(one.account), one.hot_key) for one in found]
     text = table(("SEAT", "STATE", "ACCOUNT", "HOT KEY"), rows) + f"\n{len(found)} of {job.num_seats} seats are taken"
     draw = app.reader.seats.draw_of(job_id)
     if draw.phase != DrawPhase.IDLE:

@@ -23,7 +23,14 @@ def list_slots(app: App, job_id: int) -> None:
     job_or_fail(app, job_id)
     found = app.reader.market.slots(job_id)
     rows = [
-        (one.slot, one.stage, one.replica, one.state, one.nonce, "-" if one.account == _NOBODY else one.account)
+        (
+            one.slot,
+            one.stage,
+            one.replica,
+            one.state,
+            one.nonce,
+            "-" if one.account == _NOBODY else app.name_of(one.account),
+        )
         for one in found
     ]
     app.emit(list(found), table(("SLOT", "STAGE", "REPLICA", "STATE", "NONCE", "ACCOUNT"), rows))

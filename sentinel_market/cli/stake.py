@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import App, tokens, verb
+from sentinel_market.cli.common import App, verb
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import ConfigError, Rejected
 
 if TYPE_CHECKING:
@@ -36,7 +37,8 @@ def deposit(app: App, name: str, tokens_: str) -> None:
     found = client.vault.stake_of(identity.account)
     app.emit(
         {"account": identity.account, "tx": receipt.hash, "hot": identity.hot, **_stake(found)},
-        f"deposited {tokens(units)} tokens; {name} has {tokens(found.free)} free of {tokens(found.bonded)} bonded"
+        f"deposited {show_amount(units)}; {name} has {show_amount(found.free)} free of "
+        f"{show_amount(found.bonded)} bonded"
         f"{told}",
     )
 
@@ -62,8 +64,8 @@ def unbond(app: App, name: str, tokens_: str | None, everything: bool) -> None:
         if exc.name not in ("InsufficientFreeStake", "ZeroAmount"):
             raise
         raise ConfigError(
-            f"{name} has {tokens(had.free)} tokens of free stake to unbond; {tokens(had.locked)} are locked for slots, "
-            f"seats or bonds, and {tokens(had.unbonding)} are unbonding already"
+            f"{name} has {show_amount(had.free)} of free stake to unbond; {show_amount(had.locked)} are locked "
+            f"for slots, seats or bonds, and {show_amount(had.unbonding)} are unbonding already"
         ) from None
     matures = next((one.matures_at for one in client.vault.unbonds(account) if one.id == unbond_id), 0)
     seconds = max(0, matures - client.now())
@@ -77,7 +79,7 @@ def unbond(app: App, name: str, tokens_: str | None, everything: bool) -> None:
             "released": released,
             **_stake(client.vault.stake_of(account)),
         },
-        f"{tokens(units)} tokens are unbonding; `sentinel stake withdraw {name}` in {seconds} s"
+        f"{show_amount(units)} are unbonding; `sentinel stake withdraw {name}` in {seconds} s"
         + "".join(f"\nreleased {line}" for line in released),
     )
 
@@ -99,7 +101,7 @@ def withdraw(app: App, name: str) -> None:
     waiting = [
         {"id": one.id, "amount": str(one.amount), "matures_at": one.matures_at} for one in open_ if one not in due
     ]
-    text = f"withdrew {tokens(paid)} tokens" if due else "nothing is unbonding; start with `sentinel stake unbond`"
+    text = f"withdrew {show_amount(paid)}" if due else "nothing is unbonding; start with `sentinel stake unbond`"
     app.emit(
         {
             "account": account,
@@ -128,7 +130,7 @@ def cancel(app: App, name: str, unbond_id: int | None, everything: bool) -> None
     open_ = app.reader.vault.unbonds(account)
     chosen = [one for one in open_ if everything or one.id == unbond_id or (unbond_id is None and len(open_) == 1)]
     if not chosen:
-        known = ", ".join(f"{one.id} ({tokens(one.amount)} tokens)" for one in open_)
+        known = ", ".join(f"{one.id} ({show_amount(one.amount)})" for one in open_)
         what = f"has no unbonding request {unbond_id}" if unbond_id is not None else "has several: choose one, or --all"
         raise ConfigError(f"{name} {what}; open: {known}" if open_ else f"nothing of {name} is unbonding")
     client = app.cold(name)
@@ -137,7 +139,7 @@ def cancel(app: App, name: str, unbond_id: int | None, everything: bool) -> None
     found = client.vault.stake_of(account)
     app.emit(
         {"account": account, "txs": done, "ids": [one.id for one in chosen], "amount": str(units), **_stake(found)},
-        f"{tokens(units)} tokens are free stake again; {name} has {tokens(found.free)} free",
+        f"{show_amount(units)} are free stake again; {name} has {show_amount(found.free)} free",
     )
 
 
@@ -154,15 +156,15 @@ def show(app: App, name_or_address: str) -> None:
     lines = [
         f"account    {account}" + ("  BANNED" if found.banned else ""),
         f"hot key    {hot or 'none registered'}",
-        f"bonded     {tokens(found.bonded)} ({tokens(found.locked)} locked, {tokens(found.free)} free)",
-        f"unbonding  {tokens(found.unbonding)}",
+        f"bonded     {show_amount(found.bonded)} ({show_amount(found.locked)} locked, {show_amount(found.free)} free)",
+        f"unbonding  {show_amount(found.unbonding)}",
         *(
-            f"           {tokens(one.amount)} "
+            f"           {show_amount(one.amount)} "
             + (f"in {one.matures_at - now} s" if one.matures_at > now else "ready to withdraw")
             for one in unbonds
         ),
-        f"credits    {tokens(found.credits)}",
-        f"wallet     {tokens(client.token.balance_of(account))}",
+        f"credits    {show_amount(found.credits)}",
+        f"wallet     {show_amount(client.token.balance_of(account))}",
     ]
     app.emit(
         {

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 import click
 
 from sentinel_market.cli.case import case_data, next_steps, time_left
-from sentinel_market.cli.common import COPY_HELP, App, table, tokens, verb
+from sentinel_market.cli.common import COPY_HELP, App, table, verb
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -101,7 +102,7 @@ def status(app: App, name: str) -> None:
     against = [event for event in client.all_events("CaseOpened") if event.args["accused"] == account]
     cases = [one for one in (client.court.case(event.args["caseId"]) for event in against) if one.kind.of_seat]
     said, now = said_in(app.settings.home), client.now()
-    rows = [(one["job_id"], one["seat"], one["state"], tokens(int(str(one["locked"])))) for one in held]
+    rows = [(one["job_id"], one["seat"], one["state"], show_amount(int(str(one["locked"])))) for one in held]
     lines = [
         table(("JOB", "SEAT", "STATE", "LOCKED"), rows) if rows else f"{name} holds no seat; see `sentinel job list`"
     ]
@@ -181,7 +182,7 @@ def _show_job(app: App, view: dto.JobRecordView, account: str | None) -> None:
     header = ("ACCOUNT", "DRAWN", "AUDITS", "FAULTS", "VOIDED", "CHARGED", "AGREE")
     rows = [
         (
-            one.account,
+            app.name_of(one.account),
             one.drawn,
             f"{one.audits_done} of {one.audits_due}",
             len(one.faults) + sum(one.earlier.values()),
@@ -192,12 +193,12 @@ def _show_job(app: App, view: dto.JobRecordView, account: str | None) -> None:
         for one in seats
     ]
     lines = [
-        f"{one.account}: {fault.kind} in step {fault.step}, recorded in step {fault.recorded}, "
+        f"{app.name_of(one.account)}: {fault.kind} in step {fault.step}, recorded in step {fault.recorded}, "
         f"subject {fault.subject[:16]}, said by {fault.said_by} of {view.reporters}"
         for one in seats
         for fault in one.faults
     ]
-    lines += [f"{one.account}: earlier {_by_kind(one.earlier)}" for one in seats if one.earlier]
+    lines += [f"{app.name_of(one.account)}: earlier {_by_kind(one.earlier)}" for one in seats if one.earlier]
     if view.step is None:
         text = f"no seat of job {view.job_id} has published a record yet; the first comes with the first step"
     else:

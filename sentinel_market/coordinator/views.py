@@ -5,8 +5,11 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
+from sentinel_market.coordinator.progress import status
 from sentinel_market.coordinator.service import Refusal, Service, money_view
 from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.domain.verdict_text import Finding, in_words, punishment
+from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.store import UnitOfWork
 from sentinel_market.wire import dto
 
@@ -35,8 +38,10 @@ def job_view(service: Service, job_id: int) -> dto.JobView:
         row = service.job_row(unit, job_id)
         spec = service.spec_of(unit, row)
         people = service.members(unit, job_id)
+        summary = _summary(unit, row, spec)
         return dto.JobView(
-            **_summary(unit, row, spec),
+            **summary,
+            status=status(unit, summary, service.settings.clock()),
             stages=spec.parallelism.stages if spec else None,
             replicas=spec.parallelism.replicas if spec else None,
             quorum=spec.seats.quorum if spec else None,
@@ -65,11 +70,17 @@ def workers(service: Service, job_id: int) -> list[dto.WorkerView]:
     last_nonce: dict[int, int] = {}
     for slot, nonce in people.assignments:
         last_nonce[slot] = max(nonce, last_nonce.get(slot, 0))
+    twice = {(one.slot, one.nonce) for one in people.cases.values() if one.kind is ViolationKind.EQUIVOCATION}
     lines = []
     for (slot, nonce), held in sorted(people.assignments.items()):
         own = [row for row in quarantines if (row["slot"], row["nonce"]) == (slot, nonce)]
         stage, replica = stage_and_replica(slot, spec)
         current = last_nonce[slot] == nonce
+        sentence, numbers = in_words("quarantine", own[0]["reason"]) if own else ("", None)
+        if (slot, nonce) in twice:
+            sentence += f" {Finding.EQUIVOCATION}"
+        if held.slashed:
+            sentence += f" {punishment(held.slashed)}"
         lines.append(
             dto.WorkerView(
                 **asdict(held),
@@ -79,7 +90,8 @@ def workers(service: Service, job_id: int) -> list[dto.WorkerView]:
                 violations=counts.get((slot, "violation"), 0) if current else 0,
                 quarantined_at_step=min((row["step"] for row in own), default=None),
                 quarantine_seats=len(own),
-                quarantine_reason=own[0]["reason"] if own else None,
+                quarantine_reason=numbers,
+                sentence=sentence.strip(),
                 banned=held.account.lower() in banned,
             )
         )

@@ -12,7 +12,7 @@ from sentinel_market.chain.duties import end_case
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.examine import Examiner
 from sentinel_market.court.examined import UNSERVED, UPHELD
-from sentinel_market.domain.amounts import format_amount
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.errors import Recoverable, Rejected
 from sentinel_market.ports import SlotInfo
 from sentinel_market.waiting import until
@@ -99,8 +99,8 @@ class Appeals:
             return ""
         bond, fee, _ = self._client.court.quote_appeal(case.case_id)
         self._say(
-            f"case {_short(case)}: appealing, since {why}. The bond is {format_amount(bond)} tokens "
-            f"({format_amount(fee)} of it the arbitrators' fee); it is lost only if they uphold the verdict"
+            f"case {_short(case)}: appealing, since {why}. The bond is {show_amount(bond)} "
+            f"({show_amount(fee)} of it the arbitrators' fee); it is lost only if they uphold the verdict"
         )
         try:
             self._client.court.appeal(case.case_id)

@@ -31,9 +31,11 @@ from sentinel_market.check.tolerance import Comparison, Tolerance, compare_sum
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.messages import FrameCommitment, Signed, StageGradient
 from sentinel_market.domain.step_record import accepted_set_digest
+from sentinel_market.domain.verdict_text import with_numbers
 from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence import files
 from sentinel_market.evidence.bundle import BAD_GRADIENT, printable, software_versions
+from sentinel_market.evidence.findings import finding
 from sentinel_market.evidence.recompute import parameter_gradient
 from sentinel_market.evidence.replay import (
     Check,
@@ -138,8 +140,11 @@ def judge_sum(
         found = compare_sum(submitted, reference.total, reference.lengths, tolerance)
     else:
         found = compare_sum(submitted, precise.total, precise.lengths, tolerance, reference.total)
-    kind, word = (VerdictKind.ACCEPT, "agrees") if found.agrees else (VerdictKind.VIOLATION, "disagrees")
-    return Verdict(kind, f"the recompute of the whole sum {word}: {found.text()}"), (found,)
+    if found.agrees:
+        return Verdict(VerdictKind.ACCEPT, f"the recompute of the whole sum agrees: {found.text()}"), (found,)
+    sentence = finding("a gradient sum", submitted, reference.total)
+    numbers = f"the recompute of the whole sum disagrees: {found.text()}"
+    return Verdict(VerdictKind.VIOLATION, with_numbers(sentence, numbers)), (found,)
 
 
 # ---- what each backward must prove

@@ -29,9 +29,11 @@ from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import AggregateCommitment, Signed
 from sentinel_market.domain.step_record import StageSum, gradient_set_digest
+from sentinel_market.domain.verdict_text import with_numbers
 from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence import files
 from sentinel_market.evidence.bundle import BAD_AGGREGATE, printable, software_versions
+from sentinel_market.evidence.findings import finding
 from sentinel_market.evidence.replay import Check, ReplayResult, check_domain, missing_weights, replayed
 from sentinel_market.models.config import ModelConfig
 from sentinel_market.models.jobs import model_config, optimizer_config
@@ -84,7 +86,10 @@ def judge_update(bundle: UpdateBundle) -> tuple[Verdict, Comparison]:
             VerdictKind.INCONCLUSIVE, "numeric edge: the signed sums give weights that are not finite"
         ), found
     kind, word = (VerdictKind.ACCEPT, "agree") if found.agrees else (VerdictKind.VIOLATION, "disagree")
-    return Verdict(kind, f"the weights after the step {word} with what the signed sums give: {found.text()}"), found
+    reason = f"the weights after the step {word} with what the signed sums give: {found.text()}"
+    if not found.agrees and bundle.weights is not None and bundle.after.shape == mine.shape:
+        reason = with_numbers(finding("a weight update", bundle.after - bundle.weights, mine - bundle.weights), reason)
+    return Verdict(kind, reason), found
 
 
 # ---- files

@@ -146,6 +146,12 @@ class Metrics(_Repository):
             .limit(limit)
         )
 
+    def at(self, job_id: int, steps: Iterable[int]) -> list[Row]:
+        """Rows of these steps, oldest report first."""
+        table = schema.metrics
+        found = select(table).where(table.c.job_id == job_id, table.c.step.in_(list(steps)))
+        return self._rows(found.order_by(table.c.issued))
+
     def last_step(self, job_id: int) -> int | None:
         """Highest step with metrics."""
         return cast(

@@ -8,7 +8,8 @@ from html import escape
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.domain.amounts import TOKEN_DECIMALS, format_amount
+from sentinel_market.domain.amounts import show_amount
+from sentinel_market.domain.verdict_text import punishment
 from sentinel_market.web.svg import Mark, Point, Series, legend, line_chart
 
 _STYLES: Final = ("a", "c", "b")
@@ -50,8 +51,6 @@ class ReportExtras:
     links: Mapping[str, str] = field(default_factory=dict)
     """Files beside the report: name -> relative path."""
     notes: Sequence[str] = ()
-    decimals: int = TOKEN_DECIMALS
-    """Decimals of the token."""
 
 
 def write_report(
@@ -87,9 +86,10 @@ def render_report(
     sections = [
         _figures(summary),
         _curves(summary, curves),
-        _people(summary, extras.decimals),
-        _distances(distances),
-        _money(summary, ledger_rows, extras.decimals),
+        _verdicts(summary),
+        _people(summary),
+        _distances(distances, _names(summary)),
+        _money(summary, ledger_rows),
         _sample(extras),
         _chain(summary),
     ]
@@ -155,7 +155,27 @@ def _curves(summary: Mapping[str, Any], curves: Sequence[Curve]) -> str:
     )
 
 
-def _people(summary: Mapping[str, Any], decimals: int) -> str:
+def _names(summary: Mapping[str, Any]) -> dict[str, str]:
+    """By address in lower case. A worker's number is its slot, as on the page and in ``sentinel explain``."""
+    replicas = 1 + max((one["replica"] for one in summary["workers"]), default=0)
+    names = {one["address"].lower(): f"Worker {one['stage'] * replicas + one['replica']}" for one in summary["workers"]}
+    return names | {one["address"].lower(): f"Verifier {index}" for index, one in enumerate(summary["verifiers"])}
+
+
+def _verdicts(summary: Mapping[str, Any]) -> str:
+    names, parts = _names(summary), []
+    for worker in summary["workers"]:
+        sentence = worker["reason"] or ""
+        if worker["banned"]:
+            sentence += " " + punishment(int(worker["stake_before"]) - int(worker["stake_after"]))
+        if sentence:
+            parts.append(f"<p><b>{_account(worker['address'], names)}:</b> {escape(sentence)}</p>")
+    more = '<p class="muted">For all numbers, run <code>sentinel explain . --numbers</code> in this folder.</p>'
+    return _section("Who was caught", *parts, more) if parts else ""
+
+
+def _people(summary: Mapping[str, Any]) -> str:
+    names = _names(summary)
     rows = []
     for worker in sorted(summary["workers"], key=lambda one: (one["stage"], one["replica"])):
         fate, kind = "honest work", "good"
@@ -172,17 +192,17 @@ def _people(summary: Mapping[str, Any], decimals: int) -> str:
             [
                 worker["stage"],
                 worker["replica"],
-                _address(worker["address"]),
+                _account(worker["address"], names),
                 worker["attack"] or "none",
                 _Html(f'<span class="badge {kind}">{fate}</span>'),
-                f"{', '.join(when)}: {worker['reason']}" if worker["reason"] else ", ".join(when),
-                _amount(worker["stake_before"], decimals),
-                _amount(worker["stake_after"], decimals),
-                _amount(worker["paid"], decimals),
+                ", ".join(when),
+                _amount(worker["stake_before"]),
+                _amount(worker["stake_after"]),
+                _amount(worker["paid"]),
             ]
         )
-    heads = ["Stage", "Replica", "Account", "Attack", "Fate", "When and why", "Stake before", "after", "Paid"]
-    seats = [[_address(one["address"]), _amount(one["paid"], decimals)] for one in summary["verifiers"]]
+    heads = ["Stage", "Replica", "Account", "Attack", "Fate", "When", "Stake before", "after", "Paid"]
+    seats = [[_account(one["address"], names), _amount(one["paid"])] for one in summary["verifiers"]]
     return _section(
         "Who did what",
         '<p class="muted">Stakes and pay in tokens. The verifiers did not know who was hostile.</p>',
@@ -192,7 +212,7 @@ def _people(summary: Mapping[str, Any], decimals: int) -> str:
     )
 
 
-def _distances(distances: Sequence[DistanceSeries]) -> str:
+def _distances(distances: Sequence[DistanceSeries], names: Mapping[str, str]) -> str:
     if not distances:
         return ""
     parts = [
@@ -209,26 +229,26 @@ def _distances(distances: Sequence[DistanceSeries]) -> str:
             marks.append(Mark(step=one.quarantined_at_step, name=f"quarantine: step {one.quarantined_at_step}"))
         name = f"Stage {one.stage}, replica {one.replica}: {one.metric} {one.direction}".strip()
         parts += [
-            f"<h3>{escape(name)}</h3><p>{_address(one.worker)}</p>",
+            f"<h3>{escape(name)}</h3><p>{_account(one.worker, names)}</p>",
             legend(series, marks),
             line_chart(series, title=name, marks=marks, height=220),
         ]
-    return _section("Distances against fences", *parts)
+    return _section("What raised suspicion", "<details><summary>Numbers</summary>", *parts, "</details>")
 
 
-def _money(summary: Mapping[str, Any], ledger_rows: Iterable[Mapping[str, Any]], decimals: int) -> str:
-    job = summary["job"]
-    terms = [[key, _amount(job[key], decimals), job[key]] for key in ("budget", "paid", "refunded", "fee")]
+def _money(summary: Mapping[str, Any], ledger_rows: Iterable[Mapping[str, Any]]) -> str:
+    job, names = summary["job"], _names(summary)
+    terms = [[key, _amount(job[key]), job[key]] for key in ("budget", "paid", "refunded", "fee")]
     adds_up = int(job["budget"]) == int(job["paid"]) + int(job["refunded"]) + int(job["fee"])
     verdict = "budget = paid + refunded + fee, to the base unit." if adds_up else "These do NOT add up to the budget."
     rows: list[list[object]] = [
-        [_address(str(row["account"])), row.get("role", ""), *(_amount(str(row[key]), decimals) for key in _LEDGER)]
+        [_account(str(row["account"]), names), row.get("role", ""), *(_amount(str(row[key])) for key in _LEDGER)]
         for row in ledger_rows
     ]
     heads = ["Account", "Role", *(key.capitalize() for key in _LEDGER)]
     ledger = _table(heads, rows, numeric=set(range(2, 9))) if rows else ""
     return _section(
-        "Ledger",
+        "Ledger, in tokens",
         _table(["Job", "Tokens", "Base units"], terms, numeric={1, 2}, small=True),
         f'<p class="{"muted" if adds_up else "alarm"}">{verdict}</p>',
         ledger,
@@ -268,20 +288,17 @@ def _code(text: str) -> _Html:
     return _Html(f"<code>{escape(text)}</code>")
 
 
-def _address(text: str) -> _Html:
-    return _Html(f'<code title="{escape(text)}">{escape(text[:8])}…{escape(text[-4:])}</code>')
+def _account(address: str, names: Mapping[str, str]) -> _Html:
+    name = names.get(address.lower(), f"{address[:8]}…{address[-4:]}")
+    return _Html(f'<span title="{escape(address)}">{escape(name)}</span>')
 
 
 def _decimal(value: float | None, places: int) -> str:
     return "–" if value is None else f"{value:,.{places}f}"
 
 
-def _amount(base_units: str, decimals: int) -> _Html:
-    exact = format_amount(int(base_units), decimals)
-    whole, _, fraction = exact.partition(".")
-    shown = f"{whole}.{fraction[:4]}".rstrip("0").rstrip(".") if fraction else whole
-    if shown == "0" and int(base_units):
-        shown = "<0.0001"
+def _amount(base_units: str) -> _Html:
+    shown = show_amount(int(base_units), unit=False)
     return _Html(f'<span title="{escape(base_units)} base units">{escape(shown)}</span>')
 
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import hashlib
 from typing import Annotated, Final, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, computed_field
 
 from sentinel_market.domain.amounts import TOKEN_DECIMALS
 from sentinel_market.domain.messages import ARBITRATION_ROUND, ArbitrationVerdict
+from sentinel_market.domain.verdict_text import MAX_REASON, in_words
 
 SIGNATURE_HEADER: Final = "X-Sentinel-Signature"
 MAX_JSON_BYTES: Final = 64 * 1024
@@ -127,7 +128,7 @@ class VerdictEvent(Strict):
     slot: Uint32
     nonce: Uint32
     kind: VerdictName
-    reason: Annotated[str, Field(max_length=500)]
+    reason: Annotated[str, Field(max_length=MAX_REASON)]
     issued: Count
     microbatch: Uint32 | None = None
     direction: Literal[0, 1] | None = None
@@ -268,9 +269,17 @@ class JobSummary(Answer):
     steps: int | None
 
 
+class RunStatus(Answer):
+    """Whether a run goes on. ``silent``: no step for unusually long. ``text`` names the next command in backticks."""
+
+    kind: Literal["waiting", "running", "silent", "stopped", "finished"]
+    text: str
+
+
 class JobView(JobSummary):
     """A job in detail."""
 
+    status: RunStatus
     uri: str
     posted_block: int
     stages: int | None
@@ -312,6 +321,16 @@ class MetricsView(Answer):
     next_since: int
 
 
+class CurveView(Answer):
+    """Losses as columns of one length, sampled ``every`` so many steps. ``tokens_per_second``: the newest."""
+
+    every: int
+    steps: list[int]
+    loss: list[float | None]
+    validation_loss: list[float | None]
+    tokens_per_second: float | None
+
+
 class VerdictView(Answer):
     """A stored verdict event."""
 
@@ -320,6 +339,18 @@ class VerdictView(Answer):
     stage: int | None
     replica: int | None
     event: VerdictEvent
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def sentence(self) -> str:
+        """The verdict in plain words."""
+        return in_words(self.event.kind, self.event.reason)[0]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def numbers(self) -> str:
+        """What was measured."""
+        return in_words(self.event.kind, self.event.reason)[1]
 
 
 class WorkerView(Answer):
@@ -337,6 +368,9 @@ class WorkerView(Answer):
     quarantined_at_step: int | None
     quarantine_seats: int
     quarantine_reason: str | None
+    """The numbers behind ``sentence``."""
+    sentence: str
+    """What it did and what it lost; "" if neither is known."""
     banned: bool
     slashed: str
     """Slashed on this job, base units."""

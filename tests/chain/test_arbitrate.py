@@ -85,7 +85,7 @@ def test_a_framed_worker_appeals_by_itself_and_wins(
     while case_of(trial, case_id).state != "arbitrating":
         assert waiting.is_alive(), said
         stopping.wait(0.1)
-    assert "4 tokens (2 of it the arbitrators' fee)" in said[0]
+    assert "4.00 tokens (2.00 tokens of it the arbitrators' fee)" in said[0]
 
     first = home.json("arbitrate", "member-1", short)
     assert (first["ruling"], first["ruled"]) == ("overturned", None)
@@ -101,7 +101,7 @@ def test_a_framed_worker_appeals_by_itself_and_wins(
     assert appeals.is_acquitted(trial.job_id, trial.slots[ACCUSED], stopping), "seats that have not heard of it yet"
     assert "fee credited" in home("case", "settle", "seat", short)
     before = trial.reader.token.balance_of(members[1].account)
-    assert "received 1 tokens" in home("pay", "claim", "member-1")
+    assert "received 1.00 tokens" in home("pay", "claim", "member-1")
     assert trial.reader.token.balance_of(members[1].account) - before == FEE // 2
 
 

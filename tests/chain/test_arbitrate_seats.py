@@ -89,7 +89,7 @@ def test_a_framed_verifier_appeals_by_itself_and_a_guilty_one_does_not(
     assert "bad-aggregate as seat 1" in home("verifier", "status", "seat-1")
     publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
     assert appeals.look(accused.account) == (1, 1)
-    assert "appealing, since" in said[-1] and "4.5 tokens (2 of it the arbitrators' fee)" in said[-1]
+    assert "appealing, since" in said[-1] and "4.50 tokens (2.00 tokens of it the arbitrators' fee)" in said[-1]
     short = f"0x{case_id.hex()[:10]}"
     for member in ("member-0", "member-1"):
         home("arbitrate", member, short)

@@ -59,9 +59,9 @@ def test_a_case_is_followed_by_its_verbs_from_appeal_to_the_last_wei(home: Home,
     for part in (
         "appealable",
         "by seats 0, 1",
-        "20 tokens asked for",
+        "20.00 tokens asked for",
         f"case appeal NAME {short}",
-        "4 tokens (2 of it",
+        "4.00 tokens (2.00 tokens of it",
     ):
         assert part in shown
     assert home.json("case", "show", short)["appeal_bond"] == str(FEE + ASK // 10)

@@ -73,6 +73,7 @@ def test_a_signer_without_free_stake_keeps_no_convict_from_its_slash(
     case = asyncio.run(brings.prosecute(certificate, hear))
     assert (case.state, case.outcome) == ("executed", "upheld")
     assert told == ["reported", "executed", "bond settled"]
+    assert asyncio.run(brings.slashed(certificate)) == case.slashed > 0
     found = trial.reader.court.case(case_id)
     assert found.slashed == 20 * TOKEN
     assert set(found.voted) == {0, 1, 2} - {friend}
@@ -105,6 +106,7 @@ def test_a_case_that_a_liar_opened_with_an_honest_vote_keeps_no_convict_from_its
     case = asyncio.run(brings.prosecute(certificate, hear))
     assert (case.state, case.outcome) == ("executed", "upheld")
     assert told == ["reported", "executed", "bond settled"]
+    assert asyncio.run(brings.slashed(certificate)) == case.slashed > 0
     found = trial.reader.court.case(case_id)
     assert found.slashed == 20 * TOKEN
     assert set(found.voted) == {0, 1, 2} - {friend}

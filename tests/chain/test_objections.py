@@ -78,7 +78,7 @@ def test_an_objection_says_what_it_risks_and_costs_it_when_the_root_is_right(
     assert job.said == [], "nothing proves it false"
     home = Home(tmp_path, slow_net, {"worker": job.workers[0], "seat": job.seats[2], "signer": job.seats[0]})
     planned = home("pay", "object", "worker", job.job_id, 1, "--dry-run")
-    assert "locks 12 tokens" in planned and "RootCourt.object" in planned
+    assert "locks 12.00 tokens" in planned and "RootCourt.object" in planned
     assert job.submitter.cold.roots.objection(job.job_id, 1) is None, "nothing was sent"
     assert "did not sign it can" in home("pay", "object", "signer", job.job_id, 1, code=3)
     told = home.json("pay", "object", "seat", job.job_id, 1)

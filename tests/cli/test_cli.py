@@ -295,7 +295,7 @@ def test_stake(up: Cli) -> None:
     assert "in " in up("stake", "withdraw", "alice", code=3).output
     up("stake", "unbond", "alice", "5")
     several = up("stake", "cancel", "alice", code=2).output
-    assert "has several" in several and "1 (5 tokens)" in several
+    assert "has several" in several and "1 (5.00 tokens)" in several
     assert "has no unbonding request 7; open: 0" in up("stake", "cancel", "alice", "7", code=2).output
     assert "an ID, or --all" in up("stake", "cancel", "alice", "1", "--all", code=2).output
     back = up.json("stake", "cancel", "alice", "1")
@@ -308,7 +308,7 @@ def test_stake(up: Cli) -> None:
     assert (done["withdrawn"], done["balance"]) == (str(30 * TOKEN + TOKEN // 2), str(430 * TOKEN + TOKEN // 2))
     assert "nothing is unbonding" in up("stake", "withdraw", "alice").output
     up("stake", "unbond", "alice", "--all")
-    assert "has 0 tokens of free stake" in up("stake", "unbond", "alice", "--all", code=2).output
+    assert "has 0.00 tokens of free stake" in up("stake", "unbond", "alice", "--all", code=2).output
     up("stake", "cancel", "alice")
     assert "nothing of alice is unbonding" in up("stake", "cancel", "alice", "--all", code=2).output
     warp(up, 60)
@@ -338,7 +338,7 @@ def test_a_dry_run_says_everything_and_sends_nothing(up: Cli) -> None:
         assert part in text
     assert up.json("stake", "show", "nora") == before
     told = up("stake", "deposit", "nora", "100").output
-    assert "deposit 100 tokens of stake: StakeVault.deposit from" in told and "deposited 100 tokens" in told
+    assert "deposit 100 tokens of stake: StakeVault.deposit from" in told and "deposited 100.00 tokens" in told
     # what the contract would refuse is refused, with its sentence and its code
     assert "has 100 tokens of free stake" in up("stake", "unbond", "nora", "101", "--dry-run", code=2).output
     first = up.json("stake", "unbond", "nora", "40", "--dry-run")["transactions"]

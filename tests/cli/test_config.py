@@ -13,7 +13,7 @@ from sentinel_market.errors import ConfigError
 def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = load_settings({})
-    assert settings.home == tmp_path / ".sentinel"
+    assert settings.home == Path.home() / ".sentinel" and not settings.advice
     assert settings.network_file == settings.home / "network.json"
     assert settings.keys_dir == settings.home / "keys"
     assert (settings.rpc, settings.coordinator, settings.confirmations) == ((), None, None)
@@ -76,3 +76,18 @@ def test_the_password_is_not_shown() -> None:
     settings = load_settings({"SENTINEL_PASSWORD": "hunter2"})
     assert "hunter2" not in repr(settings)
     assert settings.password.read() == "hunter2"
+
+
+def test_keys_in_the_old_place_are_pointed_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = tmp_path / ".sentinel", tmp_path / "my home" / ".sentinel"
+    (old / "keys").mkdir(parents=True)
+    (old / "keys" / "alice.hot.json").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(new.parent))
+    assert f"`mv {old} '{new}'`" in load_settings({}).advice
+    assert not load_settings({"SENTINEL_HOME": "elsewhere"}).advice
+    new.mkdir(parents=True)
+    advice = load_settings({}).advice
+    assert f"SENTINEL_HOME={old}" in advice and "`mv" not in advice, "mv would put one folder inside the other"
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert not load_settings({}).advice

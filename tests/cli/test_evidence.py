@@ -404,9 +404,11 @@ def run_directory(world: World, tmp_path: Path) -> Path:
             reason="another replica computed the same within the tolerance",
             history=cleared,
         )
-        + event(kind="quarantined", **common, reason="r", accuser=ACCUSER, evidence=digest, signers=[ACCUSER, SECOND])
+        + event(
+            kind="quarantined", **common, reason="It lied.", accuser=ACCUSER, evidence=digest, signers=[ACCUSER, SECOND]
+        )
         + event(kind="reported", **common, transaction="0x" + "01" * 32, at=2.0)
-        + event(kind="executed", **common, transaction="0x" + "02" * 32, at=3.0)
+        + event(kind="executed", **common, transaction="0x" + "02" * 32, reason="It is banned.", at=3.0)
         + '{"topic": "verdict", "slot'
     )
     (other / "events.jsonl").write_text(event(kind="false alarm", slot=0, step=4, accuser=SECOND))
@@ -414,7 +416,7 @@ def run_directory(world: World, tmp_path: Path) -> Path:
 
 
 def test_explain_a_run(sentinel: Cli, run_directory: Path) -> None:
-    text = sentinel("explain", run_directory).output
+    text = sentinel("explain", run_directory, "--numbers").output
     for words in (
         "slot 2, step 11: VIOLATION: quarantined, slashed and banned on chain",
         "raised suspicion: ",
@@ -438,8 +440,18 @@ def test_explain_a_run(sentinel: Cli, run_directory: Path) -> None:
     assert len(story["evidence"]) == 1, "the co-signer's copy is the same bundle"
 
 
+def test_explain_gives_sentences_unless_numbers_are_asked_for(sentinel: Cli, run_directory: Path) -> None:
+    (run_directory / "events.jsonl").write_text(event(kind="executed", slot=5, step=12, reason="It signed twice."))
+    assert sentinel("explain", run_directory).stdout.strip().split("\n\n") == [
+        "Worker 0, step 4: One verifier accused it, but too few others agreed.",
+        "Worker 2, step 11: It lied. It is banned.",
+        "Worker 5, step 12: It signed twice.",
+        "Add --numbers to see the measurements, signers and transactions.",
+    ]
+
+
 def test_explain_a_slot_that_was_cleared(sentinel: Cli, run_directory: Path) -> None:
-    text = sentinel("explain", run_directory, "--slot", "4").output
+    text = sentinel("explain", run_directory, "--slot", "4", "--numbers").output
     assert "slot 4, step 9: ACCEPT: another replica computed the same" in text
     assert "backward of microbatch 3 in step 9, stage 2, driven by " + ACCUSER in text
     assert "gain 2 above its fence 1" in text and "the replay of slot 5 agrees" in text
@@ -454,16 +466,16 @@ def test_many_frames_that_were_cleared_are_counted_and_not_told() -> None:
     from verifier.reporting.slot_history import SlotHistory
 
     told = [SlotHistory(1, 40, "VIOLATION"), *(SlotHistory(1, step, "ACCEPT", cleared=True) for step in range(9))]
-    [accusation, count] = _parts(told, all_of_them=False)
+    [accusation, count] = _parts(told, all_of_them=False, numbers=True)
     assert "VIOLATION" in accusation and "9 audits and suspicions in 9 steps, 0 to 8, came to nothing" in count
-    assert len(_parts(told, all_of_them=True)) == 10
+    assert len(_parts(told, all_of_them=True, numbers=True)) == 10
 
 
 def test_explain_a_bundle_by_itself_and_with_its_log(sentinel: Cli, bundle: Path, run_directory: Path) -> None:
-    alone = sentinel("explain", bundle).output
+    alone = sentinel("explain", bundle, "--numbers").output
     assert "slot 2, step 11: VIOLATION" in alone and "on chain" not in alone
     known = next(run_directory.glob("homes/*/verifier/*/evidence/step*"))
-    assert "banned on chain" in sentinel("explain", known).output
+    assert "banned on chain" in sentinel("explain", known, "--numbers").output
 
 
 def test_explain_without_a_bundle_uses_the_log(sentinel: Cli, tmp_path: Path) -> None:
@@ -483,11 +495,11 @@ def test_explain_without_a_bundle_uses_the_log(sentinel: Cli, tmp_path: Path) ->
         + event(kind="confirmed", slot=6, step=3, verdict="ACCEPT", history="nonsense")
         + event(kind="quarantined", slot="x", step=3)
     )
-    text = sentinel("explain", tmp_path).output
+    text = sentinel("explain", tmp_path, "--numbers").output
     assert "the random draw picked the frame" in text and "the replay was lost" in text
     assert "cosine" in text and "-0.9" in text and "BELOW" in text
     assert "no verdict: slot, step or kind is missing" in text
-    assert "its history cannot be read" in sentinel("explain", tmp_path, "--slot", 6).output
+    assert "its history cannot be read" in sentinel("explain", tmp_path, "--slot", 6, "--numbers").output
 
 
 def test_explain_wants_one_source(sentinel: Cli, tmp_path: Path) -> None:
@@ -568,7 +580,7 @@ def test_explain_a_job_asks_coordinator_and_chain(sentinel: Cli, world: World) -
     seat = sentinel.home / "verifier" / f"job-1-seat-0-{both.label}"
     write_bundle(seat / "evidence" / "step11-slot2-x", world.bundle(1, FORWARD, lambda t: -t))
     found, told, cases = _from_job(app, 1, 2, None)
-    text = "\n".join(map(_text, told))
+    text = "\n".join(_text(one, numbers=True) for one in told)
     assert "slot 2, step 11: VIOLATION" in text, "from this machine's seat"
     assert f"suspect, says seat {ACCUSER}" in text and "forward of microbatch 4: low" in text
     assert "-0.9" in text and "BELOW" in text and "quarantine, says seat" in text and "other" not in text

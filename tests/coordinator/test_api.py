@@ -601,11 +601,13 @@ def test_the_page_needs_nothing_from_outside(http: TestClient) -> None:
     page = http.get("/")
     assert page.status_code == 200 and page.headers["content-type"].startswith("text/html")
     assert "default-src 'self'" in page.headers["content-security-policy"]
-    for path in Path("sentinel_market/web/static").iterdir():
+    for path in Path("sentinel_market/web/static").glob("*.*"):
         text = path.read_text(encoding="utf-8")
         for marker in ("http://", "https://", "//cdn", "@import", "<style", "onclick="):
             assert marker not in text.replace("http://www.w3.org/2000/svg", ""), (path, marker)
         assert http.get(f"/static/{path.name}").status_code == 200
+    for name in ("uPlot.iife.min.js", "uPlot.min.css"):
+        assert name in page.text and http.get(f"/static/vendor/{name}").status_code == 200, "`make setup` copies it"
 
 
 def test_every_route_is_documented(http: TestClient) -> None:

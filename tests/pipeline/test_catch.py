@@ -38,7 +38,11 @@ def test_the_three_attacks_are_caught_within_three_steps(tmp_path: Path, attacks
     assert sorted(slot for slot, _ in mesh.court.reports) == sorted(attacks), "one report a worker"
     assert all(count >= mesh.spec.seats.quorum for _, count in mesh.court.reports)
     amounts = next(s["amounts"] for s in reversed(mesh.events[0].settlements) if "amounts" in s)
-    for slot in attacks:
+    said = {v["slot"]: str(v["reason"]) for one in mesh.events for v in one.verdicts if v["kind"] == "quarantined"}
+    words = {"sign_flip": "sign flipped", "identity": "input unchanged", "noise:direction=backward": "a gradient"}
+    for slot, (attack, _) in attacks.items():
+        assert words[attack] in said[slot] and said[slot].endswith("verifiers recomputed the result.")
+        assert said[slot] in mesh.worker_errors[slot]
         assert "quarantined" in mesh.worker_errors[slot], "the worker is told why it is turned away"
         account = mesh.roster.slots(JOB_ID)[slot].account
         assert int(amounts.get(account, 0)) < max(int(v) for v in amounts.values())  # type: ignore[attr-defined]

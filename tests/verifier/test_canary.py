@@ -177,7 +177,7 @@ def test_a_canary_looks_like_an_accusation_in_earnest(table: Table, frames: Mate
         bundle = read_bundle(directory)
         kinds = (bundle.verdict.kind, bundle.screening.kind)
         found.append((sizes, shape(manifest), [one.event for one in bundle.history], kinds))
-        assert bundle.verdict.reason.startswith("forward of step 0: audit; recompute: ")
+        assert bundle.verdict.reason.partition(" Numbers: ")[2].startswith("forward of step 0: audit; recompute: ")
     assert found[0] == found[1]
     assert Event.RECOMPUTE_DISAGREES in found[0][2]
 

@@ -46,7 +46,6 @@ class AuditOffence:
 
     signed: Signed[FrameCommitment]
     bundle: Bundle
-    reason: str
 
     @property
     def step(self) -> int:
@@ -138,7 +137,7 @@ class Auditor:
             recompute=truth.output,
             recompute_sketch=truth.sketch,
         )
-        return Found(Outcome.WRONG, reason, AuditOffence(bundle.commitment, bundle, reason), truth)
+        return Found(Outcome.WRONG, reason, AuditOffence(bundle.commitment, bundle), truth)
 
     async def _ask(self, draw: Draw, query: pb.AuditQuery) -> pb.AuditAnswer:
         message = pb.SeatMessage(audit_query=query)
@@ -229,7 +228,7 @@ class Auditor:
         answer = (await self._peers.insist(draw.accused, query, SERVE_SECONDS)).update_answer
         bundle = await asyncio.to_thread(served_update, self.context, agreed, before, after, answer)
         verdict, problem = await asyncio.to_thread(judged, bundle)
-        reason = f"update of stage {stage} in step {draw.step}: {problem or verdict.reason}"[:300]
+        reason = f"{problem or verdict.reason}; update of stage {stage} in step {draw.step}"[:300]
         if verdict.kind is VerdictKind.INCONCLUSIVE:
             return Found(Outcome.UNCLEAR, reason)
         if verdict.kind is VerdictKind.VIOLATION:

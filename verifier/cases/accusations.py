@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from sentinel_market.domain.verdict_text import in_words, punishment
 from sentinel_market.errors import ProtocolError, SentinelError
 from sentinel_market.ports import Events
 from sentinel_market.waiting import until_async
@@ -185,6 +186,7 @@ class Accusations:
             self.pursue(self._prosecute(quarantine, account))
             if self.distrusted.get((slot, nonce)) != quarantine.commitment_hash:
                 continue
+            sentence, numbers = in_words("quarantine", quarantine.reason)
             tell_verdict(
                 self._events,
                 "quarantined",
@@ -192,7 +194,8 @@ class Accusations:
                 nonce,
                 quarantine.step,
                 account=account,
-                reason=quarantine.reason,
+                reason=sentence,
+                numbers=numbers,
                 accuser=self.context.account,
                 signers=[one.verifier for one in quarantine.signatures],
                 evidence=quarantine.evidence_hash.hex(),
@@ -216,6 +219,9 @@ class Accusations:
             self._payroll.reports += event == "reported"
             self._payroll.executions += event == "executed"
             more = {"account": account, "at_step": self._state.step, "transaction": transaction, "at": time.time()}
+            if event == "executed":
+                more |= {"reason": punishment(await self._prosecution.slashed(quarantine)), "numbers": transaction}
+                log.warning("slot %d: %s", quarantine.slot, more["reason"])
             tell_verdict(self._events, event, quarantine.slot, quarantine.nonce, quarantine.step, **more)
 
         try:

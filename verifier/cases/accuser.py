@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,15 +15,18 @@ import torch
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.cross_audit import FaultKind
 from sentinel_market.domain.ids import BACKWARD
+from sentinel_market.domain.verdict_text import confirmed, with_numbers
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence import (
     Bundle,
     GradientBundle,
     SignedReplay,
     pack,
+    read_manifest,
     write_bundle,
     write_gradient_bundle,
 )
+from sentinel_market.evidence.findings import frame_finding
 from sentinel_market.ports import Court, Events
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import decode
@@ -98,6 +102,7 @@ class Accuser:
         if len(signatures) < context.quorum:
             log.warning("no quorum of signatures against slot %d in step %d", message.slot, message.step)
             return None
+        stated = Verdict.from_json(read_manifest(directory)["verdict"])
         return pb.Quarantine(
             offence_step=message.step,
             slot=message.slot,
@@ -107,7 +112,7 @@ class Accuser:
             evidence_hash=accuse.evidence_hash,
             deadline=accuse.deadline,
             signatures=[pb.SeatSignature(verifier=a, signature=s) for a, s in sorted(signatures.items())],
-            reason=_reason(offence),
+            reason=confirmed(stated.reason, len(signatures)),
         )
 
     async def probe(self, canary: Offence) -> None:
@@ -228,6 +233,8 @@ class Accuser:
                 hashed = write_gradient_bundle(directory, whole, weights_directory=shared)
             else:
                 frame = offence.bundle if isinstance(offence, AuditOffence) else self._bundle(offence, flat)
+                reason = with_numbers(frame_finding(frame), frame.verdict.reason)
+                frame = replace(frame, verdict=replace(frame.verdict, reason=reason))
                 hashed = write_bundle(directory, frame, weights_directory=shared)
             return hashed, pack(directory, weights_directory=shared)
 
@@ -249,7 +256,7 @@ class Accuser:
             policy=c.policy,
             tolerance=c.tolerance,
             screening=offence.screening,
-            verdict=offence.verdict,
+            verdict=replace(offence.verdict, reason=offence.reason),
             weights=flat,
         )
 
@@ -326,9 +333,7 @@ class Accuser:
             raise ProtocolError("quorum", f"a quarantine of slot {quarantine.slot} with {len(good)} signatures")
 
 
-def _reason(offence: AnyOffence) -> str:
-    if not isinstance(offence, Offence):
-        return offence.reason
+def _reason(offence: Offence) -> str:
     way = "backward" if offence.signed.message.direction == BACKWARD else "forward"
     found = offence.screening
     crossed = [] if found is None else [score.text() for score in found.scores if score.crossed]

@@ -48,7 +48,7 @@ async def report_alone(
     send: Callable[[SignedReport], str],
     told: Told,
     serve: Serve = nothing_to_serve,
-) -> None:
+) -> CaseInfo:
     """Report what this seat has found out by itself, and see the case through, again while the chain is away. Rejected
     where no report was taken, of this seat or another."""
 
@@ -67,7 +67,7 @@ async def report_alone(
             log.info("the report in case %s: %s", case_id.hex()[:12], error)
         return await see_through(court, case_id, c.me, told, serve)
 
-    await until_async(bring, RETRY_SECONDS)
+    return await until_async(bring, RETRY_SECONDS)
 
 
 async def see_through(

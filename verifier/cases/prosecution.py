@@ -104,6 +104,14 @@ class Prosecution:
         # Without the evidence the reporters lose their bonds.
         return await see_through(court, case_id, c.me, told, serve, before * TURN_SECONDS)
 
+    async def slashed(self, quarantine: pb.Quarantine) -> int | None:
+        """Base units that the case of a conviction took. None while the chain is away: a ban is told all the same."""
+        accused = (self._context.job_id, quarantine.slot, quarantine.nonce, BAD_COMPUTE, quarantine.commitment_hash)
+        try:
+            return await asyncio.to_thread(lambda: self._court.case(self._court.case_id(*accused)).slashed)
+        except SentinelError:
+            return None
+
     async def _report(self, report: Callable[..., str], votes: list[SignedReport], told: Told) -> None:
         """Send as many votes as a quorum needs. If the court refuses them, drop the vote that its error names (or else
         the first) and add the next one: one signer without free stake must not stop the case."""

@@ -8,6 +8,7 @@ from functools import partial
 
 from sentinel_market.chain.eip712 import number, pair_digest
 from sentinel_market.domain.messages import Signed, Work
+from sentinel_market.domain.verdict_text import Finding, punishment, with_numbers
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import ProtocolError, SentinelError
 from sentinel_market.ports import Court, Events
@@ -53,13 +54,13 @@ class WorkerEquivocations:
         m = first.message
         if m == second.message or number(m) != number(second.message) or m.job_id != c.job_id:
             raise ProtocolError("equivocation", "these are no two messages under one number")
-        reason = f"signed two different things under number {m.sequence} of seat {m.verifier}"
+        reason = with_numbers(Finding.EQUIVOCATION, f"message {m.sequence} to seat {m.verifier}")
         self._accusations.expel(m.slot, m.nonce, reason)
         return first, second
 
     async def _report(self, proof: pb.Equivocation, first: Signed[Work], second: Signed[Work]) -> None:
         c, court, m = self._context, self._court, first.message
-        log.warning("slot %d signed two different things under number %d", m.slot, m.sequence)
+        log.warning("slot %d, message %d: %s", m.slot, m.sequence, Finding.EQUIVOCATION)
         about = pair_digest(first.digest, second.digest)
         try:
             await self._peers.broadcast(pb.SeatMessage(equivocation=proof))
@@ -71,12 +72,15 @@ class WorkerEquivocations:
             sent[event] = transaction
 
         accused = (c.job_id, m.slot, m.nonce, EQUIVOCATION, about)
+        sentence = str(Finding.EQUIVOCATION)
         try:
-            await report_alone(c, court, accused, about, partial(court.report_equivocation, first, second), told)
+            case = await report_alone(c, court, accused, about, partial(court.report_equivocation, first, second), told)
+            sentence += f" {punishment(case.slashed)}"
         except SentinelError as error:
             log.error("the equivocation of slot %d is not punished: %s", m.slot, error)
         if "reported" in sent:
             held = c.holder(m.slot, m.nonce)
             more = {"account": held.account if held else "", "at_step": m.step, "at": time.time()}
+            more |= {"reason": sentence, "numbers": f"message {m.sequence} to seat {m.verifier}"}
             transaction = sent.get("executed", "by somebody else")
             tell_verdict(self._events, "executed", m.slot, m.nonce, m.step, transaction=transaction, **more)

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from sentinel_market.domain.verdict_text import MAX_REASON, with_numbers
 from sentinel_market.errors import SentinelError
 from sentinel_market.machine import disk_trouble
 from sentinel_market.wire import dto
@@ -110,7 +111,9 @@ class SeatEvents:
         if kind is None:
             return
         slot = int(str(data["slot"]))
-        reason = str(data.get("reason") or f"slashed and banned by {data.get('transaction', 'the court')}")
+        reason = str(data.get("reason", ""))
+        if "numbers" in data:
+            reason = with_numbers(reason, str(data["numbers"]))
         self._coordinator.post_verdicts(
             self._job_id,
             [
@@ -119,7 +122,7 @@ class SeatEvents:
                     slot=slot,
                     nonce=int(str(data["nonce"])),
                     kind=kind,
-                    reason=reason[:500],
+                    reason=reason[:MAX_REASON],
                     issued=_now(),
                     microbatch=_int(data.get("microbatch")),
                     direction=1 if data.get("direction") == 1 else 0 if data.get("direction") == 0 else None,

@@ -12,6 +12,7 @@ from dataclasses import asdict
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain import assignment
 from sentinel_market.domain.cross_audit import AuditRecord, Draw, Fault, Outcome, Standing
+from sentinel_market.domain.verdict_text import in_words, with_numbers
 from sentinel_market.ports import Events
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.dto import MAX_FAULTS
@@ -68,7 +69,7 @@ class Reporter:
         )
         del series[:-SERIES_LENGTH]
         if verdict.kind is VerdictKind.SUSPECT:
-            log.info("step %s slot %d SUSPECT: %s", where.get("step"), slot, verdict.reason)
+            log.info("step %s slot %d SUSPECT: %s", where.get("step"), slot, _suspicion(verdict))
             self._events.verdict({"kind": "suspect", **told, **_crossing(verdict)})
 
     def gradient(self, slot: int, stage: int, step: int, screened: Verdict, whole: Verdict) -> None:
@@ -76,7 +77,7 @@ class Reporter:
         told: dict[str, object] = {"slot": slot, "nonce": self.context.slots[slot].nonce, "step": step, "stage": stage}
         told["driver"] = self.context.account
         if screened.kind is VerdictKind.SUSPECT:
-            log.info("step %d slot %d, stage gradient SUSPECT: %s", step, slot, screened.reason)
+            log.info("step %d slot %d, stage gradient SUSPECT: %s", step, slot, _suspicion(screened))
             reason = f"stage gradient: {screened.reason}"
             self._events.verdict({"kind": "suspect", "reason": reason, **told, **_crossing(screened)})
         self._events.verdict({"kind": "whole gradient", "verdict": whole.kind.value, "reason": whole.reason, **told})
@@ -163,6 +164,10 @@ class Reporter:
                 ],
             }
         )
+
+
+def _suspicion(verdict: Verdict) -> str:
+    return with_numbers(*in_words("suspect", verdict.reason))
 
 
 def _fault(fault: Fault) -> dict[str, object]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from sentinel_market.check.history import history_from_json, history_lines
 from sentinel_market.check.verdict import E6, Score
+from sentinel_market.domain.verdict_text import in_words
 from sentinel_market.errors import ConfigError, ProtocolError
 from sentinel_market.evidence.bundle import printable
 from sentinel_market.evidence.dispatch import AnyBundle, describe_any, read_any
@@ -39,6 +40,8 @@ class SlotHistory:
     evidence: list[str] = field(default_factory=list)
     cleared: bool = False
     """Nothing came of it: a suspicion, or an audit that agreed."""
+    sentence: str = ""
+    """What a person reads first."""
 
     def to_json(self) -> dict[str, object]:
         """Plain JSON data."""
@@ -47,6 +50,7 @@ class SlotHistory:
         return {
             "slot": self.slot,
             "step": self.step,
+            "sentence": self.sentence,
             "outcome": self.outcome,
             "happened": self.happened,
             "scores": scores,
@@ -142,9 +146,13 @@ def stories(found: Records, slot: int | None = None, step: int | None = None) ->
             key = (v["slot"], v["step"], v["kind"])
             if key not in told:
                 told[key] = _accusation(found, v)
+        elif _is_lone_ban(found, v) and wanted(v["slot"], v["step"]):
+            chain = [("executed", str(v.get("transaction", "?")))]
+            story = SlotHistory(v["slot"], v["step"], "VIOLATION", chain=chain, sentence=_sentence(v))
+            told[v["slot"], v["step"], "executed"] = story
     for directory, bundle, digest in found.bundles:
         m = bundle.commitment.message
-        if wanted(m.slot, m.step) and not any(k[:2] == (m.slot, m.step) for k in told):
+        if wanted(m.slot, m.step) and not any(k[:2] == (m.slot, m.step) and k[2] != "executed" for k in told):
             told[m.slot, m.step, digest] = story_of_bundle(directory, bundle, digest)
     result = list(told.values())
     if slot is not None:
@@ -166,12 +174,13 @@ def story_of_bundle(directory: Path, bundle: AnyBundle, digest: str) -> SlotHist
         describe_any(bundle)[:-1],
         list(bundle.screening.scores),
         evidence=[f"{directory} ({digest})"],
+        sentence=printable(f"The accuser says: {in_words('violation', bundle.verdict.reason)[0]}"),
     )
 
 
 def _accusation(found: Records, v: dict[str, Any]) -> SlotHistory:
     slot, step = v["slot"], v["step"]
-    story = SlotHistory(slot, step, ENDS[v["kind"]])
+    story = SlotHistory(slot, step, ENDS[v["kind"]], sentence=_sentence(v))
     accuser = v.get("accuser")
     mine = [(d, b, h) for d, b, h in found.bundles if _concerns(b, slot, step)]
     mine.sort(key=lambda one: one[2] != v.get("evidence"))
@@ -183,19 +192,37 @@ def _accusation(found: Records, v: dict[str, Any]) -> SlotHistory:
         story.happened += _from_log(found, v)
         story.scores = _last_scores(v)
     if v.get("reason"):
-        story.happened.append(printable(f"reason: {v['reason']}"))
+        story.happened.append(printable(f"reason: {v.get('numbers', v['reason'])}"))
     if accuser:
         story.happened.append(f"accused by seat {accuser}")
     signers = v.get("signers")
     if isinstance(signers, list) and signers:
         story.happened.append(f"signed by {', '.join(map(str, signers))}, each after its own recompute")
     for other in found.verdicts:
-        same = other["slot"] == slot and other["step"] == step and other.get("nonce") == v.get("nonce")
-        if same and other["kind"] in ON_CHAIN and v["kind"] == "quarantined":
+        if _same_case(other, v) and other["kind"] in ON_CHAIN and v["kind"] == "quarantined":
             story.chain.append((str(other["kind"]), str(other.get("transaction", "?"))))
-    if any(event == "executed" for event, _ in story.chain):
-        story.outcome = "VIOLATION: quarantined, slashed and banned on chain"
+            if other["kind"] == "executed":
+                story.outcome = "VIOLATION: quarantined, slashed and banned on chain"
+                story.sentence += f" {_sentence(other)}"
     return story
+
+
+def _is_lone_ban(found: Records, v: dict[str, Any]) -> bool:
+    """No quarantine is on record: an equivocation needs none, and only the accuser's log has one."""
+    return v["kind"] == "executed" and not any(o["kind"] == "quarantined" and _same_case(o, v) for o in found.verdicts)
+
+
+def _same_case(one: dict[str, Any], other: dict[str, Any]) -> bool:
+    return all(one.get(key) == other.get(key) for key in ("slot", "step", "nonce"))
+
+
+def _sentence(v: dict[str, Any]) -> str:
+    """The ``reason`` of a conviction is its sentence. Other verdicts have that of their kind."""
+    if v["kind"] in ("quarantined", "executed"):
+        return printable(str(v.get("reason", "")))
+    if v["kind"] == "confirmed":
+        return in_words("cleared" if v.get("verdict") == "ACCEPT" else "inconclusive", "")[0]
+    return in_words(v["kind"].replace(" ", "-"), "")[0]
 
 
 def _concerns(bundle: AnyBundle, slot: int, step: int) -> bool:
@@ -214,7 +241,12 @@ def _from_log(found: Records, v: dict[str, Any]) -> list[str]:
 
 def _cleared(v: dict[str, Any]) -> SlotHistory:
     return SlotHistory(
-        v["slot"], v["step"], f"{v.get('verdict', '?')}: {v.get('reason', '')}", [_where(v), *_history(v)], cleared=True
+        v["slot"],
+        v["step"],
+        f"{v.get('verdict', '?')}: {v.get('reason', '')}",
+        [_where(v), *_history(v)],
+        cleared=True,
+        sentence=_sentence(v),
     )
 
 

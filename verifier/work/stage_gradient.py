@@ -47,7 +47,7 @@ class GradientOffence:
     @property
     def reason(self) -> str:
         """For people."""
-        return f"stage gradient of step {self.step}: {self.screening.reason}; {self.verdict.reason}"[:500]
+        return f"{self.verdict.reason}; stage gradient of step {self.step}: {self.screening.reason}"[:500]
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
-from sentinel_market.coordinator import views
+from sentinel_market.coordinator import progress, views
 from sentinel_market.coordinator.limits import read_body
 from sentinel_market.coordinator.routes.common import Digest, JobIdPath, TheService, documented
 from sentinel_market.coordinator.service import merge_steps
@@ -16,6 +16,7 @@ from sentinel_market.wire import dto
 
 router = APIRouter()
 Limit = Annotated[int, Query(ge=1, le=1000)]
+Step = Annotated[int, Query(ge=0, le=2**62)]
 Account = Annotated[str | None, Query(pattern=r"^0x[0-9a-fA-F]{40}$")]
 
 
@@ -109,15 +110,19 @@ def get_endpoints(job_id: JobIdPath, service: TheService) -> list[dto.EndpointAn
 
 
 @router.get("/jobs/{job_id}/metrics", tags=["progress"])
-def get_metrics(
-    job_id: JobIdPath, service: TheService, since: Annotated[int, Query(ge=0, le=2**62)] = 0, limit: Limit = 1000
-) -> dto.MetricsView:
+def get_metrics(job_id: JobIdPath, service: TheService, since: Step = 0, limit: Limit = 1000) -> dto.MetricsView:
     """Steps from ``since`` on, merged over the seats. What seats say of losses is for display only."""
     with service.store.read() as unit:
         service.job_row(unit, job_id)
         rows = unit.metrics.since(job_id, since, limit * 64)
     steps = merge_steps(rows)[:limit]
     return dto.MetricsView(steps=steps, next_since=steps[-1].step + 1 if steps else since)
+
+
+@router.get("/jobs/{job_id}/curve", tags=["progress"])
+def get_curve(job_id: JobIdPath, service: TheService, first: Step = 0, last: Step = 2**62) -> dto.CurveView:
+    """The losses from step ``first`` to ``last``, sampled to about 1000 points each, however long the run is."""
+    return progress.curve(service, job_id, first, last)
 
 
 @router.get("/jobs/{job_id}/verdicts", tags=["progress"])

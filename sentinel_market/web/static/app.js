@@ -2,14 +2,15 @@
 // The live page: reads the coordinator's JSON and draws it. Text from elsewhere is only ever set as textContent.
 
 const POLL_MS = 2000;
-const SVG = "http://www.w3.org/2000/svg";
-const state = { decimals: 18n, job: null, steps: [], done: [], since: 0, timer: null, generation: 0 };
+const TIMEOUT_MS = 10000;
+// `zoom`: the query of the steps that were selected in the chart. `read`: when the figures were last read whole.
+const state = { decimals: 18, job: null, names: new Map(), zoom: "", chart: null, marks: [], read: null, timer: null, generation: 0 };
 const $ = (id) => document.getElementById(id);
 
 async function get(path) {
-  const response = await fetch(path, { headers: { Accept: "application/json" } });
+  const response = await fetch(path, { headers: { Accept: "application/json" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const body = await response.json();
-  if (!response.ok && response.status !== 503) throw new Error(body.error ? body.error.message : `status ${response.status}`);
+  if (!response.ok && path !== "/healthz") throw new Error(body.error ? body.error.message : `status ${response.status}`);
   return body;
 }
 
@@ -20,28 +21,35 @@ function node(name, attributes = {}, ...children) {
   return made;
 }
 
-function shape(name, attributes, text) {
-  const made = document.createElementNS(SVG, name);
-  for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
-  if (text !== undefined) made.textContent = text;
-  return made;
-}
-
 const whole = (value) => Math.round(value).toLocaleString("en");
 const short = (address) => `${address.slice(0, 8)}…${address.slice(-4)}`;
-const account = (address) => node("code", { title: address }, short(address));
+const account = (address) => node("span", { title: address, class: "name" }, state.names.get(address.toLowerCase()) ?? short(address));
 
-// Base units (a decimal string) to tokens with at most four decimals, rounded down; exact in the title.
-function tokens(text) {
-  const units = BigInt(text), one = 10n ** state.decimals;
-  const fraction = (units % one).toString().padStart(Number(state.decimals), "0");
-  const shown = fraction.slice(0, 4).replace(/0+$/, "");
-  const head = (units / one).toLocaleString("en");
-  const lost = units > 0n && head === "0" && !shown;
-  return node("span", { title: `${units} base units` }, lost ? "<0.0001" : shown ? `${head}.${shown}` : head);
+// Base units (a decimal string) as `show_amount` of the Python side shows them; exact in the title.
+function tokens(units) {
+  const exact = `${units}e-${state.decimals}`, tiny = Number(exact) > 0 && Number(exact) < 0.01;
+  const digits = tiny ? { minimumSignificantDigits: 2, maximumSignificantDigits: 2 } : { minimumFractionDigits: 2, maximumFractionDigits: 2 };
+  const shown = new Intl.NumberFormat("en", { ...digits, useGrouping: false, roundingMode: "halfEven" }).format(exact);
+  return node("span", { title: `${units} base units` }, shown);
 }
 
-const money = (text) => tokens(text).textContent;
+const money = (units) => `${tokens(units).textContent} tokens`;
+
+// Keeps the children that have not changed, and with them focus, selected text and opened numbers.
+const drawnAs = new WeakMap();
+function update(parent, children) {
+  const old = new Map([...parent.children].map((one) => [drawnAs.get(one), one]));
+  const wanted = children.map((one) => {
+    const html = one.outerHTML, kept = old.get(html) ?? one;
+    old.delete(html);
+    drawnAs.set(kept, html);
+    return kept;
+  });
+  for (const one of [...parent.children]) if (!wanted.includes(one)) one.remove();
+  wanted.forEach((one, index) => {
+    if (parent.children[index] !== one) parent.insertBefore(one, parent.children[index] ?? null);
+  });
+}
 
 function rows(id, lines, empty) {
   const body = $(id).tBodies[0];
@@ -52,7 +60,7 @@ function rows(id, lines, empty) {
     return row;
   });
   if (!made.length) made.push(node("tr", {}, node("td", { colspan: columns.length, class: "empty" }, empty)));
-  body.replaceChildren(...made);
+  update(body, made);
 }
 
 const badge = (text, kind) => node("span", { class: `badge ${kind}` }, text);
@@ -66,33 +74,20 @@ function workerState(worker) {
 
 const KINDS = { violation: "bad", quarantine: "bad", suspect: "warn", cleared: "good", "false-alarm": "warn", inconclusive: "" };
 
-function score(value) {
-  return (value / 1e6).toPrecision(4);
+function verdict(sentence, numbers) {
+  return node("div", {}, sentence, numbers ? node("details", {}, node("summary", {}, "Numbers"), numbers) : "");
 }
 
-function reason(event) {
-  if (event.metric === null || event.value_e6 === null) return event.reason;
-  const fence = event.fence_e6 === null ? "" : ` against ${score(event.fence_e6)}`;
-  return `${event.reason} (${event.metric} ${score(event.value_e6)}${fence})`;
-}
-
-function place(stage, replica, slot) {
-  return stage === null ? `slot ${slot}` : `stage ${stage}, replica ${replica}`;
-}
-
-function drawTiles(job, workers) {
-  const last = state.steps.at(-1);
-  const lastLoss = state.steps.findLast((one) => one.loss !== null);
-  const held = state.steps.findLast((one) => one.validation_loss !== null);
-  const recent = state.steps.slice(-10);
-  const rate = recent.length ? recent.reduce((sum, one) => sum + one.tokens_per_second, 0) / recent.length : null;
-  const suspects = state.steps.reduce((sum, one) => sum + one.suspects, 0);
+function drawTiles(job, workers, curve) {
+  const newest = (values) => values.findLast((one) => one !== null)?.toFixed(3) ?? "–";
+  const rate = job.status.kind === "running" ? curve.tokens_per_second : null;
+  const suspects = workers.reduce((sum, one) => sum + one.suspects, 0);
   const quarantined = workers.filter((one) => one.quarantine_seats > 0).length;
   const banned = workers.filter((one) => one.banned).length;
   const tiles = [
-    ["Step", last ? `${last.step + 1}${job.steps ? ` / ${job.steps}` : ""}` : "–"],
-    ["Loss", lastLoss ? lastLoss.loss.toFixed(3) : "–"],
-    ["Validation loss", held ? held.validation_loss.toFixed(3) : "–"],
+    [job.steps ? `Steps of ${whole(job.steps)}` : "Steps", whole((job.last_step ?? -1) + 1)],
+    ["Loss", newest(curve.loss)],
+    ["Validation loss", newest(curve.validation_loss)],
     ["Tokens a second", rate === null ? "–" : whole(rate)],
     ["Suspect frames", whole(suspects)],
     ["Quarantined", String(quarantined)],
@@ -101,87 +96,54 @@ function drawTiles(job, workers) {
   $("tiles").replaceChildren(...tiles.map(([name, value]) => node("div", { class: "tile" }, node("span", { class: "muted" }, name), node("b", {}, value))));
 }
 
-function ticks(low, high, count) {
-  const raw = (high - low) / count || 1;
-  const power = 10 ** Math.floor(Math.log10(raw));
-  const step = [1, 2, 5, 10].map((one) => one * power).find((one) => one >= raw);
-  const found = [];
-  for (let at = Math.ceil(low / step) * step; at <= high + step * 1e-6; at += step) found.push(Number(at.toPrecision(10)));
-  return found;
+const colour = (name) => () => getComputedStyle(document.body).getPropertyValue(`--${name}`);
+const chartSize = () => ({ width: $("chart").clientWidth, height: 280 });
+
+function drawMarks(chart) {
+  const { ctx, bbox, scales } = chart;
+  ctx.save();
+  ctx.fillStyle = colour("bad")();
+  for (const step of state.marks.filter((one) => one >= scales.x.min && one <= scales.x.max)) {
+    ctx.fillRect(Math.round(chart.valToPos(step, "x", true)), bbox.top, devicePixelRatio, bbox.height);
+  }
+  ctx.restore();
 }
 
-// At most `most` points: the mean of each bucket, so that a long run stays light.
-function thin(points, most) {
-  if (points.length <= most) return points;
-  const size = Math.ceil(points.length / most), found = [];
-  for (let at = 0; at < points.length; at += size) {
-    const part = points.slice(at, at + size);
-    found.push([part.at(-1)[0], part.reduce((sum, one) => sum + one[1], 0) / part.length]);
-  }
-  return found;
+function zoomToSelection(chart) {
+  const { left, width } = chart.select;
+  if (!width) return;
+  const first = Math.max(0, Math.floor(chart.posToVal(left, "x"))), last = Math.ceil(chart.posToVal(left + width, "x"));
+  chart.setSelect({ width: 0, height: 0 }, false);
+  show({ zoom: `?first=${first}&last=${last}` });
 }
 
-function drawChart(job, workers) {
-  const box = $("chart"), train = state.steps.filter((one) => one.loss !== null).map((one) => [one.step, one.loss]);
-  const held = state.steps.filter((one) => one.validation_loss !== null).map((one) => [one.step, one.validation_loss]);
-  if (!train.length && !held.length) {
-    box.replaceChildren(node("p", { class: "empty" }, "No step yet."));
-    $("legend").replaceChildren();
-    return;
-  }
-  const width = Math.max(320, box.clientWidth), height = 272, left = 44, right = 14, top = 10, bottom = 34;
-  const values = [...train, ...held].map((one) => one[1]);
-  const low = Math.min(...values), high = Math.max(...values), pad = (high - low) * 0.05 || 0.1;
-  const lastStep = Math.max(job.steps ? job.steps - 1 : 0, ...[...train, ...held].map((one) => one[0]), 1);
-  const x = (step) => left + (step / lastStep) * (width - left - right);
-  const y = (value) => height - bottom - ((value - low + pad) / (high - low + 2 * pad)) * (height - top - bottom);
-  const svg = shape("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", preserveAspectRatio: "none" });
-  const final = train.length ? train.at(-1)[1].toFixed(3) : "unknown";
-  svg.append(shape("title", {}, `Training loss over steps, last ${final}`));
-  for (const at of ticks(low - pad, high + pad, 5)) {
-    svg.append(shape("line", { class: "grid", x1: left, x2: width - right, y1: y(at), y2: y(at) }));
-    svg.append(shape("text", { x: left - 8, y: y(at) + 4, "text-anchor": "end" }, String(at)));
-  }
-  for (const at of ticks(0, lastStep, Math.min(8, width / 90))) {
-    svg.append(shape("text", { x: x(at), y: height - bottom + 18, "text-anchor": "middle" }, String(at)));
-  }
-  svg.append(shape("text", { x: width - right, y: height - 2, "text-anchor": "end" }, "step"));
-  const marks = workers.filter((one) => one.quarantined_at_step !== null);
-  for (const one of marks) {
-    const mark = shape("line", { class: "mark", x1: x(one.quarantined_at_step), x2: x(one.quarantined_at_step), y1: top, y2: height - bottom });
-    mark.append(shape("title", {}, `quarantined: ${place(one.stage, one.replica, one.slot)}`));
-    svg.append(mark);
-  }
-  const path = (points) => points.map(([step, value], index) => `${index ? "L" : "M"}${x(step).toFixed(1)} ${y(value).toFixed(1)}`).join("");
-  svg.append(shape("path", { class: "line train", d: path(thin(train, 800)) }));
-  if (held.length) {
-    svg.append(shape("path", { class: "line held", d: path(thin(held, 400)) }));
-    for (const [step, value] of held.slice(-60)) svg.append(shape("circle", { class: "fill-held", cx: x(step), cy: y(value), r: 3 }));
-  }
-  const cursor = shape("line", { class: "cursor", y1: top, y2: height - bottom, visibility: "hidden" });
-  svg.append(cursor);
-  svg.addEventListener("pointermove", (event) => {
-    const frame = svg.getBoundingClientRect();
-    const wanted = ((event.clientX - frame.left) / frame.width * width - left) / (width - left - right) * lastStep;
-    const near = state.steps.reduce((best, one) => (Math.abs(one.step - wanted) < Math.abs(best.step - wanted) ? one : best));
-    cursor.setAttribute("x1", x(near.step));
-    cursor.setAttribute("x2", x(near.step));
-    cursor.setAttribute("visibility", "visible");
-    const parts = [`step ${near.step}`];
-    if (near.loss !== null) parts.push(`loss ${near.loss.toFixed(4)}`);
-    if (near.validation_loss !== null) parts.push(`validation ${near.validation_loss.toFixed(4)}`);
-    parts.push(`${whole(near.tokens_per_second)} tokens/s`, `${near.suspects} suspect frames`);
-    $("readout").textContent = parts.join(" · ");
-  });
-  svg.addEventListener("pointerleave", () => {
-    cursor.setAttribute("visibility", "hidden");
-    $("readout").textContent = "";
-  });
-  box.replaceChildren(svg);
-  const legend = [["train", "training"]];
-  if (held.length) legend.push(["held", "validation"]);
-  if (marks.length) legend.push(["mark", "quarantine"]);
-  $("legend").replaceChildren(...legend.map(([kind, text]) => node("li", { class: kind }, node("i"), text)));
+function newChart() {
+  const axis = { stroke: colour("muted"), grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
+  const line = (label, name) => ({ label, stroke: colour(name), width: 2, spanGaps: true, value: (_, loss) => loss?.toFixed(4) ?? "–" });
+  const wholeSteps = [1, 10, 100, 1e3, 1e4, 1e5, 1e6].flatMap((one) => [one, 2 * one, 5 * one]);
+  // A single validation loss makes no line, so a few of them get dots.
+  const few = (chart, index) => chart.data[index].filter((one) => one !== null).length <= 60;
+  const chart = new uPlot({
+    ...chartSize(),
+    scales: { x: { time: false } },
+    axes: [{ ...axis, space: 80, incrs: wholeSteps, size: 30 }, axis],
+    series: [{ label: "Step" }, line("Training", "train"), { ...line("Validation", "held"), points: { show: few } }],
+    cursor: { drag: { setScale: false, dist: 5 } },
+    hooks: { draw: [drawMarks], setSelect: [zoomToSelection] },
+  }, [[], [], []], $("chart"));
+  addEventListener("resize", () => chart.setSize(chartSize()));
+  return chart;
+}
+
+function drawChart(workers, curve) {
+  if (!window.uPlot) return say("readout", "The chart library is missing. On the coordinator's machine, run `make setup`.");
+  state.marks = workers.map((one) => one.quarantined_at_step).filter((one) => one !== null);
+  state.chart ??= newChart();
+  state.chart.setData([curve.steps, curve.loss, curve.validation_loss]);
+  const shown = curve.every > 1 ? `One step in ${whole(curve.every)} is shown.` : "Every step is shown.";
+  const marks = state.marks.length ? " A red line marks a worker that was caught." : "";
+  say("readout", curve.steps.length ? `${shown} Drag over the chart to zoom in.${marks}` : "No step to show.");
+  $("unzoom").hidden = !state.zoom;
 }
 
 // One word a kind of fault, with how often; what not all reporters list, with how many say so.
@@ -202,55 +164,50 @@ function drawSeats(record) {
   ]), "No seat has published a record yet.");
 }
 
-function draw(job, workers, verdicts, record, ledger, health) {
+function draw(job, workers, verdicts, record, ledger, health, curve, zoomed) {
+  state.decimals = health.decimals;
+  state.names = new Map([
+    [job.submitter.toLowerCase(), "Submitter"],
+    ...job.seats.map((one) => [one.account.toLowerCase(), `Verifier ${one.seat}`]),
+    ...workers.map((one) => [one.account.toLowerCase(), `Worker ${one.slot}`]),
+  ]);
+  say("status", job.status.kind === "running" ? "" : job.status.text);
+  $("status").className = job.status.kind;
+  $("tiles").classList.toggle("old", job.status.kind === "silent");
   document.title = `${job.name || `Job ${job.job_id}`} · Sentinel Market`;
   $("title").textContent = job.name || `Job ${job.job_id}`;
   const shapeText = job.stages ? `${job.stages} stages × ${job.replicas} replicas` : "spec not stored here yet";
   const seats = `${job.seats.filter((one) => !one.released).length} seats${job.quorum ? `, quorum ${job.quorum}` : ""}`;
-  $("subtitle").replaceChildren(badge(job.state, job.state === "Active" ? "good" : ""), ` ${shapeText} · ${seats}${job.policy ? ` · policy ${job.policy}` : ""} · submitted by `, account(job.submitter));
-  drawTiles(job, workers);
-  drawChart(job, workers);
+  $("subtitle").replaceChildren(badge(job.state, job.state === "Active" ? "good" : ""), ` ${shapeText} · ${seats}${job.policy ? ` · policy ${job.policy}` : ""} · submitted by `, node("code", { title: job.submitter }, short(job.submitter)));
+  drawTiles(job, workers, curve);
+  drawChart(workers, zoomed || curve);
   rows("workers", workers.map((one) => [
     one.stage === null ? "–" : String(one.stage),
     one.replica === null ? `slot ${one.slot}` : String(one.replica),
     account(one.account), workerState(one), String(one.suspects),
-    one.quarantined_at_step === null ? "" : `step ${one.quarantined_at_step}: ${one.quarantine_reason}`,
-    one.slashed === "0" ? "" : tokens(one.slashed),
+    verdict(one.sentence, one.quarantine_reason),
   ]), "No slot is claimed yet.");
-  rows("verdicts", verdicts.map(({ event, verifier, stage, replica }) => [
-    String(event.step), place(stage, replica, event.slot), badge(event.kind, KINDS[event.kind] || ""), reason(event), account(verifier),
+  rows("verdicts", verdicts.map(({ event, verifier, sentence, numbers }) => [
+    String(event.step), `Worker ${event.slot}`, badge(event.kind, KINDS[event.kind] || ""), verdict(sentence, numbers), account(verifier),
   ]), "No verdict to show: nothing was held, nobody was accused.");
   drawSeats(record);
   const purse = ledger.money;
   const parts = [`Budget ${money(purse.budget)}`, `promised ${money(purse.promised)}`, `claimed ${money(purse.claimed)}`];
   if (purse.settled) parts.push(`paid ${money(purse.paid)}`, `fee ${money(purse.fee)}`, `refund ${money(purse.refund)}`);
-  $("money").textContent = `${parts.join(" · ")} · in tokens`;
+  $("money").textContent = parts.join(" · ");
   rows("ledger", ledger.rows.map((one) => [
     account(one.account), one.role, tokens(one.earned), tokens(one.pending), tokens(one.claimable), tokens(one.claimed),
     tokens(String(BigInt(one.bonded) + BigInt(one.unbonding))), one.slashed === "0" ? "" : tokens(one.slashed),
   ]), "No money has moved yet.");
   $("health").textContent = `chain ${health.chain_id}, block ${health.indexed_block ?? "–"}`;
-  const problems = [health.problem, ...ledger.problems].filter(Boolean);
-  trouble(problems.join("; "));
+  const behind = health.problem && `Money and bans may be old: ${health.problem}. Check the network: \`sentinel doctor\`.`;
+  say("trouble", [behind, ...ledger.problems].filter(Boolean).join(" "));
 }
 
-function trouble(text) {
-  $("trouble").textContent = text;
-  $("trouble").hidden = !text;
-}
-
-async function newSteps(job, generation) {
-  for (;;) {
-    const part = await get(`/jobs/${job}/metrics?since=${state.since}&limit=1000`);
-    if (generation !== state.generation) return;
-    state.done.push(...part.steps);
-    state.since = part.next_since;
-    if (part.steps.length < 1000) break;
-  }
-  state.steps = [...state.done];
-  // Seats report one after the other: the last few steps are read again next time.
-  const again = state.done.splice(-8);
-  if (again.length) state.since = again[0].step;
+// Text between backticks is a command.
+function say(id, text) {
+  update($(id), text.split("`").map((part, index) => node(index % 2 ? "code" : "span", {}, part)));
+  $(id).hidden = !text;
 }
 
 async function refresh() {
@@ -260,20 +217,24 @@ async function refresh() {
     if (!list.jobs.length) {
       $("title").textContent = "No job yet";
       $("subtitle").textContent = "Post one with `sentinel job post FILE`.";
-      trouble("");
+      say("trouble", "");
       return;
     }
     if (state.job === null) state.job = list.jobs[0].job_id;
     fillPicker(list.jobs);
     const id = state.job, path = `/jobs/${id}`;
-    const [job, workers, verdicts, record, ledger, health] = await Promise.all([
+    const [job, workers, verdicts, record, ledger, health, curve, zoomed] = await Promise.all([
       get(path), get(`${path}/workers`), get(`${path}/verdicts?limit=100`), get(`${path}/seats/record`), get(`${path}/ledger`), get("/healthz"),
+      get(`${path}/curve`), state.zoom && get(`${path}/curve${state.zoom}`),
     ]);
-    state.decimals = BigInt(health.decimals);
-    await newSteps(id, generation);
-    if (generation === state.generation) draw(job, workers, verdicts, record, ledger, health);
+    if (generation !== state.generation) return;
+    draw(job, workers, verdicts, record, ledger, health, curve, zoomed);
+    state.read = new Date();
   } catch (error) {
-    trouble(`The coordinator cannot be read: ${error.message}`);
+    if (generation !== state.generation) return;
+    const old = state.read ? ` These figures are old: they are from ${state.read.toLocaleString()}.` : "";
+    say("trouble", `The coordinator cannot be read (${error.message}).${old} Check the network: \`sentinel doctor\`.`);
+    $("tiles").classList.add("old");
   } finally {
     if (generation === state.generation) state.timer = setTimeout(refresh, POLL_MS);
   }
@@ -287,14 +248,15 @@ function fillPicker(jobs) {
   picker.value = String(state.job);
 }
 
-function choose(job) {
+function show(changes) {
   clearTimeout(state.timer);
-  Object.assign(state, { job, steps: [], done: [], since: 0, generation: state.generation + 1 });
-  history.replaceState(null, "", `?job=${job}`);
+  Object.assign(state, changes, { generation: state.generation + 1 });
+  history.replaceState(null, "", `?job=${state.job}`);
   refresh();
 }
 
-$("job").addEventListener("change", (event) => choose(Number(event.target.value)));
+$("job").addEventListener("change", (event) => show({ job: Number(event.target.value), zoom: "" }));
+$("unzoom").addEventListener("click", () => show({ zoom: "" }));
 const asked = Number(new URLSearchParams(location.search).get("job"));
 if (Number.isSafeInteger(asked) && asked > 0) state.job = asked;
 refresh();
