@@ -34,11 +34,13 @@ def show(app: App) -> None:
     params = client.call("MarketParams", "get", version)._asdict()
     now = client.head_time()
     paused = f"{' and '.join(state.areas)}, {state.until - now} s more at most" if state.areas else "none"
+    numbers = [(key, value, _meant(key, value)) for key, value in params.items() if isinstance(value, int)]
     lines = [
         f"notice      {access.notice()} s between scheduling and executing",
         f"pause       {paused}; active time is {state.behind} s behind the chain's",
         "",
-        table(("PARAMETER", f"SET {version}", ""), [(key, value, _meant(key, value)) for key, value in params.items()]),
+        table(("PARAMETER", f"SET {version}", ""), numbers),
+        *(f"{key}  {value}" for key, value in params.items() if isinstance(value, str)),
     ]
     rows = [(one.id, _words(app, one, params), max(0, one.when - now)) for one in operations]
     lines += ["", table(("SCHEDULED", "WHAT", "SECONDS LEFT"), rows) if rows else "nothing is scheduled"]
@@ -54,10 +56,8 @@ def show(app: App) -> None:
     )
 
 
-def _meant(name: str, value: int | str) -> str:
+def _meant(name: str, value: int) -> str:
     """A parameter with its unit: names say which, as in ``IMarketParams``."""
-    if isinstance(value, str):
-        return "address"
     if name.endswith("Bps"):
         return f"{value / 100:g} %"
     if name.startswith(("min", "gas")) or name == "arbitrationFee":

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sentinel_market.cli.common import App, verb
-from sentinel_market.domain.amounts import show_amount
+from sentinel_market.domain.amounts import format_amount, show_amount
 from sentinel_market.errors import ConfigError, Rejected
 
 if TYPE_CHECKING:
@@ -64,8 +64,9 @@ def unbond(app: App, name: str, tokens_: str | None, everything: bool) -> None:
         if exc.name not in ("InsufficientFreeStake", "ZeroAmount"):
             raise
         raise ConfigError(
-            f"{name} has {show_amount(had.free)} of free stake to unbond; {show_amount(had.locked)} are locked "
-            f"for slots, seats or bonds, and {show_amount(had.unbonding)} are unbonding already"
+            f"{name} has {format_amount(had.free)} tokens of free stake to unbond; "
+            f"{show_amount(had.locked)} are locked for slots, seats or bonds, "
+            f"and {show_amount(had.unbonding)} are unbonding already"
         ) from None
     matures = next((one.matures_at for one in client.vault.unbonds(account) if one.id == unbond_id), 0)
     seconds = max(0, matures - client.now())

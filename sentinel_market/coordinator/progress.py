@@ -49,16 +49,19 @@ def status(unit: UnitOfWork, job: Mapping[str, Any], now: float) -> dto.RunStatu
     """Whether the run goes on, and what to do if not. ``job``: as in ``dto.JobSummary``; ``now``: Unix seconds."""
     job_id, last = job["job_id"], job["last_step"]
     pull = f"`sentinel job pull {job_id} DIR`"
-    if last is not None and last + 1 == job["steps"]:
+    rows = [] if last is None else unit.metrics.at(job_id, range(last - RECENT_STEPS, last + 1))
+    # The checkpoint comes after its step. Until then a pull would give an older model.
+    if any(row["step"] + 1 == job["steps"] and row["body"].get("checkpoint") for row in rows):
         return dto.RunStatus(kind="finished", text=f"Training is finished. Get the model: {pull}.")
     saved = "" if last is None else f" Get the last checkpoint, if there is one: {pull}."
     if job["state"] not in ("Open", "Active"):
-        text = f"The job has stopped before its last step.{saved} Get pay and refunds: `sentinel pay claim NAME`."
+        text = (
+            f"The job has stopped before training was finished.{saved} Get pay and refunds: `sentinel pay claim NAME`."
+        )
         return dto.RunStatus(kind="stopped", text=text)
     if last is None:
         text = f"No step is done yet. See who has joined: `sentinel job show {job_id}`."
         return dto.RunStatus(kind="waiting", text=text)
-    rows = unit.metrics.at(job_id, range(last - RECENT_STEPS, last + 1))
     times = sorted({row["step"]: row["issued"] / 1000 for row in rows}.values())
     gaps = sorted(later - earlier for earlier, later in pairwise(times))
     usual = gaps[len(gaps) // 2] if gaps else FIRST_STEP_SECONDS
@@ -68,8 +71,8 @@ def status(unit: UnitOfWork, job: Mapping[str, Any], now: float) -> dto.RunStatu
     return dto.RunStatus(
         kind="silent",
         text=f"The run seems to have stopped: no new step for {_duration(silence)}, so these figures are old. "
-        f"See who is still in the job: `sentinel job show {job_id}`. "
-        f"To end it and free the unspent budget: `sentinel job close NAME {job_id}`.",
+        "Check the network: `sentinel doctor`. "
+        f"To end the job and free the unspent budget: `sentinel job close NAME {job_id}`.",
     )
 
 

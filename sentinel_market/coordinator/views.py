@@ -8,7 +8,7 @@ from typing import Any
 from sentinel_market.coordinator.progress import status
 from sentinel_market.coordinator.service import Refusal, Service, money_view
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.verdict_text import Finding, in_words, punishment
+from sentinel_market.domain.verdict_text import ACQUITTED, Finding, in_words, punishment
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.store import UnitOfWork
 from sentinel_market.wire import dto
@@ -70,6 +70,7 @@ def workers(service: Service, job_id: int) -> list[dto.WorkerView]:
     last_nonce: dict[int, int] = {}
     for slot, nonce in people.assignments:
         last_nonce[slot] = max(nonce, last_nonce.get(slot, 0))
+    outcomes = {(one.slot, one.nonce): one.outcome for one in people.cases.values() if not one.kind.of_seat}
     twice = {(one.slot, one.nonce) for one in people.cases.values() if one.kind is ViolationKind.EQUIVOCATION}
     lines = []
     for (slot, nonce), held in sorted(people.assignments.items()):
@@ -81,6 +82,8 @@ def workers(service: Service, job_id: int) -> list[dto.WorkerView]:
             sentence += f" {Finding.EQUIVOCATION}"
         if held.slashed:
             sentence += f" {punishment(held.slashed)}"
+        elif own and outcomes.get((slot, nonce)) == "Overturned":
+            sentence += f" {ACQUITTED}"
         lines.append(
             dto.WorkerView(
                 **asdict(held),

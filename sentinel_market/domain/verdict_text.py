@@ -14,6 +14,7 @@ from sentinel_market.domain.violations import ViolationKind
 
 MAX_REASON: Final = 500
 """Characters of a reason that the coordinator takes."""
+ACQUITTED: Final = "The court overturned this verdict."
 _NUMBERS: Final = " Numbers: "
 _BY_KIND: Final = {
     "suspect": "Its result looked unusual, which proves nothing yet.",
@@ -22,7 +23,7 @@ _BY_KIND: Final = {
     "false-alarm": "One verifier accused it, but too few others agreed.",
     "distrusted": "Its results looked unusual, so one verifier gives it no more work; it loses no stake.",
     "quarantine": "Its result differs from what the verifiers recomputed.",
-    "violation": "It is accused of a wrong result.",
+    "violation": "It returned a wrong result.",
 }
 _CHARGES: Final = {
     ViolationKind.EQUIVOCATION: "signing two different results",
@@ -33,7 +34,7 @@ _CHARGES: Final = {
 }
 _BY_EVENT: Final = {
     "CaseArbitrating": "The case went to the arbitrators.",
-    "CaseOverturned": "It was acquitted.",
+    "CaseOverturned": ACQUITTED,
     "CaseInconclusive": "The arbitrators did not decide.",
     "CaseExpired": "Too few verifiers agreed, so the case was dropped.",
     "SlotEvicted": "It was gone, so it lost its place but no stake.",

@@ -11,6 +11,7 @@ from sentinel_market.check.frame import FORWARD
 from sentinel_market.check.tolerance import compare
 from sentinel_market.domain.verdict_text import Finding
 from sentinel_market.evidence.bundle import Bundle
+from sentinel_market.evidence.files import BROKEN
 from sentinel_market.evidence.screening import frame_of
 
 _SAME: Final = 1e-3
@@ -24,19 +25,24 @@ _CHUNK: Final = 1 << 20
 
 
 def frame_finding(bundle: Bundle) -> str:
-    """What is wrong with a bundle's frame, by the recompute that it holds. At stage 0 it needs the weights."""
+    """What is wrong with a bundle's frame, by the recompute that it holds."""
     output, correct = bundle.output, bundle.recompute
     if output is not None and correct is not None and not compare(output, correct, bundle.tolerance).agrees:
         forward = bundle.commitment.message.direction == FORWARD
         if bundle.stage == bundle.num_stages - 1:
             return finding("a loss" if forward else "a gradient", output, correct)
-        given = frame_of(bundle).input
-        if given is not None:
-            given = given[..., : correct.shape[-1]]
-        return finding("an output" if forward else "a gradient", output, correct, given)
+        return finding("an output" if forward else "a gradient", output, correct, _given(bundle, correct.shape[-1]))
     if bundle.sketch is not None and bundle.recompute_sketch is not None:
         return finding("a gradient summary", bundle.sketch, bundle.recompute_sketch)
     return Finding.WRONG.format(what="a result")
+
+
+def _given(bundle: Bundle, width: int) -> torch.Tensor | None:
+    try:
+        given = frame_of(bundle).input
+    except BROKEN:  # stage 0 needs the weights; a less exact sentence must not stop an accusation
+        return None
+    return None if given is None else given[..., :width]
 
 
 def finding(what: str, claimed: torch.Tensor, correct: torch.Tensor, given: torch.Tensor | None = None) -> str:
@@ -61,7 +67,7 @@ def finding(what: str, claimed: torch.Tensor, correct: torch.Tensor, given: torc
 
 
 def _measured(claimed: torch.Tensor, correct: torch.Tensor) -> tuple[Finding, dict[str, float]]:
-    parts = list(zip(claimed.split(_CHUNK), correct.split(_CHUNK), strict=True))
+    parts = list(zip(torch.split(claimed, _CHUNK), torch.split(correct, _CHUNK), strict=True))
     products = torch.zeros(2, 2, dtype=torch.float64)
     for theirs, ours in parts:
         pair = torch.stack([theirs.double(), ours.double()])

@@ -158,8 +158,7 @@ def _curves(summary: Mapping[str, Any], curves: Sequence[Curve]) -> str:
 def _names(summary: Mapping[str, Any]) -> dict[str, str]:
     """By address in lower case. A worker's number is its slot, as on the page and in ``sentinel explain``."""
     replicas = 1 + max((one["replica"] for one in summary["workers"]), default=0)
-    names = {one["address"].lower(): f"Worker {one['stage'] * replicas + one['replica']}" for one in summary["workers"]}
-    return names | {one["address"].lower(): f"Verifier {index}" for index, one in enumerate(summary["verifiers"])}
+    return {one["address"].lower(): f"Worker {one['stage'] * replicas + one['replica']}" for one in summary["workers"]}
 
 
 def _verdicts(summary: Mapping[str, Any]) -> str:

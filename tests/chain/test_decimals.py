@@ -58,11 +58,11 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
     # stake, by command
     net.chain.give(net.network, tokens={operator.account: 20 * unit})
     if decimals:
-        assert "12.5 free of 12.5 bonded" in operator("stake", "deposit", "ops", "12.5").output
+        assert "12.50 tokens free of 12.50 tokens bonded" in operator("stake", "deposit", "ops", "12.5").output
         assert "wallet     7.5" in operator("stake", "show", "ops").output
     else:
         assert "1.5 of a token with 0 decimals" in operator("stake", "deposit", "ops", "1.5", code=2).output
-        assert "12 free of 12 bonded" in operator("stake", "deposit", "ops", "12").output
+        assert "12.00 tokens free of 12.00 tokens bonded" in operator("stake", "deposit", "ops", "12").output
         assert "wallet     8" in operator("stake", "show", "ops").output
 
     # post and claim: the job file states whole tokens
@@ -86,7 +86,7 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
     net.seat(job_id, *seats)
     for slot, worker in enumerate(workers):
         worker.hot.market.claim_slot(job_id, slot)
-    assert "budget 400, promised 0" in operator("job", "show", job_id).output
+    assert "budget 400.00 tokens, promised 0.00 tokens" in operator("job", "show", job_id).output
     with pytest.raises(Rejected, match=r"has 50 tokens of free stake and needs 100 tokens: deposit 50 tokens more"):
         workers[0].cold.vault.request_unbond(100 * unit)
 

@@ -308,7 +308,7 @@ def test_stake(up: Cli) -> None:
     assert (done["withdrawn"], done["balance"]) == (str(30 * TOKEN + TOKEN // 2), str(430 * TOKEN + TOKEN // 2))
     assert "nothing is unbonding" in up("stake", "withdraw", "alice").output
     up("stake", "unbond", "alice", "--all")
-    assert "has 0.00 tokens of free stake" in up("stake", "unbond", "alice", "--all", code=2).output
+    assert "has 0 tokens of free stake" in up("stake", "unbond", "alice", "--all", code=2).output
     up("stake", "cancel", "alice")
     assert "nothing of alice is unbonding" in up("stake", "cancel", "alice", "--all", code=2).output
     warp(up, 60)
@@ -365,7 +365,9 @@ def test_job(up: Cli, tmp_path: Path) -> None:
     assert len(up.json("slot", "list", job_id)) == 12
     assert up.json("seat", "list", job_id) == []
     assert "is open" in up("job", "watch", job_id, "--once").output
-    assert up("ledger", job_id).exit_code == 0
+    for command in (("ledger", job_id), ("job", "list"), ("job", "show", job_id), ("key", "list")):
+        page = up(*command).stdout
+        assert max(map(len, page.splitlines())) <= 80 and "sam" in page.split(), page
     assert "no checkpoint" in up("job", "pull", job_id, tmp_path / "model", code=2).output
     up("key", "new", "eve")
     up("faucet", "eve")

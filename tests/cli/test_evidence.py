@@ -93,7 +93,7 @@ def test_a_bundle_of_a_whole_gradient_is_taken_like_any_other(sentinel: Cli, tmp
         assert (found["verdict"], found["as_stated"], found["slot"], found["step"]) == ("VIOLATION", True, 2, STEP)
         assert "chain of backwards" in {check["name"] for check in found["checks"]}
         sentinel("evidence", "replay", place, "--signer", KEYS[3].address, code=6)
-        for verb in (("evidence", "show"), ("explain",)):
+        for verb in (("evidence", "show"), ("explain", "--numbers")):
             assert "sum of 3 gradients of step 11" in sentinel(*verb, place).output
     damaged = next((source / "tensors").iterdir())
     damaged.write_bytes(damaged.read_bytes()[:-4])
@@ -114,7 +114,7 @@ def test_a_bundle_against_a_verifier_is_taken_like_any_other(sentinel: Cli, tmp_
         )
         sentinel("evidence", "replay", place, "--signer", KEYS[3].address, code=6)
         assert f"update of stage 1 of {NUM_STAGES} in step {STEP}" in sentinel("evidence", "show", place).output
-    assert "accuses a verifier" in sentinel("explain", source, code=2).output
+    assert "Verifier 0x222222..2222, step 11" in sentinel("explain", source).output
 
 
 def test_a_bundle_that_says_otherwise_is_code_5(sentinel: Cli, world: World, tmp_path: Path) -> None:

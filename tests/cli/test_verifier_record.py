@@ -57,11 +57,11 @@ def test_all_seats_of_a_job(sentinel: Cli) -> None:
     lines = sentinel("verifier", "record", "--job", 1).output.splitlines()
     assert lines[0] == "job 1 up to step 10, by 3 of 3 seats"
     assert words(lines[1]) == "ACCOUNT DRAWN AUDITS FAULTS VOIDED CHARGED AGREE"
-    assert words(lines[2]) == f"{SEATS[0]} 9 6 of 7 0 0 0 3 of 3"
-    assert words(lines[3]) == f"{SEATS[1]} 9 6 of 7 2 2 0 2 of 3"
+    assert words(lines[2]) == "0x000000..0384 9 6 of 7 0 0 0 3 of 3"
+    assert words(lines[3]) == "0x000000..0385 9 6 of 7 2 2 0 2 of 3"
     assert lines[5:] == [
-        f"{SEATS[1]}: FALSE_ALARM in step 2, recorded in step 4, subject abababababababab, said by 3 of 3",
-        f"{SEATS[1]}: WRONG_UPDATE in step 2, recorded in step 4, subject cdcdcdcdcdcdcdcd, said by 1 of 3",
+        "0x000000..0385: FALSE_ALARM in step 2, recorded in step 4, subject abababababababab, said by 3 of 3",
+        "0x000000..0385: WRONG_UPDATE in step 2, recorded in step 4, subject cdcdcdcdcdcdcdcd, said by 1 of 3",
     ]
     told = sentinel.json("verifier", "record", "--job", 1)
     assert (told["step"], told["reporters"], [seat["account"] for seat in told["seats"]]) == (10, 3, SEATS)

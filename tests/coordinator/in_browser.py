@@ -37,7 +37,7 @@ def test_the_page_of_a_million_steps(app: FastAPI, chain: FakeChain, tmp_path: P
         chain.add("StakeVault", "AccountBanned", account=WORKERS[4])
 
     def finish() -> None:
-        service.put_metrics(1, seat, metrics(999_999, issued=int(NOW * 1000), loss=1.3))
+        service.put_metrics(1, seat, metrics(999_999, issued=int(NOW * 1000), loss=1.3, checkpoint="ab" * 32))
 
     def stop() -> None:
         server.should_exit = True

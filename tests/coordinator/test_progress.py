@@ -16,7 +16,7 @@ from sentinel_market.cli.common import App
 from sentinel_market.cli.main import cli
 from sentinel_market.coordinator import CoordinatorSettings
 from sentinel_market.wire import dto
-from tests.coordinator.conftest import NOW, SEATS, SPEC, FakeChain, metrics, verdict
+from tests.coordinator.conftest import NOW, SEAT_KEYS, SEATS, SPEC, FakeChain, metrics, verdict
 
 
 def fill(settings: CoordinatorSettings, steps: int, *, pace: int = 1, silence: int = 0) -> None:
@@ -59,7 +59,7 @@ def test_a_long_run_is_sampled_and_a_short_range_is_whole(http: TestClient, sett
         (50, 60, 301, 2, "silent", "5 minutes"),
         (1, 1, 9000, 2, "silent", "job close NAME 1"),
         (50, 1, 0, 3, "stopped", "pay claim"),
-        (100, 1, 9000, 2, "finished", "job pull 1"),
+        (100, 1, 0, 2, "running", "running"),
     ],
 )
 def test_status(
@@ -81,6 +81,9 @@ def test_status(
     service.indexer.tick()
     status = http.get("/jobs/1").json()["status"]
     assert status["kind"] == kind and words in status["text"]
+    last = metrics(99, issued=int(NOW * 1000) + 1, checkpoint="ab" * 32)
+    service.put_metrics(1, service.seat(1, SEAT_KEYS[0].address), last)
+    assert http.get("/jobs/1").json()["status"]["kind"] == "finished"
 
 
 def test_watch_says_what_the_page_says(

@@ -114,7 +114,7 @@ def test_a_full_report(tmp_path: Path) -> None:
         assert part in text
     assert "budget = paid + refunded + fee, to the base unit." in text
     assert f'title="{30 * 10**18} base units">30.00<' in text and ">0.0000000000000000010<" in text
-    assert "recompute differs It lost" in text and ">Verifier 0<" in text
+    assert "recompute differs It lost" in text and ">Worker " in text
 
 
 def test_nothing_comes_from_outside(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from sentinel_market.check.history import history_from_json, history_lines
 from sentinel_market.check.verdict import E6, Score
-from sentinel_market.domain.verdict_text import in_words
+from sentinel_market.domain.verdict_text import ACQUITTED, in_words
 from sentinel_market.errors import ConfigError, ProtocolError
 from sentinel_market.evidence.bundle import printable
 from sentinel_market.evidence.dispatch import AnyBundle, describe_any, read_any
@@ -23,7 +23,7 @@ ENDS = {
     "false alarm": "accused by one seat; no quorum agreed, so nothing followed but that seat's distrust",
     "distrusted": "gets no more work from one driver, by statistics alone; its stake is untouched",
 }
-ON_CHAIN = ("reported", "executed", "bond settled")
+ON_CHAIN = ("reported", "executed", "overturned", "bond settled")
 
 
 @dataclass
@@ -204,6 +204,8 @@ def _accusation(found: Records, v: dict[str, Any]) -> SlotHistory:
             if other["kind"] == "executed":
                 story.outcome = "VIOLATION: quarantined, slashed and banned on chain"
                 story.sentence += f" {_sentence(other)}"
+            elif other["kind"] == "overturned":
+                story.sentence += f" {ACQUITTED}"
     return story
 
 

@@ -56,7 +56,7 @@ function rows(id, lines, empty) {
   const columns = $(id).tHead.rows[0].cells;
   const made = lines.map((cells) => {
     const row = node("tr");
-    cells.forEach((cell, index) => row.append(node("td", columns[index].className ? { class: columns[index].className } : {}, cell)));
+    cells.forEach((cell, index) => row.append(node("td", { class: columns[index].className, "data-label": columns[index].textContent }, cell)));
     return row;
   });
   if (!made.length) made.push(node("tr", {}, node("td", { colspan: columns.length, class: "empty" }, empty)));
@@ -75,12 +75,12 @@ function workerState(worker) {
 const KINDS = { violation: "bad", quarantine: "bad", suspect: "warn", cleared: "good", "false-alarm": "warn", inconclusive: "" };
 
 function verdict(sentence, numbers) {
-  return node("div", {}, sentence, numbers ? node("details", {}, node("summary", {}, "Numbers"), numbers) : "");
+  return sentence && node("div", {}, sentence, numbers ? node("details", {}, node("summary", {}, "Numbers"), numbers) : "");
 }
 
 function drawTiles(job, workers, curve) {
   const newest = (values) => values.findLast((one) => one !== null)?.toFixed(3) ?? "–";
-  const rate = job.status.kind === "running" ? curve.tokens_per_second : null;
+  const rate = curve.tokens_per_second;
   const suspects = workers.reduce((sum, one) => sum + one.suspects, 0);
   const quarantined = workers.filter((one) => one.quarantine_seats > 0).length;
   const banned = workers.filter((one) => one.banned).length;
@@ -184,7 +184,7 @@ function draw(job, workers, verdicts, record, ledger, health, curve, zoomed) {
   rows("workers", workers.map((one) => [
     one.stage === null ? "–" : String(one.stage),
     one.replica === null ? `slot ${one.slot}` : String(one.replica),
-    account(one.account), workerState(one), String(one.suspects),
+    node("span", {}, account(one.account), " ", node("code", { class: "muted" }, short(one.account))), workerState(one), String(one.suspects),
     verdict(one.sentence, one.quarantine_reason),
   ]), "No slot is claimed yet.");
   rows("verdicts", verdicts.map(({ event, verifier, sentence, numbers }) => [
