@@ -484,7 +484,7 @@ class Seat:
         return paid_units(self.driver.units, backwards, state.lies)
 
     def _adopt(self, state: StepState, updates: dict[int, Update], signed: pb.SignedRecord) -> None:
-        self.weights.hashes[state.step + 1] = list(signed.new_weights)
+        self.weights.advance(state.step + 1, list(signed.new_weights))
         for stage, reducer in self.reducers.items():
             reducer.adopt()
             payload = updates[stage].payload

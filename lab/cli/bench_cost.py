@@ -1,4 +1,4 @@
-"""``sentinel-lab bench cost`` and ``sentinel-lab bench check``: what verification costs."""
+"""``sentinel-lab bench cost``, ``plain`` and ``check``: what verification costs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sentinel_market.cli.common import App, verb
 
 
 def add_to(bench: click.Group) -> None:
-    """Register both verbs."""
+    """Register the verbs."""
 
     @verb(
         bench,
@@ -61,6 +61,22 @@ def add_to(bench: click.Group) -> None:
 
         runs = measure(CostSettings(**sizes), rounds, file, app.note, modes or MODES)
         click.echo(report(runs, figures(runs)))
+
+    @verb(bench, "plain", example="sentinel-lab bench plain")
+    @click.option("--model", "name", default="HuggingFaceTB/SmolLM2-135M", show_default=True, help="Or a folder.")
+    @click.option("--seq-len", type=click.IntRange(8, 8192), default=64, show_default=True, help="Tokens a sequence.")
+    @click.option("--microbatch-size", type=click.IntRange(1, 1024), default=2, show_default=True, help="Sequences.")
+    @click.option("--microbatches", type=click.IntRange(3, 4096), default=9, show_default=True, help="A step.")
+    @click.option("--seconds", type=click.IntRange(0), default=250, show_default=True, help="No step begins later.")
+    def plain(app: App, name: str, seq_len: int, microbatch_size: int, microbatches: int, seconds: int) -> None:
+        """Speed and memory of LoRA on three workers under three verifiers, against one plain process."""
+        from lab.cost.plain import compare
+        from sentinel_market.domain.job_settings import ModelSection
+        from sentinel_market.models.base import look_up, with_weights
+
+        model = with_weights(look_up(ModelSection(name=name, seq_len=seq_len))[0])
+        found = compare(model, microbatches, microbatch_size, seconds, app.note)
+        app.emit({"market": found.market, "plain": found.plain, "peaks": found.peaks}, "\n".join(found.lines()))
 
     @verb(bench, "check", example="sentinel-lab bench check\nsentinel-lab bench check --dim 512 --tokens 2048")
     @click.option("--dim", "dims", type=click.IntRange(16, 16384), multiple=True, help="Hidden widths.  [256 .. 4096]")

@@ -23,10 +23,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from lab.corpus import small_llama
 from lab.cost.figures import Run, Turn
+from lab.cost.job import bench_job
 from lab.cost.node import NodePlan, run_node
 from lab.lines import kept_lines
 from sentinel_market.check.policy import PPM, Policy
+from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal
 
 MODES = ("unverified", "screen", "default", "duplicated")
@@ -87,60 +90,40 @@ class CostSettings:
             return replace(default, name="screen", k_early=_FAR, k_init=_FAR, k_max=_FAR)
         return default
 
-    def toml(self) -> str:
+    def spec(self) -> JobSpec:
         """The job: one layer a stage. It does not end before the last step that counts."""
-        last = self.warmup + 2 * self.steps + 1
-        return f"""
-name = "cost"
-seed = {self.seed}
-[model]
-dim = {self.dim}
-num_layers = {self.stages}
-num_heads = {self.dim // 64}
-num_kv_heads = {self.dim // 64}
-ffn_dim = {self.dim * 8 // 3 // 64 * 64}
-seq_len = {self.seq_len}
-[data]
-kind = "stdlib"
-[training]
-steps = {last}
-microbatches = {self.microbatches}
-microbatch_size = {self.microbatch_size}
-learning_rate = 0.0003
-epoch_steps = {last}
-validation_sequences = 8
-[parallelism]
-stages = {self.stages}
-replicas = {self.replicas}
-[seats]
-num = {self.seats}
-quorum = {self.seats // 2 + 1}
-[verification]
-policy = "screen+confirm+audit"
-audit_ppm = {max(self.audit_ppm, 1)}
-warmup_audit_ppm = 1
-warmup_steps = {self.warmup}
-[market]
-budget = "1000000"
-price_per_microbatch = "0.1"
-relay_price = "0.01"
-audit_price = "0.01"
-slot_stake = "100"
-seat_stake = "500"
-"""
+        heads, ffn = self.dim // 64, self.dim * 8 // 3 // 64 * 64
+        model = small_llama(
+            dim=self.dim, num_layers=self.stages, num_heads=heads, num_kv_heads=heads, ffn_dim=ffn, seq_len=self.seq_len
+        )
+        return bench_job(
+            model,
+            self.warmup + 2 * self.steps + 1,
+            seed=self.seed,
+            training__microbatches=self.microbatches,
+            training__microbatch_size=self.microbatch_size,
+            training__learning_rate="0.0003",
+            parallelism__stages=self.stages,
+            parallelism__replicas=self.replicas,
+            seats__num=self.seats,
+            seats__quorum=self.seats // 2 + 1,
+            verification__audit_ppm=max(self.audit_ppm, 1),
+            verification__warmup_audit_ppm=1,
+            verification__warmup_steps=self.warmup,
+        )
 
 
 class Mesh:
     """The processes of one mode. They stand still but while ``turn`` runs."""
 
-    def __init__(self, settings: CostSettings, mode: str, home: Path) -> None:
+    def __init__(self, spec: JobSpec, policy: Policy, mode: str, home: Path) -> None:
         home.mkdir()
         self.mode = mode
         self._plan = NodePlan(
-            toml=settings.toml(),
-            policy=settings.policy(mode),
+            spec=spec,
+            policy=policy,
             hashing=mode != "unverified",
-            ports=_free_ports(settings.seats),
+            ports=_free_ports(spec.seats.num),
             home=home,
         )
         self._step = 0
@@ -148,13 +131,17 @@ class Mesh:
         self._processes: dict[str, ForkServerProcess] = {}
         self._lines: dict[str, Connection] = {}
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["lab.cost.node"])
+        context.set_forkserver_preload(["lab.cost.node", "peft", "transformers.models.llama.modeling_llama"])
         for name in self._plan.names():
             mine, theirs = context.Pipe()
             process = context.Process(target=run_node, args=(self._plan, name, theirs), name=name)
             process.start()
             theirs.close()
             self._processes[name], self._lines[name] = process, mine
+
+    @property
+    def pids(self) -> dict[str, int]:
+        return {name: process.pid for name, process in self._processes.items() if process.pid is not None}
 
     def __enter__(self) -> Self:
         return self
@@ -236,7 +223,7 @@ def run_together(settings: CostSettings, modes: tuple[str, ...], number: int) ->
 def _steps(settings: CostSettings, modes: tuple[str, ...], count: int) -> Iterator[Turn]:
     """The turns that count, of meshes that live at the same time. Whoever warms up longer begins earlier, alone."""
     with tempfile.TemporaryDirectory(prefix="sentinel-cost-") as name, contextlib.ExitStack() as stack:
-        meshes = [stack.enter_context(Mesh(settings, mode, Path(name) / mode)) for mode in modes]
+        meshes = [stack.enter_context(Mesh(settings.spec(), settings.policy(mode), mode, Path(name) / mode)) for mode in modes]
         for step in range(-max(settings.uncounted(mode) for mode in modes), count):
             for mesh in reversed(meshes) if step % 2 else meshes:
                 if step < -settings.uncounted(mesh.mode):

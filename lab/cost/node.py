@@ -22,11 +22,11 @@ from typing import Any, cast
 import torch
 
 from lab.cost.clock import Clock, leave_out
+from lab.cost.job import bench_corpus
 from sentinel_market.chain.eip712 import Domain
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import Policy
-from sentinel_market.data.corpus import load_corpus
-from sentinel_market.domain.job_spec import JobSpec, parse_job
+from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import Fatal
 from sentinel_market.heap import keep_buffers
@@ -48,7 +48,6 @@ from worker.worker import Worker
 JOB_ID = 1
 CHAIN_ID = 31337
 CONTRACTS = {name: f"0x{index:040x}" for index, name in enumerate(("JobMarket", "ViolationCourt", "JobEscrow"), 1)}
-CORPUS_BYTES = 400_000
 PATIENCE_SECONDS = 600.0
 """With a seat that does not answer: here the machine is busy, and nobody is gone."""
 
@@ -57,15 +56,11 @@ PATIENCE_SECONDS = 600.0
 class NodePlan:
     """What every process of one mode is told."""
 
-    toml: str
+    spec: JobSpec
     policy: Policy
     hashing: bool
     ports: tuple[int, ...]
     home: Path
-
-    @property
-    def spec(self) -> JobSpec:
-        return parse_job(self.toml)
 
     def names(self) -> list[str]:
         """Of all processes."""
@@ -240,9 +235,8 @@ async def _run_seat(plan: NodePlan, index: int, costs: _Costs) -> None:
         events=_Silence(),
         params=QuoteParams(),
     )
-    corpus = load_corpus(spec.data.kind, None, validation_fraction_ppm=spec.data.validation_ppm, max_bytes=CORPUS_BYTES)
     home = plan.home / f"seat-{index}"
-    seat = _Seat(context, corpus, outside, _endpoints(plan, spec).get, home, lambda: slots)
+    seat = _Seat(context, bench_corpus(spec.model), outside, _endpoints(plan, spec).get, home, lambda: slots)
     seat.costs, seat.looks = costs, {}
     await seat.start(*listen("127.0.0.1", plan.ports[index]))
     await seat.run()

@@ -19,7 +19,7 @@ MIB: Final = 1 << 20
 MAX_EVIDENCE_BYTES: Final = 480 * MIB
 """Of all tensors that a seat shows the others when it accuses. The coordinator stores little more in one piece."""
 MAX_UPDATE_BYTES: Final = 2000 * MIB
-"""Of all tensors that prove a false update: no protobuf message and no bundle has more than 2 GiB."""
+"""Of all tensors that prove a false update: nobody reads a bundle of more than 2 GiB."""
 MAX_CHECKPOINT_BYTES: Final = 12 * 1024 * MIB
 """Of all checkpoints of a job: three quarters of what a coordinator stores."""
 _HEX_32: Final = re.compile(r"[0-9a-f]{64}")

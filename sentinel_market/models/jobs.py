@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from sentinel_market.domain.assignment import microbatches_of, primary_of
+from sentinel_market.domain.cross_audit import LAG
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.errors import ConfigError
@@ -12,10 +13,12 @@ from sentinel_market.models.architecture import require_described
 from sentinel_market.models.layout import flat_size, held_parameters, stage_layers, table_names
 from sentinel_market.models.optimizer import AdamWConfig
 
+PROGRAM_BYTES: Final = 400 << 20
+"""Python with torch and transformers."""
 WORKER_COPIES: Final = 8
-SEAT_COPIES: Final = 24
-"""Times that a stage's weights are in memory at the worst moment, at its worker and at its primary: gradients, sums,
-moments, steps that may be asked for, messages on their way. Measured with 42 million parameters."""
+SEAT_COPIES: Final = 12
+"""Times that a stage's trained weights are in memory at the worst moment: gradients, sums, messages on their way, a
+recompute in fp64. ``sentinel-lab bench plain`` shows the quote beside what was measured."""
 DISK_BYTES: Final = 64 << 20
 """Logs, records, receipts and what else is written in any job."""
 
@@ -54,29 +57,63 @@ def frame_shapes(spec: JobSpec) -> FrameShapes:
     return FrameShapes(spec.training.microbatch_size, config.seq_len, config.dim, largest, spec.data.packed)
 
 
+def mapped_bytes(spec: JobSpec, stage: int = 0, stages: int = 1) -> int:
+    """Of the base in fp32, or of one stage of it. All processes of a machine share them."""
+    held = held_parameters(spec.model, stage, stages) if spec.model.digest else {}
+    return 4 * sum(one.numel() for name, one in held.items() if ".lora_" not in name)
+
+
 def _pass_bytes(spec: JobSpec, stage: int) -> int:
-    """What one pass through a stage needs, from above: its parameters, and what autograd keeps of a microbatch."""
+    """What autograd keeps of one microbatch."""
     model, stages = spec.model, spec.parallelism.stages
-    a_token = len(stage_layers(model, stage, stages)) * (10 * model.dim + 2 * model.layer_weights // model.dim)
+    a_token = len(stage_layers(model, stage, stages)) * (10 * model.dim + 3 * model.layer_weights // (2 * model.dim))
     if stage == stages - 1:
         a_token += 3 * model.vocab_size
-    held = sum(one.numel() for one in held_parameters(model, stage, stages).values())
-    return 4 * (held + a_token * spec.training.microbatch_size * model.seq_len)
+    return 4 * a_token * spec.training.microbatch_size * model.seq_len
+
+
+def _stage_bytes(spec: JobSpec) -> list[int]:
+    stages = spec.parallelism.stages
+    return [4 * flat_size(spec.model, stage, stages) for stage in range(stages)]
+
+
+def _worker_own(spec: JobSpec, stage: int, replicas: int) -> int:
+    """Before the last stage, all of a worker's microbatches may wait for their backward at once."""
+    waiting = 1 if stage == spec.parallelism.stages - 1 else -(-spec.training.microbatches // replicas)
+    return waiting * _pass_bytes(spec, stage) + WORKER_COPIES * _stage_bytes(spec)[stage]
+
+
+def _seat_own(spec: JobSpec) -> int:
+    """A recompute in fp64, weights and gradient of every stage, and both tensors of the frames of two steps."""
+    model, stages, sizes = spec.model, spec.parallelism.stages, _stage_bytes(spec)
+    driven = len(microbatches_of(0, spec.training.microbatches, range(spec.seats.num)))
+    frames = 4 * 2 * 2 * driven * (stages - 1) * spec.training.microbatch_size * model.seq_len * model.dim
+    recompute = 2 * max(_pass_bytes(spec, stage) for stage in range(stages)) + 8 * model.vocab_size * model.dim
+    return recompute + SEAT_COPIES * _updated_bytes(spec) + 2 * sum(sizes) + frames
+
+
+def _updated_bytes(spec: JobSpec) -> int:
+    """The most trained weights that one seat is the primary of."""
+    seats, sizes = range(spec.seats.num), _stage_bytes(spec)
+    return max(sum(size for stage, size in enumerate(sizes) if primary_of(stage, seats) == seat) for seat in seats)
 
 
 def worker_bytes(spec: JobSpec) -> tuple[int, int]:
-    """Bytes of memory and of disk that a worker needs at any stage."""
-    stages = spec.parallelism.stages
-    sizes = (_pass_bytes(spec, s) + 4 * WORKER_COPIES * flat_size(spec.model, s, stages) for s in range(stages))
-    return max(sizes), DISK_BYTES
+    """Bytes of memory and of disk that a worker needs at any stage, also when another replica has left."""
+    stages, left = spec.parallelism.stages, max(1, spec.parallelism.replicas - 1)
+    most = max(mapped_bytes(spec, stage, stages) + _worker_own(spec, stage, left) for stage in range(stages))
+    return PROGRAM_BYTES + most, DISK_BYTES
 
 
 def seat_bytes(spec: JobSpec) -> tuple[int, int]:
-    """Bytes of memory and of disk that any verifier seat needs: for the stages that it updates, the first weights of
-    all, both boundary tensors of each frame that it drives in two steps, and on disk a stage's weights as evidence."""
-    config, stages, seats = spec.model, spec.parallelism.stages, range(spec.seats.num)
-    sizes = [flat_size(config, stage, stages) for stage in range(stages)]
-    own = max(sum(size for stage, size in enumerate(sizes) if primary_of(stage, seats) == seat) for seat in seats)
-    driven = len(microbatches_of(0, spec.training.microbatches, seats))
-    frames = 2 * 2 * driven * stages * spec.training.microbatch_size * config.seq_len * config.dim
-    return 4 * (SEAT_COPIES * own + sum(sizes) + frames), DISK_BYTES + 4 * max(sizes)
+    """Bytes of memory and of disk that any verifier needs. On the disk lie the weights, sums and moments of the steps
+    that may still be audited."""
+    a_step = sum(_stage_bytes(spec)) + (spec.parallelism.replicas + 3) * _updated_bytes(spec)
+    return PROGRAM_BYTES + mapped_bytes(spec) + _seat_own(spec), DISK_BYTES + (LAG + 2) * a_step
+
+
+def local_bytes(spec: JobSpec) -> int:
+    """Bytes of memory for all workers and verifiers on one machine, where they share the base and the libraries."""
+    replicas = spec.parallelism.replicas
+    workers = replicas * sum(_worker_own(spec, stage, replicas) for stage in range(spec.parallelism.stages))
+    return PROGRAM_BYTES + mapped_bytes(spec) + workers + spec.seats.num * _seat_own(spec)

@@ -351,22 +351,20 @@ class AuditAnswer(_message.Message):
     def __init__(self, frame: _Optional[bytes] = ..., upstream: _Optional[bytes] = ..., downstream: _Optional[bytes] = ..., sketch_hash: _Optional[bytes] = ..., input: _Optional[bytes] = ..., incoming: _Optional[bytes] = ..., output: _Optional[bytes] = ..., sketch: _Optional[bytes] = ...) -> None: ...
 
 class UpdateQuery(_message.Message):
-    __slots__ = ("step", "stage")
+    __slots__ = ("step", "stage", "first")
     STEP_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
     step: int
     stage: int
-    def __init__(self, step: _Optional[int] = ..., stage: _Optional[int] = ...) -> None: ...
+    first: int
+    def __init__(self, step: _Optional[int] = ..., stage: _Optional[int] = ..., first: _Optional[int] = ...) -> None: ...
 
 class UpdateAnswer(_message.Message):
-    __slots__ = ("sums", "m", "v")
-    SUMS_FIELD_NUMBER: _ClassVar[int]
-    M_FIELD_NUMBER: _ClassVar[int]
-    V_FIELD_NUMBER: _ClassVar[int]
-    sums: _containers.RepeatedScalarFieldContainer[bytes]
-    m: bytes
-    v: bytes
-    def __init__(self, sums: _Optional[_Iterable[bytes]] = ..., m: _Optional[bytes] = ..., v: _Optional[bytes] = ...) -> None: ...
+    __slots__ = ("tensors",)
+    TENSORS_FIELD_NUMBER: _ClassVar[int]
+    tensors: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, tensors: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Fault(_message.Message):
     __slots__ = ("kind", "seat", "step", "subject", "signatures")

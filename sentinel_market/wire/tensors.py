@@ -120,7 +120,7 @@ def tensor_hash(tensor: torch.Tensor) -> bytes:
     return hasher.digest()
 
 
-def encoded_hash(data: bytes) -> bytes:
+def encoded_hash(data: Data) -> bytes:
     """The same hash, of bytes that ``encode`` made: hash what travelled, without a second copy."""
     return blake3.blake3(data).digest()
 

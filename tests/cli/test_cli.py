@@ -295,7 +295,7 @@ def test_stake(up: Cli) -> None:
     assert "in " in up("stake", "withdraw", "alice", code=3).output
     up("stake", "unbond", "alice", "5")
     several = up("stake", "cancel", "alice", code=2).output
-    assert "has several" in several and "1 (5 tokens)" in several
+    assert "has several" in several and "1 (5.00 tokens)" in several
     assert "has no unbonding request 7; open: 0" in up("stake", "cancel", "alice", "7", code=2).output
     assert "an ID, or --all" in up("stake", "cancel", "alice", "1", "--all", code=2).output
     back = up.json("stake", "cancel", "alice", "1")
@@ -338,7 +338,7 @@ def test_a_dry_run_says_everything_and_sends_nothing(up: Cli) -> None:
         assert part in text
     assert up.json("stake", "show", "nora") == before
     told = up("stake", "deposit", "nora", "100").output
-    assert "deposit 100 tokens of stake: StakeVault.deposit from" in told and "deposited 100 tokens" in told
+    assert "deposit 100 tokens of stake: StakeVault.deposit from" in told and "deposited 100.00 tokens" in told
     # what the contract would refuse is refused, with its sentence and its code
     assert "has 100 tokens of free stake" in up("stake", "unbond", "nora", "101", "--dry-run", code=2).output
     first = up.json("stake", "unbond", "nora", "40", "--dry-run")["transactions"]
@@ -365,7 +365,9 @@ def test_job(up: Cli, tmp_path: Path) -> None:
     assert len(up.json("slot", "list", job_id)) == 12
     assert up.json("seat", "list", job_id) == []
     assert "is open" in up("job", "watch", job_id, "--once").output
-    assert up("ledger", job_id).exit_code == 0
+    for command in (("ledger", job_id), ("job", "list"), ("job", "show", job_id), ("key", "list")):
+        page = up(*command).stdout
+        assert max(map(len, page.splitlines())) <= 80 and "sam" in page.split(), page
     assert "no checkpoint" in up("job", "pull", job_id, tmp_path / "model", code=2).output
     up("key", "new", "eve")
     up("faucet", "eve")

@@ -125,6 +125,7 @@ BILLION = {
     "model__seq_len": 1024,
     "parallelism__stages": 16,
     "training__microbatch_size": 6,
+    "training__epoch_steps": 600,
 }
 """A model of a billion parameters, cut as finely as can be."""
 
@@ -140,7 +141,7 @@ def test_a_model_that_cannot_travel_is_refused() -> None:
         "parallelism.stages = 4: the largest stage has 930 MiB of weights, and 240 can travel; take more stages, fewer "
         "replicas or a smaller model"
     ]
-    [problem] = problems(job_file(**BILLION, parallelism__replicas=7))
+    [problem] = problems(job_file(**BILLION, parallelism__replicas=5))
     assert f"has {whole} MiB of weights, and 222 can travel" in problem
     [problem] = problems(job_file(**{**BILLION, "training__microbatch_size": 7}))
     assert problem.startswith("training.microbatch_size = 7: a microbatch has 56 MiB of activations, and 49 can travel")

@@ -13,6 +13,7 @@ from sentinel_market.chain.eip712 import Domain
 from sentinel_market.chain.signing import HotKey, sign
 from sentinel_market.check.liveness import InconclusiveRates
 from sentinel_market.domain.messages import WorkReceipt
+from sentinel_market.domain.pace import Pace
 from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import to_wire
@@ -52,10 +53,15 @@ def test_a_worker_that_answers_late_each_time_does_not_stretch_the_time_of_all()
     worker_server = WorkerServer.__new__(WorkerServer)
     worker_server.sessions = {slot: cast(WorkerSession, Session(slot)) for slot in range(3)}
     worker_server.sessions[0].service_seconds = 100.0
-    driver = cast(Driver, SimpleNamespace(_worker_server=worker_server))
+    context = SimpleNamespace(pace=Pace(microbatch=0, step=0, transfer=0, validation=0))
+    driver = cast(Driver, SimpleNamespace(_worker_server=worker_server, context=context, _state=StepState(0)))
     assert Driver.time_limit(driver) == 15.0
     worker_server.sessions[1].service_seconds = 2.0  # most of them are slow: so is the job
     assert Driver.time_limit(driver) == 100.0
+    context.pace = Pace(microbatch=100, step=600, transfer=40, validation=0)
+    assert Driver.time_limit(driver) == 655.0, "a large model's first tasks may wait behind a whole step"
+    driver._state = StepState(1)
+    assert Driver.time_limit(driver) == 155.0
 
 
 class Stage:
@@ -70,7 +76,7 @@ class Stage:
         self.rates = InconclusiveRates()
         self.state = StepState(0)
         spec = SimpleNamespace(seed=7)
-        context = SimpleNamespace(spec=spec, me=0, num_stages=1, num_replicas=3, stage_of=lambda _: 0)
+        context = SimpleNamespace(spec=spec, me=0, pace=Pace(0, 0, 0, 0), num_stages=1, num_replicas=3, stage_of=lambda _: 0)
         self.choice = ReplicaChoice(
             cast(SeatContext, context),
             self.worker_server,

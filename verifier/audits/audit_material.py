@@ -17,6 +17,7 @@ from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import to_wire
 from sentinel_market.wire.tensors import encode
 from verifier.context import SeatContext
+from verifier.links.message_sizes import ANSWER_BYTES
 from verifier.work.answers import Leaf
 
 
@@ -90,7 +91,8 @@ class AuditMaterial:
         kept = self._updates.get((query.step, query.stage))
         if kept is None:
             raise ProtocolError("held", f"the update of stage {query.stage} in step {query.step} is not held here")
-        return pb.UpdateAnswer(sums=[encode(one) for one in kept.sums], m=encode(kept.m), v=encode(kept.v))
+        left = (*kept.sums, kept.m, kept.v)[query.first :]
+        return pb.UpdateAnswer(tensors=map(encode, left[: max(1, ANSWER_BYTES // kept.m.nbytes)]))
 
 
 def content_of(leaf: Leaf) -> FrameContent:

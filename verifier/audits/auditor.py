@@ -26,7 +26,8 @@ from sentinel_market.evidence.recompute import FrameContent, judge
 from sentinel_market.evidence.replay import Known, admissibility
 from sentinel_market.evidence.update import UpdateBundle
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import decode, encode
+from sentinel_market.wire.spill import spilled
+from sentinel_market.wire.tensors import Data, decode, encode
 from verifier.audits.update_check import AgreedUpdate, judged, served_update
 from verifier.audits.work_proof import proof_of, work_hash
 from verifier.context import SeatContext
@@ -47,7 +48,6 @@ class AuditOffence:
 
     signed: Signed[FrameCommitment]
     bundle: Bundle
-    reason: str
 
     @property
     def step(self) -> int:
@@ -97,6 +97,8 @@ class Auditor:
         try:
             return await (self._frame(draw) if draw.stage is None else self._update(draw, draw.stage))
         except (PeerGone, ProtocolError, ValueError, RuntimeError, IndexError) as error:
+            if getattr(error, "code", "") in ("held", "weights") and draw.step not in self._weights.hashes:
+                return _too_late(draw)
             return Found(Outcome.UNSERVED, f"seat {draw.accused}: {error}"[:300])
 
     # ---- frames
@@ -142,7 +144,7 @@ class Auditor:
             recompute=truth.output,
             recompute_sketch=truth.sketch,
         )
-        return Found(Outcome.WRONG, reason, AuditOffence(bundle.commitment, bundle, reason), truth)
+        return Found(Outcome.WRONG, reason, AuditOffence(bundle.commitment, bundle), truth)
 
     async def _ask(self, draw: Draw, query: pb.AuditQuery) -> pb.AuditAnswer:
         message = pb.SeatMessage(audit_query=query)
@@ -229,11 +231,12 @@ class Auditor:
             return _too_late(draw)
         before = await self._weights.flat(draw.step, stage)
         after = await self._weights.flat(draw.step + 1, stage)
-        query = pb.SeatMessage(update_query=pb.UpdateQuery(step=draw.step, stage=stage))
-        answer = (await self._peers.insist(draw.accused, query, SERVE_SECONDS)).update_answer
-        bundle = await asyncio.to_thread(served_update, self.context, agreed, before, after, answer)
+        served: list[Data] = []
+        while len(served) < len(agreed.aggregate.sums) + 2:
+            served += await self._next_tensors(draw, pb.UpdateQuery(step=draw.step, stage=stage, first=len(served)))
+        bundle = await asyncio.to_thread(served_update, self.context, agreed, before, after, served)
         verdict, problem = await asyncio.to_thread(judged, bundle)
-        reason = f"update of stage {stage} in step {draw.step}: {problem or verdict.reason}"[:300]
+        reason = f"{problem or verdict.reason}; update of stage {stage} in step {draw.step}"[:300]
         if verdict.kind is VerdictKind.INCONCLUSIVE:
             return Found(Outcome.UNCLEAR, reason)
         if verdict.kind is VerdictKind.VIOLATION:
@@ -241,6 +244,12 @@ class Auditor:
         if problem:
             return Found(Outcome.WRONG, reason)
         return Found(Outcome.AGREES, f"the update of stage {stage} in step {draw.step} is the one that was signed")
+
+    async def _next_tensors(self, draw: Draw, query: pb.UpdateQuery) -> list[Data]:
+        answer = await self._peers.insist(draw.accused, pb.SeatMessage(update_query=query), SERVE_SECONDS)
+        if not answer.update_answer.tensors:
+            raise ProtocolError("audit", f"only {query.first} tensors of the update were served")
+        return list(map(spilled, answer.update_answer.tensors))
 
 
 def _too_late(draw: Draw) -> Found:

@@ -14,8 +14,7 @@ from sentinel_market.evidence.update import UpdateBundle, judge_update
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import from_wire
-from sentinel_market.wire.spill import spilled
-from sentinel_market.wire.tensors import decode, encoded_hash, pair_hash, tensor_hash
+from sentinel_market.wire.tensors import Data, decode, encoded_hash, pair_hash, tensor_hash
 from verifier.agreement.step_state import to_stage_sum, update_of
 from verifier.context import SeatContext
 
@@ -29,9 +28,10 @@ class AgreedUpdate:
 
 
 def served_update(
-    context: SeatContext, agreed: AgreedUpdate, before: torch.Tensor, after: torch.Tensor, answer: pb.UpdateAnswer
+    context: SeatContext, agreed: AgreedUpdate, before: torch.Tensor, after: torch.Tensor, served: list[Data]
 ) -> UpdateBundle:
     """What the primary served, as evidence, judged. ``before``, ``after``: the weights [N] that the records name.
+    ``served``: the sums, then the two moments.
 
     Raises ProtocolError where what was served is not what was signed: that is unserved, not wrong.
     """
@@ -39,11 +39,11 @@ def served_update(
     signed = context.from_seat(
         context.primary(update_of(aggregate).stage).account, aggregate.signed, AggregateCommitment
     )
-    if len(answer.sums) != len(aggregate.sums):
-        raise ProtocolError("audit", f"{len(answer.sums)} sums were served, {len(aggregate.sums)} were signed")
-    sums = [_sum(context, agreed, entry, data, size) for entry, data in zip(aggregate.sums, answer.sums, strict=True)]
-    m = decode(spilled(answer.m), shape=size, dtype=torch.float32, shared=True)
-    v = decode(spilled(answer.v), shape=size, dtype=torch.float32, shared=True)
+    if len(served) - 2 != len(aggregate.sums):
+        raise ProtocolError("audit", f"{len(served) - 2} sums were served, {len(aggregate.sums)} were signed")
+    sums = [_sum(context, agreed, entry, data, size) for entry, data in zip(aggregate.sums, served[:-2], strict=True)]
+    m = decode(served[-2], shape=size, dtype=torch.float32, shared=True)
+    v = decode(served[-1], shape=size, dtype=torch.float32, shared=True)
     if pair_hash(tensor_hash(m), tensor_hash(v)) != signed.message.old_state:
         raise ProtocolError("audit", "the served optimizer state is not the one that the aggregate names")
     return UpdateBundle(
@@ -74,7 +74,7 @@ def judged(bundle: UpdateBundle) -> tuple[Verdict, str]:
     return verdict, ""
 
 
-def _sum(context: SeatContext, agreed: AgreedUpdate, entry: pb.StageSum, data: bytes, size: torch.Size) -> torch.Tensor:
+def _sum(context: SeatContext, agreed: AgreedUpdate, entry: pb.StageSum, data: Data, size: torch.Size) -> torch.Tensor:
     signed = from_wire(context.domain, entry.signed, StageGradient)
     slot, update = context.slots[signed.message.slot], update_of(agreed.aggregate)
     if encoded_hash(data) != signed.message.gradient_hash:
@@ -83,4 +83,4 @@ def _sum(context: SeatContext, agreed: AgreedUpdate, entry: pb.StageSum, data: b
         check(signed, slot.hot_key)
         if (signed.message.step, signed.message.weights_hash) != (update.step, update.old_weights):
             raise ProtocolError("audit", f"the sum of slot {slot.slot} is of another step")
-    return decode(spilled(data), shape=size, dtype=torch.float32, shared=True)
+    return decode(data, shape=size, dtype=torch.float32, shared=True)

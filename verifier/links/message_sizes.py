@@ -7,6 +7,8 @@ from verifier.context import SeatContext
 
 SEAT_MESSAGE_BYTES = 512 << 20
 """No message between seats is larger: evidence holds at most 480 MiB of tensors."""
+ANSWER_BYTES = 4 << 20
+"""The tensors of an update travel together up to this size. Larger ones travel one by one, to save memory."""
 WITH_TENSORS = frozenset({"accuse", "fault_claim", "weights_query", "update_query", "audit_query", "held_query"})
 """Questions that bring tensors, or are answered with them."""
 
@@ -27,10 +29,9 @@ def question_bytes(context: SeatContext, kind: str | None) -> int:
 
 
 def answer_bytes(context: SeatContext, question: str | None) -> int:
-    """An update comes with the sum of each replica and two moments, as large as a stage each; other answers with the
-    weights of a stage or the tensors of one frame."""
-    tensors = context.num_replicas + 2 if question == "update_query" else 1
-    return control_bytes(context) + tensors * context.shapes.max_message_bytes
+    """An answer has the weights of a stage, the tensors of one frame, or some tensors of an update."""
+    several = ANSWER_BYTES if question == "update_query" else 0
+    return control_bytes(context) + max(several, context.shapes.max_message_bytes)
 
 
 def kind_of(number: int) -> str | None:

@@ -50,6 +50,11 @@ class WeightsStore:
             self._payloads[0, stage] = spilled(payload)
         self.hashes[0] = hashes
 
+    def advance(self, step: int, hashes: list[bytes]) -> None:
+        """The record before ``step`` is final. Old steps are dropped, also by a seat that holds no stage."""
+        self.hashes[step] = hashes
+        self._forget(step - KEPT_STEPS)
+
     def put(self, step: int, stage: int, payload: bytes) -> None:
         """Keep the weights that ``step`` starts from; old steps are dropped."""
         self._payloads[step, stage] = spilled(payload)

@@ -18,6 +18,7 @@ from lab.cost.check import measure
 from lab.cost.clock import SERVING, Clock, leave_out
 from lab.cost.figures import Figure, Run, Turn, figures, report
 from lab.cost.live import PAIRS, CostSettings, read_run, turn_of
+from lab.cost.plain import Comparison
 from lab.lines import kept_lines
 from sentinel_market.errors import ConfigError
 from worker.worker import Worker
@@ -200,7 +201,7 @@ def test_a_benchmark_that_was_killed_goes_on(tmp_path: Path) -> None:
 
 def test_two_modes_take_turns_and_neither_is_always_first(monkeypatch: pytest.MonkeyPatch) -> None:
     class Told:
-        def __init__(self, _settings: CostSettings, mode: str, _home: Path) -> None:
+        def __init__(self, _spec: object, _policy: object, mode: str, _home: Path) -> None:
             self.mode, self.step = mode, -1
 
         def __enter__(self) -> Told:
@@ -237,7 +238,7 @@ def test_two_modes_take_turns_and_neither_is_always_first(monkeypatch: pytest.Mo
 def test_a_mesh_of_real_processes_takes_its_turns(mode: str, tmp_path: Path) -> None:
     """The smallest one."""
     tiny = CostSettings(dim=64, seq_len=8, microbatch_size=1, stages=2, seats=1, microbatches=2, warmup=1, steps=1)
-    with live.Mesh(tiny, mode, tmp_path / mode) as mesh:
+    with live.Mesh(tiny.spec(), tiny.policy(mode), mode, tmp_path / mode) as mesh:
         assert mesh.turn() is None, "its processes had to start"
         turn = mesh.turn()
     assert turn is not None and turn.step == 1
@@ -262,6 +263,17 @@ def test_what_a_worker_uses_until_it_is_asked_for_work_is_no_part_of_a_step(monk
     worker.costs.mark(1)
     used = time.process_time() - began
     assert 0.04 <= marks[1]["process"] - marks[0]["process"] <= used - 0.05
+
+
+def test_the_comparison_with_a_plain_loop_keeps_the_warm_up_apart() -> None:
+    spec = CostSettings(dim=64, seq_len=10, microbatch_size=1, warmup=3).spec()
+    peaks = {"seat-0": 5 * 10**8, "seat-1": 10**8, "worker-0": 12 * 10**8, "plain": 10**9}
+    assert list(Comparison(spec, {1: 3.0, 2: 5.0, 3: 2.5}, {1: 2.0, 3: 2.0}, peaks).lines())[:4] == [
+        "in warm-up (2 steps): 30 tokens/s, plain 60: 0.50 (wanted: 0.85 or more)",
+        "after warm-up (1 steps): 48 tokens/s, plain 60: 0.80 (wanted: 0.85 or more)",
+        "verifier beside the base: 0.50 GB (wanted: 0.6 or less)",
+        "worker with the base: 1.20 x plain (wanted: 1.3 or less)",
+    ]
 
 
 def test_modes_that_are_compared_run_together() -> None:
@@ -290,7 +302,7 @@ def test_the_modes_differ_in_policy_alone() -> None:
 def test_the_run_does_not_end_before_the_last_step_that_counts() -> None:
     settings = CostSettings(warmup=5, steps=6)
     assert [settings.counted(modes) for modes in (*PAIRS, ("default",))] == [6, 12, 2, 12]
-    assert "steps = 18\n" in settings.toml()
+    assert settings.spec().training.steps == 18
 
 
 @pytest.mark.parametrize("module", SERVING)
