@@ -131,7 +131,7 @@ def _screen_tensor(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: 
         change=change,
         peak=peak,
     )
-    absolute = _absolute(frame, values, in_warmup)
+    absolute = _absolute(frame, values, in_warmup) or _turned(frame, values, baseline, policy)
     return _judge(
         frame, baseline, policy, values, absolute, found.mean, None if y is None else found.change_mean, in_warmup
     )
@@ -151,6 +151,16 @@ def _absolute(frame: Frame, values: tuple[float, ...], in_warmup: bool) -> str:
         return f"vanished: |out| / |in| = {math.exp(gain):.3g}, below {math.exp(VANISHED):.3g}"
     if in_warmup and cosine < OPPOSED:
         return f"opposed: mean cosine of output and input is {cosine:.4f} during warm-up, below {OPPOSED}"
+    return ""
+
+
+def _turned(frame: Frame, values: tuple[float, ...], baseline: Baseline, policy: Policy) -> str:
+    """Why the last stage's gradient points the wrong way; "" if it does not. Through many layers it leans to its
+    targets so slightly that its negative lies inside the fences, too. But it leans that way in every frame."""
+    column = FRAME_METRICS.index("cosine")
+    cosine, before = values[column], baseline.window[:, column]
+    if frame.stage == frame.num_stages - 1 and cosine < 0 and len(before) >= policy.early_frames and before.min() > 0:
+        return f"opposed: mean cosine to the targets' rows is {cosine:.4f}; the last {len(before)} were above 0"
     return ""
 
 

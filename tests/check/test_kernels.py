@@ -27,7 +27,7 @@ def close(a: kernels.Moments, b: kernels.Moments, scale: float) -> None:
     """To float32 rounding; what counts is exact."""
     for item in fields(kernels.Moments):
         one, two = getattr(a, item.name), getattr(b, item.name)
-        unit = {"mean": scale, "change_mean": scale, "align": 1.0, "cosines": 1.0, "log_norms": 1.0, "flips": 0.0}
+        unit = {"mean": scale, "change_mean": scale, "align": 1.0, "cosines": 1.0, "lengths": scale, "flips": 0.0}
         assert np.allclose(one, two, rtol=1e-6, atol=1e-6 * unit.get(item.name, 0.0)), (item.name, one, two)
 
 
@@ -61,12 +61,12 @@ def test_moments_by_hand() -> None:
     m = np.array([[1.0, -1.0]], dtype=np.float32)
     for backend in (kernels.moments_numba, kernels.moments_torch):
         got = backend(x, y, m, np.eye(8, 2, dtype=np.float32))
-        assert got.out2 == 26 and got.norms == 6 and got.in2 == 26 and got.ema2 == 4
+        assert got.out2 == 26 and got.in2 == 26 and got.ema2 == 4
         assert got.l1 == 2 + 5 + 1 + 2
         assert got.l2 == 4 + 25 + 1 + 4
         assert got.flips == 2  # 4 and 1 against -1; 0 against 1 counts as equal
         assert got.change2 == 1 + 1 + 1 + 1
-        assert got.log_norms == pytest.approx(math.log(5))
+        assert sorted(got.lengths[0].flat) == sorted(got.lengths[1].flat) == [1, 5]
         assert got.cosines == pytest.approx(24 / 25)
         assert got.mean.tolist() == [[1.5, 2.5]]
         assert got.change_mean.tolist() == [-1.0, 1.0]
@@ -129,7 +129,7 @@ def test_fit_of_nothing() -> None:
 
 def naive(x: np.ndarray, y: np.ndarray, m: np.ndarray) -> dict[str, float]:
     """The definition, one Python float at a time."""
-    found = dict.fromkeys(("out2", "l1", "l2", "flips", "in2", "change2", "norms", "cosines", "ema2"), 0.0)
+    found = dict.fromkeys(("out2", "l1", "l2", "flips", "in2", "change2", "cosines", "ema2"), 0.0)
     for b in range(x.shape[0]):
         for t in range(x.shape[1]):
             out2 = in2 = dot = 0.0
@@ -143,7 +143,6 @@ def naive(x: np.ndarray, y: np.ndarray, m: np.ndarray) -> dict[str, float]:
                 found["ema2"] += usual * usual
             found["out2"] += out2
             found["in2"] += in2
-            found["norms"] += math.sqrt(out2)
             found["cosines"] += dot / math.sqrt(out2 * in2) if out2 * in2 > 0 else 0.0
     return found
 
@@ -177,10 +176,11 @@ def test_one_token_out_of_float32s_range_spoils_no_other() -> None:
     x[1, 2], y[2, 3], x[4, 1], x[4, 2], m[5, 34] = 1e25, 1e-25, 1e-25, 0.0, 1e25
     directions = make_directions(35, 0)
     close(kernels.moments_numba(x, y, m, directions), kernels.moments_torch(x, y, m, directions), 1e25)
-    names = ("norms", "log_norms", "cosines")  # a single token's share is seen in these
+    # a single token's share is seen in lengths and cosines
     x[1, 2], m[5, 34] = 1.0, 1.0
     got, wanted = kernels.moments_numba(x, y, m, directions), kernels.moments_torch(x, y, m, directions)
-    assert [getattr(got, name) for name in names] == pytest.approx([getattr(wanted, name) for name in names], rel=1e-6)
+    assert got.cosines == pytest.approx(wanted.cosines, rel=1e-6)
+    np.testing.assert_allclose(got.lengths, wanted.lengths, rtol=1e-6)
 
 
 def test_arrays_that_are_not_contiguous_give_the_same_sums() -> None:

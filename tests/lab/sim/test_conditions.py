@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 
+from lab.corpus import standard_library
 from lab.sim import run
 from lab.sim.conditions import CONDITIONS, condition, prose
 from lab.sim.run import Simulation
@@ -58,7 +59,10 @@ def test_what_jumps_does_so_in_mid_run(name: str) -> None:
 def test_prose_is_no_code() -> None:
     text = bytes(prose())
     assert len(re.findall(rb"(.)\1{5}", text)) < 20  # rulings of tables are no prose
-    assert text.count(b" the ") / len(text) > 3 * bytes(run._corpus(16).train).count(b" the ") / 2_000_000
+    assert (
+        text.count(b" the ") / len(text)
+        > 3 * bytes(standard_library(run.CORPUS_BYTES).train).count(b" the ") / 2_000_000
+    )
 
 
 def test_a_replica_joins_and_another_leaves_and_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
