@@ -223,7 +223,9 @@ def run_together(settings: CostSettings, modes: tuple[str, ...], number: int) ->
 def _steps(settings: CostSettings, modes: tuple[str, ...], count: int) -> Iterator[Turn]:
     """The turns that count, of meshes that live at the same time. Whoever warms up longer begins earlier, alone."""
     with tempfile.TemporaryDirectory(prefix="sentinel-cost-") as name, contextlib.ExitStack() as stack:
-        meshes = [stack.enter_context(Mesh(settings.spec(), settings.policy(mode), mode, Path(name) / mode)) for mode in modes]
+        meshes = [
+            stack.enter_context(Mesh(settings.spec(), settings.policy(mode), mode, Path(name) / mode)) for mode in modes
+        ]
         for step in range(-max(settings.uncounted(mode) for mode in modes), count):
             for mesh in reversed(meshes) if step % 2 else meshes:
                 if step < -settings.uncounted(mesh.mode):

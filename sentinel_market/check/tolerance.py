@@ -75,24 +75,34 @@ def _worst(found: list[tuple[str, int, int]]) -> Comparison:
     return Comparison(error <= limit, error, limit, criterion)
 
 
+def _norms(claimed: torch.Tensor, reference: torch.Tensor) -> tuple[float, float, float]:
+    """In fp64: the norms of the reference and of the difference, and the largest difference. In parts, because whole
+    copies of a stage's weights in fp64 would be most of a verifier's memory."""
+    ours, theirs, size = reference.detach().cpu().reshape(-1), claimed.detach().cpu().reshape(-1), 1 << 18
+    length = error = largest = 0.0
+    for first in range(0, len(ours), size):
+        part = ours[first : first + size].double()
+        apart = theirs[first : first + size].double() - part
+        length += float(part.square().sum())
+        error += float(apart.square().sum())
+        largest = max(largest, float(apart.abs().max()))
+    return math.sqrt(length), math.sqrt(error), largest
+
+
 def _errors(claimed: torch.Tensor, reference: torch.Tensor) -> tuple[float, float]:
     """Relative L2 error, and largest element error over the reference's root mean square; inf if not comparable."""
     if claimed.shape != reference.shape:
         return math.inf, math.inf
     if reference.numel() == 0:
         return 0.0, 0.0
-    a = claimed.detach().to(device="cpu", dtype=torch.float64)
-    b = reference.detach().to(device="cpu", dtype=torch.float64)
-    apart = a - b
-    length = float(b.square().sum().sqrt())
-    error, largest = float(apart.square().sum().sqrt()), float(apart.abs().max())
+    length, error, largest = _norms(claimed, reference)
     if not math.isfinite(error) or not math.isfinite(length):
         return math.inf, math.inf
     if error == 0.0:
         return 0.0, 0.0
     if length == 0.0:
         return math.inf, math.inf
-    return error / length, largest / (length / math.sqrt(b.numel()))
+    return error / length, largest / (length / math.sqrt(reference.numel()))
 
 
 def _limit(limit: int, rounding: float) -> int:
@@ -143,7 +153,7 @@ def compare_sum(
     def error_of(one: torch.Tensor) -> float:
         if one.shape != reference.shape or not math.isfinite(lengths) or not math.isfinite(scale):
             return math.inf
-        apart = float((one.detach().cpu().double() - reference.double()).square().sum().sqrt())
+        apart = _norms(one, reference)[1]
         if not math.isfinite(apart):
             return math.inf
         return apart / scale if scale > 0.0 else 0.0 if apart == 0.0 else math.inf

@@ -15,7 +15,7 @@ from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, PeerGone, ProtocolError
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.layout import flat_size
-from sentinel_market.ports import BlobStore
+from sentinel_market.ports import BlobSource
 from sentinel_market.wire.spill import spilled
 from sentinel_market.wire.tensors import Data, all_finite, decode, encoded_hash
 
@@ -23,7 +23,7 @@ StartBlobs = Mapping[str, Data]
 """By digest. Empty for a job that continues no other."""
 
 
-def fetch_start(spec: JobSpec, blobs: BlobStore, *, moments: bool = True) -> StartBlobs:
+def fetch_start(spec: JobSpec, blobs: BlobSource, *, moments: bool = True) -> StartBlobs:
     """All blobs that the job starts from, checked. Workers need no ``moments``. Raises ConfigError."""
     found: dict[str, Data] = {}
 

@@ -126,7 +126,7 @@ class RunningSum:
         """One backward, from the weights that ``module`` holds; ``precise`` as in ``recompute``."""
         found = parameter_gradient(module, input=input, incoming=incoming, precise=precise).double()
         self.total += found
-        self.lengths += float(found.square().sum().sqrt())
+        self.lengths += float(torch.linalg.vector_norm(found))
 
 
 def judge_sum(

@@ -98,11 +98,11 @@ def _backward(
 
 def _pass(module: Stage, input: torch.Tensor, given: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     x = input if module.is_first else input.detach().clone().requires_grad_(True)
+    with module.saving_memory(x.shape[:2].numel()):
+        output = module.token_loss(x, given) if module.is_last else module(x)
     if module.is_last:
-        output = module.token_loss(x, given)
         torch.autograd.backward(output.mean())
     else:
-        output = module(x)
         torch.autograd.backward(output, given)
     return output, x
 

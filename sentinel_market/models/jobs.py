@@ -12,6 +12,7 @@ from sentinel_market.errors import ConfigError
 from sentinel_market.models.architecture import require_described
 from sentinel_market.models.layout import flat_size, held_parameters, stage_layers, table_names
 from sentinel_market.models.optimizer import AdamWConfig
+from sentinel_market.models.stage import KEPT_BYTES, layer_bytes
 
 PROGRAM_BYTES: Final = 400 << 20
 """Python with torch and transformers."""
@@ -23,12 +24,11 @@ DISK_BYTES: Final = 64 << 20
 """Logs, records, receipts and what else is written in any job."""
 
 
-def require_trainable(spec: JobSpec, *, has_weights: bool = False) -> None:
-    """ConfigError unless the job's model can be built and cut as the job says. It needs no weights.
-    ``has_weights``: there are some, though their digest is not known yet."""
+def require_trainable(spec: JobSpec) -> None:
+    """ConfigError unless the job's model can be built and cut as the job says. It needs no weights."""
     require_described(spec.model)
     embedding, head = table_names(spec.model)
-    if embedding == head and spec.parallelism.stages > 1 and not (spec.model.digest or has_weights):
+    if embedding == head and spec.parallelism.stages > 1 and not spec.model.digest:
         raise ConfigError(
             "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
             "use one stage, or set tie_word_embeddings to false in config.json"
@@ -63,13 +63,14 @@ def mapped_bytes(spec: JobSpec, stage: int = 0, stages: int = 1) -> int:
     return 4 * sum(one.numel() for name, one in held.items() if ".lora_" not in name)
 
 
-def _pass_bytes(spec: JobSpec, stage: int) -> int:
-    """What autograd keeps of one microbatch."""
+def _pass_bytes(spec: JobSpec, stage: int, *, saving: bool = False) -> int:
+    """What autograd keeps of one microbatch. ``saving``: under ``Stage.saving_memory``."""
     model, stages = spec.model, spec.parallelism.stages
-    a_token = len(stage_layers(model, stage, stages)) * (10 * model.dim + 3 * model.layer_weights // (2 * model.dim))
-    if stage == stages - 1:
-        a_token += 3 * model.vocab_size
-    return 4 * a_token * spec.training.microbatch_size * model.seq_len
+    layers, tokens = len(stage_layers(model, stage, stages)), spec.training.microbatch_size * model.seq_len
+    kept = layers * layer_bytes(model, tokens)
+    if saving and kept > KEPT_BYTES:
+        kept = 2 * layer_bytes(model, tokens) + 4 * layers * tokens * model.dim
+    return kept + (4 * 3 * tokens * model.vocab_size if stage == stages - 1 else 0)
 
 
 def _stage_bytes(spec: JobSpec) -> list[int]:
@@ -88,7 +89,7 @@ def _seat_own(spec: JobSpec) -> int:
     model, stages, sizes = spec.model, spec.parallelism.stages, _stage_bytes(spec)
     driven = len(microbatches_of(0, spec.training.microbatches, range(spec.seats.num)))
     frames = 4 * 2 * 2 * driven * (stages - 1) * spec.training.microbatch_size * model.seq_len * model.dim
-    recompute = 2 * max(_pass_bytes(spec, stage) for stage in range(stages)) + 8 * model.vocab_size * model.dim
+    recompute = 2 * max(_pass_bytes(spec, s, saving=True) for s in range(stages)) + 8 * model.vocab_size * model.dim
     return recompute + SEAT_COPIES * _updated_bytes(spec) + 2 * sum(sizes) + frames
 
 

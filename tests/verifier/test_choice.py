@@ -76,7 +76,9 @@ class Stage:
         self.rates = InconclusiveRates()
         self.state = StepState(0)
         spec = SimpleNamespace(seed=7)
-        context = SimpleNamespace(spec=spec, me=0, pace=Pace(0, 0, 0, 0), num_stages=1, num_replicas=3, stage_of=lambda _: 0)
+        context = SimpleNamespace(
+            spec=spec, me=0, pace=Pace(0, 0, 0, 0), num_stages=1, num_replicas=3, stage_of=lambda _: 0
+        )
         self.choice = ReplicaChoice(
             cast(SeatContext, context),
             self.worker_server,

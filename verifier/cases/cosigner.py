@@ -104,9 +104,8 @@ class Cosigner:
         evidence = accuse.evidence_hash
         if len(evidence) != 32:
             raise ProtocolError("accuse", f"an evidence hash of {len(evidence)} bytes")
-        bare = pb.Accuse()
-        bare.CopyFrom(accuse)
-        bare.ClearField("bundle")
+        # Not a copy with the field cleared: that would keep the bundle's memory for as long as it is remembered.
+        bare = pb.Accuse(**{field.name: value for field, value in accuse.ListFields() if field.name != "bundle"})
         known = self._of_accuser(accuser).get(evidence)
         if known is None:
             agrees, reason, cleared = await self._judgement(accuse)

@@ -327,6 +327,7 @@ class WorkerServer:
         try:
             async for message in messages:
                 session.on_message(message)
+                del message  # a sum is large, and the next message may be a while
         except ProtocolError as error:
             session.part(error.code, str(error))
             raise
@@ -401,6 +402,7 @@ async def _parsed(requests: AsyncIterator[pb.Part], assembler: Assembler) -> Asy
                 yield pb.ToSeat.FromString(data)
             except DecodeError as error:
                 raise ProtocolError("message", "not a message of this protocol") from error
+            del data
 
 
 async def _expect(messages: AsyncIterator[pb.ToSeat], kind: str) -> pb.ToSeat:
