@@ -42,6 +42,9 @@ FLOORS = {
 # In warm-up the window is young and perhaps a third of it hostile: only these are judged, by these wide spreads.
 EARLY = {"align": 0.15, "cosine": 0.06, "blur": 0.08, "gain": 0.15, "change": 0.2, "rms": 0.25, "even": 0.08}
 EARLY |= {"peak": 0.5, "norm": 0.4}
+# Where few positions have a target, one hard token makes most of a gradient, and its size differs a hundredfold.
+MASKED = {"align": 0.12, "even": 0.2, "blur": 0.2, "l2": 0.4, "rms": 0.4, "gain": 0.4, "peak": 0.5}
+MASKED_SHARE = 0.25  # of the positions without a target, from which on those floors hold
 UPPER_ONLY = {"sfr", "zeros"}
 # The mean of few sequences has heavier tails than its spread tells: one table among prose. Measured at one sequence
 # (docs/verification.md): of what lay outside fences of the usual width, 9 in 10 lay within 1.74 times them.
@@ -54,6 +57,7 @@ _RULES: dict[tuple[tuple[str, ...], bool], Array] = {
     for names in (FRAME_METRICS, LOSS_METRICS, SKETCH_METRICS)
     for early in (False, True)
 }
+_MASKED_FLOORS = np.array([MASKED.get(name, 0.0) for name in FRAME_METRICS])
 
 IDENTITY = math.log(1e-3)  # |out - in| / |in| of a stage that did nothing
 VANISHED = math.log(1e-4)  # |out| / |in| of a stage that returned next to nothing
@@ -132,9 +136,9 @@ def _screen_tensor(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: 
         peak=peak,
     )
     absolute = _absolute(frame, values, in_warmup) or _turned(frame, values, baseline, policy)
-    return _judge(
-        frame, baseline, policy, values, absolute, found.mean, None if y is None else found.change_mean, in_warmup
-    )
+    masked = y is not None and frame.direction != FORWARD and bool(np.mean(found.lengths[1] == 0) >= MASKED_SHARE)
+    change = None if y is None else found.change_mean
+    return _judge(frame, baseline, policy, values, absolute, found.mean, change, in_warmup, masked)
 
 
 def _absolute(frame: Frame, values: tuple[float, ...], in_warmup: bool) -> str:
@@ -199,9 +203,10 @@ def _judge(
     mean: Array | None,
     change: Array | None,
     in_warmup: bool,
+    masked: bool = False,
 ) -> Screening:
     sequences = 0 if frame.output is None else len(frame.output)
-    scores, crossed = _fences(baseline, policy, values, sequences, in_warmup)
+    scores, crossed = _fences(baseline, policy, values, sequences, in_warmup, masked)
     if absolute:
         verdict = Verdict(VerdictKind.SUSPECT, absolute, scores)
     elif crossed:
@@ -213,11 +218,13 @@ def _judge(
 
 
 def _fences(
-    baseline: Baseline, policy: Policy, values: tuple[float, ...], sequences: int, in_warmup: bool
+    baseline: Baseline, policy: Policy, values: tuple[float, ...], sequences: int, in_warmup: bool, masked: bool
 ) -> tuple[tuple[Score, ...], tuple[int, ...]]:
     """Scores with their fences, and the columns that lie outside. ``sequences`` of the frame."""
     names, found = baseline.metrics, baseline.fitted()
     table = _RULES[names, in_warmup]
+    if masked:
+        table = np.vstack([np.maximum(table[0], _MASKED_FLOORS), table[1:]])  # NaN, not judged, stays NaN
     if in_warmup:
         early = policy.k_early * (MOVED if baseline.frames >= policy.warmup_frames else 1.0)
         return fences(names, values, found, table, k=early, least=policy.early_frames)

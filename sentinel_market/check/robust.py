@@ -23,6 +23,7 @@ from collections.abc import Sequence
 import torch
 
 from sentinel_market.errors import ConfigError
+from sentinel_market.wire.tensors import all_finite
 
 RULES = ("mean", "trimmed-mean", "centred-clipping", "multi-krum")
 CLIPPING_ROUNDS = 3
@@ -45,7 +46,7 @@ def aggregate(rule: str, sums: Sequence[torch.Tensor], counts: Sequence[int]) ->
     for one in sums:
         if one.dtype != torch.float32 or one.dim() != 1 or one.shape != sums[0].shape:
             raise ValueError(f"a sum is {one.dtype} {list(one.shape)}, not float32 {list(sums[0].shape)}")
-        if not bool(torch.isfinite(one).all()):
+        if not all_finite(one):
             raise ValueError("a sum holds NaN or Inf")
     if rule == "mean":
         out = sums[0].clone()

@@ -11,11 +11,12 @@ from typing import Any
 import torch
 
 from lab.corpus import small_llama, standard_library
-from sentinel_market.data.corpus import Corpus
+from sentinel_market.data.corpus import Corpus, Sequences
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import template
 from sentinel_market.models.base import look_up, with_weights
 from sentinel_market.models.layout import layout
+from sentinel_market.models.packing import IGNORED
 
 _SIZES = {
     "hidden_size": 32,
@@ -90,3 +91,14 @@ def job_file(model: ModelSection | None = None, corpus: Corpus | None = None, **
     given |= {"data__digest": corpus.digest, "data__packed": corpus.packed, "parallelism__stages": 4}
     given |= {"training__steps": 600, "training__microbatch_size": 4, "training__learning_rate": "0.003"}
     return template(**{**given, **overrides})
+
+
+def chats() -> Corpus:
+    """Sequences of 16 positions like packed chats: two documents, no loss on their prompts, then padding."""
+    rows = standard_library().corpus(16).train
+    tokens, targets = rows.tokens[:512].clone(), rows.targets[:512].clone()
+    for row in range(len(tokens)):
+        second, end = 5 + row % 3, 12 + row % 5
+        tokens[row, second], tokens[row, end:] = ~tokens[row, second], 0
+        targets[row, :3] = targets[row, second : second + 4] = targets[row, end:] = IGNORED
+    return Corpus(Sequences(tokens[8:], targets[8:]), Sequences(tokens[:8], targets[:8]))

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from lab.sim.run import Simulation, _corpus, policy_of, run_cell
+from lab.corpus import batch, standard_library
+from lab.sim.run import CORPUS_BYTES, Simulation, policy_of, run_cell
 from lab.sim.settings import RunResult, RunSettings
 from sentinel_market.check.engine import Engine
 from sentinel_market.check.frame import BACKWARD
-from sentinel_market.data.corpus import batch
 from sentinel_market.errors import ConfigError, Fatal
 from sentinel_market.models.optimizer import AdamWConfig
 from tests.support.plain import plain_loop
@@ -42,7 +42,7 @@ def test_a_clean_run_is_the_plain_loop() -> None:
     settings = replace(SMALL, policy="unverified", steps=8)
     simulation = Simulation(settings)
     simulation.run()
-    corpus = _corpus(settings.seq_len)
+    corpus = standard_library(CORPUS_BYTES)
     optim = AdamWConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=6, total_steps=8)
     plain = plain_loop(
         simulation.config,
