@@ -205,15 +205,17 @@ def attack_table(run: Recording, names: Sequence[str], tell: Callable[[str], Non
     specs = [f"{n}:direction={way}" if len(directions(n)) > 1 else n for n in names for way in directions(n)]
     with kept_lines(run.folder / f"attacks-{run.data}.jsonl", dict) as (lines, keep):
         done: dict[str, Any] = {one["attack"]: one for one in lines}
-        if left := [spec for spec in specs if spec not in done]:
-            trial = Trial(run, left)
-            for spec in left if "" in done else ["", *left]:
+        if specs and (left := [spec for spec in (*specs, "") if spec not in done]):
+            trial = Trial(run, specs)
+            for spec in left:
                 tell(f"trying {spec or 'an honest run'}")
                 done[spec] = trial.outcome(spec)
                 keep(done[spec])
     rows = [f"| attack on {run.data} | banned after steps | honest bans | held-out loss |", "|---|---|---|---|"]
     for spec, one in sorted(done.items()):
         waits = ", ".join("not banned" if wait is None else str(wait) for wait in one["waits"])
-        loss = "" if one["loss"] is None else f"{one['loss']:.4f} ({one['loss'] / done['']['loss'] - 1:+.1%})"
+        loss = "" if one["loss"] is None else f"{one['loss']:.4f}"
+        if loss and spec and "" in done:
+            loss += f" ({one['loss'] / done['']['loss'] - 1:+.1%})"
         rows.append(f"| {spec or 'none'} | {waits} | {one['honest_bans']} | {loss} |")
     return "\n".join(rows)

@@ -136,7 +136,13 @@ def _screen_tensor(out: torch.Tensor, frame: Frame, baseline: Baseline, policy: 
         peak=peak,
     )
     absolute = _absolute(frame, values, in_warmup) or _turned(frame, values, baseline, policy)
-    masked = y is not None and frame.direction != FORWARD and bool(np.mean(found.lengths[1] == 0) >= MASKED_SHARE)
+    masked = False
+    if y is not None and frame.direction != FORWARD and (idle := found.lengths[1] == 0).any():
+        masked = bool(idle.mean() >= MASKED_SHARE)
+        # No token attends to a later one, so the gradient after a sequence's last target is exactly zero.
+        padding = np.logical_and.accumulate(idle[:, ::-1], axis=1)[:, ::-1]
+        if not absolute and found.lengths[0][padding].any():
+            absolute = "masked: a position after the last target has a gradient"
     change = None if y is None else found.change_mean
     return _judge(frame, baseline, policy, values, absolute, found.mean, change, in_warmup, masked)
 

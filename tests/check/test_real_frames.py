@@ -51,6 +51,7 @@ def test_padding_has_no_gradient_but_other_tokens_must_have_one() -> None:
     baseline, frame = trained(stage, direction=BACKWARD), stage.frame(direction=BACKWARD)
     assert frame.output is not None and frame.input is not None
     assert not suspicion(replace(frame, output=frame.output * real, input=frame.input * real), baseline)
+    assert "masked" in suspicion(replace(frame, input=frame.input * real), baseline)
     assert "even" in suspicion(replace(frame, output=frame.output * real), baseline)
 
 
@@ -76,7 +77,7 @@ def test_a_gradient_that_leans_slightly_to_its_targets_may_not_turn() -> None:
 
 @pytest.mark.parametrize(("targets", "flagged"), [(T, True), (T // 4, False)])
 def test_the_gradient_of_few_targets_may_differ_more_in_size(targets: int, flagged: bool) -> None:
-    rows = torch.randn(9, B, T, D) * (torch.arange(T) < targets)[:, None]
+    rows = torch.randn(9, B, T, D) * (torch.arange(T) >= T - targets)[:, None]
     frame, baseline = learned(at_last_stage(torch.randn_like(one) + one, one, BACKWARD) for one in rows)
     assert frame.output is not None
     assert ("rms" in suspicion(replace(frame, output=frame.output / 3), baseline)) == flagged
