@@ -85,7 +85,7 @@ contracts: artifacts/.compiled ## compile the contracts
 
 # ---- use
 
-demo: setup ## the main job, end to end, on this machine; options in ARGS, e.g. make demo ARGS='--seed 3 --compare'
+demo: setup ## fine-tune a small public model on this machine while workers cheat; options in ARGS, e.g. ARGS='--offline'
 	@$(BIN)/sentinel demo $(ARGS)
 
 bench: setup ## demos over several seeds and their figures; options in ARGS, e.g. make bench ARGS='--seeds 0-9'

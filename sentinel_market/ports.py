@@ -260,15 +260,19 @@ class Escrow(Protocol):
         ...
 
 
-class BlobStore(Protocol):
+class BlobSource(Protocol):
+    """Where blobs can be read."""
+
+    def get(self, digest: str) -> bytes:
+        """Raises PeerGone when absent or unreachable; the caller checks nothing: bytes match the digest."""
+        ...
+
+
+class BlobStore(BlobSource, Protocol):
     """Content-addressed bytes: checkpoints, evidence."""
 
     def put(self, data: bytes) -> str:
         """Store; returns the BLAKE3 hex digest."""
-        ...
-
-    def get(self, digest: str) -> bytes:
-        """Raises PeerGone when absent or unreachable; the caller checks nothing: bytes match the digest."""
         ...
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -100,18 +99,19 @@ def continue_(
     from sentinel_market.cli import tuning
     from sentinel_market.client import Options
     from sentinel_market.client.offer import offer_to_continue
+    from sentinel_market.ports import BlobSource
     from sentinel_market.result.checkpoint import newest_checkpoint
     from sentinel_market.result.receipt import read_receipt
 
-    fetch: Callable[[str], bytes]
+    blobs: BlobSource
     if source.isdecimal():
         old = job_or_fail(app, int(source))
-        checkpoint, fetch = newest_checkpoint(app.reader, app.coordinator, old.job_id), app.coordinator.get
+        checkpoint, blobs = newest_checkpoint(app.reader, app.coordinator, old.job_id), app.coordinator
         if old.state == "active":
             tuning.say(app, f"Job {source} still runs and costs money. To stop it: sentinel job close NAME {source}")
     else:
-        checkpoint, fetch = read_receipt(Path(source)).checkpoint(), partial(tuning.kept_file, app, Path(source))
+        checkpoint, blobs = read_receipt(Path(source)).checkpoint(), tuning.KeptFiles(app, Path(source))
     chosen = Options(**{"replicas": checkpoint.spec.parallelism.replicas, **_given(options)})
     local = _is_local(app, local)
-    offer = offer_to_continue(checkpoint, fetch, chosen, tuning.market_params(app, local=local), local=local)
+    offer = offer_to_continue(checkpoint, blobs, chosen, tuning.market_params(app, local=local), local=local)
     tuning.run(app, offer, out=out, key=key, merge=merge, yes=yes)

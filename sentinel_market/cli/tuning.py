@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+import torch
 from blake3 import blake3
 
 from sentinel_market.chain.local import free_port
@@ -36,7 +37,6 @@ from sentinel_market.result.folder import require_free
 from sentinel_market.result.receipt import Receipt
 
 SAMPLES_SHOWN: Final = 3
-_ANSWER_TOKENS: Final = 40
 _PROGRESS_LINES: Final = 10
 _QUIET_SECONDS: Final = 30.0
 
@@ -75,15 +75,22 @@ def quote(app: App, model: str, data: str, options: Options, *, local: bool, off
         raise HubUnreachable(f"{error}. To try it all with a tiny model, add --offline") from None
 
 
-def kept_file(app: App, result: Path, digest: str) -> bytes:
-    """A file of the job that made a result. A local run keeps them in its folder. Raises ConfigError, PeerGone."""
-    runs = app.settings.home / "runs"
-    for path in (*runs.glob(f"*/blobs*/{digest}"), *result.resolve().parent.glob(f"blobs*/{digest}")):
-        if blake3(data := path.read_bytes()).hexdigest() == digest:
-            return data
-    if app.settings.network_file.exists():
-        return app.coordinator.get(digest)
-    raise ConfigError(f"the checkpoint of {result} is not in {runs}; continue on the machine where the job ran")
+@dataclass(frozen=True)
+class KeptFiles:
+    """The files of the job that made a result. A local run keeps them in its folder, a network at its coordinator."""
+
+    app: App
+    result: Path
+
+    def get(self, digest: str) -> bytes:
+        """Raises ConfigError, PeerGone."""
+        runs = self.app.settings.home / "runs"
+        for path in (*runs.glob(f"*/blobs*/{digest}"), *self.result.resolve().parent.glob(f"blobs*/{digest}")):
+            if blake3(data := path.read_bytes()).hexdigest() == digest:
+                return data
+        if self.app.settings.network_file.exists():
+            return self.app.coordinator.get(digest)
+        raise ConfigError(f"the checkpoint of {self.result} is not in {runs}; continue where the job ran")
 
 
 def run(app: App, offer: Offer, *, out: Path | None, key: str, merge: bool, yes: bool) -> None:
@@ -138,6 +145,7 @@ def _ask(yes: bool) -> None:
 
 def train_here(app: App, crew: Crew, offer: Offer, out: Path, samples: int, *, merge: bool = False) -> Trained:
     """Train on a network that ends with this command. If the job stops, its last checkpoint is saved first."""
+    torch.set_num_threads(1)  # the cores are shared: more threads would spin while they wait for each other
     client = crew.market.submitter(crew.cast.submitter)
     job_id = client.tune(offer)
     say(app, f"Job {job_id} is posted. Watch it in a browser: {client.coordinator.url}/")
@@ -220,7 +228,9 @@ def _before(spec: JobSpec, offer: Offer, count: int) -> tuple[list[Sample], list
 
 
 def _answers(model: Answerer, samples: Sequence[Sample]) -> list[str]:
-    return model.answers([one.prompt_tokens for one in samples], _ANSWER_TOKENS)
+    """With room for the true answers and their end, up to 64 tokens: an untrained model would go on and on."""
+    longest = max(len(model.tokenizer.encode(one.answer)) for one in samples)
+    return model.answers([one.prompt_tokens for one in samples], min(64, longest + 4))
 
 
 def show_result(app: App, trained: Trained, after: Sequence[str]) -> None:

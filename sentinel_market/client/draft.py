@@ -6,6 +6,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from blake3 import blake3
+
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.data.corpus import Corpus
@@ -56,9 +58,16 @@ def read_sources(spec: JobSpec) -> tuple[JobSpec, Prepared]:
     return with_data(replace(spec, model=model, data=data), prepared.corpus), prepared
 
 
+def for_sizing(spec: JobSpec) -> JobSpec:
+    """A job without a digest counts as one from random weights. Until the weights are downloaded, zeros stand in."""
+    if spec.model.digest or not has_weights(spec.model):
+        return spec
+    return replace(spec, model=replace(spec.model, digest="0" * 64))
+
+
 def require_runnable(spec: JobSpec) -> None:
     """JobSpecError or ConfigError for a job from ``read_sources`` that cannot run. It needs no weights."""
-    require_trainable(spec.checked(), has_weights=has_weights(spec.model))
+    require_trainable(for_sizing(spec.checked()))
 
 
 def completed(spec: JobSpec, coordinator: CoordinatorClient | None = None) -> tuple[JobSpec, bytes]:
@@ -93,6 +102,8 @@ def post_job(
     params = chain.params.get()
     check_budget(spec, params.quote_params())
     _upload(coordinator, spec, files)
+    for file in files[:-1]:  # a full coordinator forgets the oldest file without a word
+        coordinator.get(blake3(file).hexdigest())
     terms = JobTerms.of(spec, now=chain.now(), params_version=params.version)
     receipt, job_id = chain.market.post_job(terms, spec_uri(coordinator.url, spec))
     assert job_id is not None, "a client with a key sends"

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from sentinel_market.client.draft import read_sources, require_runnable
-from sentinel_market.client.options import Options, outline, with_budget, with_prices, with_training
+from sentinel_market.client.draft import for_sizing, read_sources, require_runnable
+from sentinel_market.client.options import Options, checkpoint_steps, outline, with_budget, with_prices, with_training
+from sentinel_market.data.job_start import fetch_start
 from sentinel_market.data.prepare import Prepared
 from sentinel_market.domain.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.domain.job_settings import ModelSection
@@ -22,11 +23,12 @@ from sentinel_market.errors import ConfigError
 from sentinel_market.machine import free_memory
 from sentinel_market.models.architecture import skeleton
 from sentinel_market.models.base import has_weights, look_up
-from sentinel_market.models.jobs import machine_bytes, worker_bytes
+from sentinel_market.models.jobs import local_bytes, worker_bytes
 from sentinel_market.models.layout import table_names
-from sentinel_market.result.checkpoint import Checkpoint
+from sentinel_market.ports import BlobSource
+from sentinel_market.result.checkpoint import Checkpoint, continued
 
-CORE_FLOPS: Final = 45e9
+CORE_FLOPS: Final = 35e9
 """FLOPs a second that one CPU core trains with, all checks included. Measured with SmolLM2-135M."""
 _STEP_SECONDS: Final = 0.3
 _START_AND_END_SECONDS: Final = 45
@@ -65,7 +67,7 @@ class Offer:
         trains = f"LoRA adapters of rank {model.lora_rank}" if model.method == "lora" else "all weights"
         frozen = model.method == "full" and shape.stages > 1 and len(set(table_names(model))) == 1
         length = f"{spec.training.steps:,} steps, {self.tokens:,} text tokens with padding"
-        data = ["The same as in the job that this one continues."]
+        data = [f"That of job {spec.start.job}. This job goes on after step {spec.start.steps:,}."]
         if self.prepared is not None:
             data = "\n".join(self.prepared.report.lines()).replace("\n  ", " ").splitlines()
             length += f"; reads the data {self.tokens / model.seq_len / self.prepared.report.sequences:.1f} times"
@@ -74,7 +76,7 @@ class Offer:
         return {
             "Model": [
                 f"{model.name}, {size / 1e6:,.1f} million parameters",
-                f"Trains {trains}{'' if has_weights(model) else ', from random values'}.",
+                f"Trains {trains}{'' if has_weights(model) or spec.start.steps else ', from random values'}.",
                 "The embedding stays frozen: it is tied to the output, which is in another stage." * frozen,
                 "A folder is not uploaded: each worker and verifier needs a copy (`sentinel model add`)." * by_hand,
             ],
@@ -83,7 +85,7 @@ class Offer:
             "Workers": [
                 f"{shape.num_slots} (stages: {shape.stages}, replicas: {shape.replicas}), "
                 f"checked by {spec.seats.num} verifiers.",
-                f"A worker needs {_gigabytes(worker_bytes(spec)[0])} of memory.",
+                f"A worker needs {_gigabytes(worker_bytes(for_sizing(spec))[0])} of memory.",
             ],
             "Time": [f"About {duration(self.seconds)} {where}."],
             "Price": [
@@ -114,25 +116,27 @@ def make_offer(model: str, data: str, options: Options, params: QuoteParams, *, 
 
     def planned(steps: int) -> JobSpec:
         chosen = replace(options, steps=steps)
-        return with_prices(with_training(spec, prepared.report.sequences, chosen, pretrained=pretrained))
+        return with_prices(with_training(spec, prepared.report.sequences, chosen, pretrained=pretrained).checked())
 
     return _offer(planned, options, params, local, (prepared.corpus.to_bytes(),), prepared)
 
 
 def offer_to_continue(
-    checkpoint: Checkpoint, fetch: Callable[[str], bytes], options: Options, params: QuoteParams, *, local: bool = False
+    checkpoint: Checkpoint, blobs: BlobSource, options: Options, params: QuoteParams, *, local: bool = False
 ) -> Offer:
-    """A new job from a checkpoint. ``fetch`` gives a file of the old job by its digest. Of the options, budget, steps
+    """A new job from a checkpoint. ``blobs`` has the files of the old job. Of the options, budget, steps
     (0: those that were left), replicas and worker_memory count. Raises UserError, PeerGone."""
-    from sentinel_market.result.checkpoint import continued
 
     def planned(steps: int) -> JobSpec:
-        spec = continued(checkpoint, steps)
+        old = checkpoint.spec
+        every = checkpoint_steps(old.model, steps) if steps else old.training.epoch_steps
+        old = replace(old, training=replace(old.training, epoch_steps=every))
+        spec = continued(replace(checkpoint, spec=old), steps)
         return replace(spec, parallelism=replace(spec.parallelism, replicas=options.replicas))
 
     offer = _offer(planned, options, params, local, (), None)
-    saved = (digest.hex() for digest in (*checkpoint.signed.new_weights, *checkpoint.signed.new_states))
-    return replace(offer, files=tuple(map(fetch, (offer.spec.data.digest, *saved))))
+    start = map(bytes, fetch_start(offer.spec, blobs).values())
+    return replace(offer, files=(blobs.get(offer.spec.data.digest), *start))
 
 
 def _offer(
@@ -146,7 +150,7 @@ def _offer(
     """``planned`` gives the job with so many steps, or with its natural number for 0."""
     spec = planned(options.steps)
     require_runnable(spec)
-    _require_memory(spec, options, local)
+    _require_memory(for_sizing(spec), options, local)
     found, budget = quote(spec, params), options.budget_units()
     if budget is None:
         budget = _rounded_up(found.minimum * 6 // 5)
@@ -170,7 +174,7 @@ def _offer(
 
 def _require_memory(spec: JobSpec, options: Options, local: bool) -> None:
     if local:
-        need, have = machine_bytes(spec), free_memory()
+        need, have = local_bytes(spec), free_memory()
         if have is not None and need > have:
             raise ConfigError(
                 f"all workers and verifiers together need {_gigabytes(need)} of memory, and this machine has "

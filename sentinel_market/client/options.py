@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.domain.amounts import canonical_real, parse_amount
+from sentinel_market.domain.job_checks import MAX_CHECKPOINT_BYTES
 from sentinel_market.domain.job_settings import BPS, DataSection, ModelSection, ParallelismSection
 from sentinel_market.domain.job_spec import JobSpec, parse_job, template
 from sentinel_market.domain.pay_math import ceil_div
@@ -17,13 +18,11 @@ from sentinel_market.errors import ConfigError
 
 FLOPS_A_TOKEN: Final = 10**14
 """The work that one token of money buys from workers."""
-_MICROBATCH_TOKENS: Final = 256
-"""More makes a CPU no faster, and takes memory."""
+_MICROBATCH_TOKENS: Final = 128
+"""More makes a CPU little faster, and takes memory."""
 _MICROBATCHES_A_VERIFIER: Final = 3
 _FEWEST_STEPS: Final = 24
 """With fewer updates a model learns little, so little data gets small microbatches."""
-_CHECKPOINTS: Final = 3
-_MOST_STEPS_A_CHECKPOINT: Final = 50
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +86,7 @@ def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained
     # Wider models need smaller steps: 1e-3 at width 576, 1.5e-4 at 4096. Weights that are trained already need a tenth.
     usual = min(0.01, 0.6 / spec.model.dim) / (10 if pretrained and spec.model.method == "full" else 1)
     rate = options.learning_rate or float(f"{usual:.2g}")
+    every = checkpoint_steps(spec.model, steps)
     training = replace(
         spec.training,
         steps=steps,
@@ -95,13 +95,21 @@ def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained
         learning_rate=canonical_real(f"{rate:g}"),
         min_learning_rate=canonical_real(f"{rate / 10:g}"),
         warmup_steps=min(100, steps // 10),
-        epoch_steps=min(_MOST_STEPS_A_CHECKPOINT, ceil_div(steps, _CHECKPOINTS)),
+        epoch_steps=every,
+        # One verifier measures the held-out loss alone: on a tenth of what all workers read since the last time.
+        validation_sequences=min(64, max(8, every * microbatches * size // 10)),
     )
     return replace(spec, training=training)
 
 
+def checkpoint_steps(model: ModelSection, steps: int) -> int:
+    """Steps from one checkpoint to the next. A job has 3 to 10 of them, or as many as a coordinator stores."""
+    stored = max(1, MAX_CHECKPOINT_BYTES // (12 * model.trained_in_stage(1)))  # fp32 weights and two moments
+    return ceil_div(steps, min(max(3, steps // 25), 10, stored))
+
+
 def with_prices(spec: JobSpec) -> JobSpec:
-    """Workers are paid by the FLOP. A verifier gets a fifth of that for relaying, and a worker's pay for a recompute."""
+    """Workers are paid by the FLOP. Verifiers get a fifth of that for relaying, and full pay for a recompute."""
     stages = spec.parallelism.stages
     flops = 3 * spec.training.microbatch_size * sum(stage_flops(spec.model, stages))
     # However small the model, a microbatch has to be signed and sent.

@@ -12,6 +12,7 @@ import json
 import os
 import re
 import shutil
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -197,15 +198,18 @@ def _convert(files: list[Path], target: Path) -> None:
 def _download(model: ModelSection, *patterns: str) -> Path:
     """The folder of the hub's cache that has these files of the model."""
     from huggingface_hub import errors, snapshot_download
+    from huggingface_hub.utils.tqdm import disable_progress_bars
 
     at = f" at revision {model.revision}" if model.revision else ""
     unknown = ConfigError(f"{model.name} is no folder here, and no public model of the hub{at}; check the name")
     if not _HUB_NAME.fullmatch(model.name):
         raise unknown
     try:
-        found = snapshot_download(
-            model.name, revision=model.revision or None, allow_patterns=list(patterns), ignore_patterns=["*/*"]
-        )
+        takes_long = _WEIGHTS in patterns and (not model.digest or base_bytes(model))
+        with nullcontext() if takes_long else disable_progress_bars():
+            found = snapshot_download(
+                model.name, revision=model.revision or None, allow_patterns=list(patterns), ignore_patterns=["*/*"]
+            )
     except errors.GatedRepoError:
         raise ConfigError(
             f"the hub gives {model.name} only to those who accept its licence; accept it there and set HF_TOKEN"

@@ -55,7 +55,7 @@ class Answerer:
 
     def __init__(self, spec: JobSpec, tokenizer: PreTrainedTokenizerBase, flat: torch.Tensor) -> None:
         self.spec = spec
-        self._tokenizer = tokenizer
+        self.tokenizer = tokenizer
         self._model = build_stages(spec.model, [flat])[0].model
 
     @classmethod
@@ -78,7 +78,7 @@ class Answerer:
 
     def prompt(self, text: str) -> list[int]:
         """The tokens of a prompt, in the format of the training data. Raises ConfigError."""
-        return prompt_tokens(self._tokenizer, text, self.spec.data.chat, self.spec.data.system)
+        return prompt_tokens(self.tokenizer, text, self.spec.data.chat, self.spec.data.system)
 
     def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
         """One answer for each prompt of token ids; greedy at temperature 0. ConfigError for a prompt that is empty or
@@ -94,7 +94,7 @@ class Answerer:
         return [answer for batch in batches for answer in self._batch(batch, max_tokens, temperature)]
 
     def _batch(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> list[str]:
-        settings, length = generation_config(self.spec, self._tokenizer), max(map(len, prompts))
+        settings, length = generation_config(self.spec, self.tokenizer), max(map(len, prompts))
         if temperature:
             settings |= {"do_sample": True, "temperature": temperature}
         padded = torch.tensor([[-1] * (length - len(one)) + list(one) for one in prompts], device=device())
@@ -102,7 +102,7 @@ class Answerer:
         rows = self._model.generate(
             padded.clamp(min=0), attention_mask=(padded >= 0).long(), max_new_tokens=room, use_cache=True, **settings
         )
-        texts = self._tokenizer.batch_decode(
+        texts = self.tokenizer.batch_decode(
             rows[:, length:], skip_special_tokens=True, clean_up_tokenization_spaces=False
         )
         return [text.strip() if self.spec.data.chat else text for text in texts]

@@ -14,7 +14,7 @@ from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.local import free_port
 from sentinel_market.errors import ConfigError
 from sentinel_market.wire.http_client import CoordinatorClient
-from tests.cli.test_cli import Cli, up, warp
+from tests.cli.test_cli import Cli, job_file, up, warp
 
 __all__ = ["up"]
 pytestmark = pytest.mark.chain
@@ -28,8 +28,7 @@ def job(up: Cli, tmp_path_factory: pytest.TempPathFactory) -> str:
     up("key", "new", "ann")
     up("faucet", "ann", "--tokens", "3000")
     up("stake", "deposit", "ann", STAKE)
-    file = tmp_path_factory.mktemp("job") / "job.toml"
-    up("job", "init", file)
+    file = job_file(tmp_path_factory.mktemp("job"))
     return str(up.json("job", "post", "ann", file)["job_id"])
 
 
@@ -85,9 +84,7 @@ def test_a_newer_job_that_nobody_can_serve_keeps_nobody_from_this_one(
     up: Cli, job: str, agent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Anybody can post one: here no file was handed in for it."""
-    file = tmp_path / "job.toml"
-    up("job", "init", file)
-    file.write_text(file.read_text().replace("seed = ", f"seed = {AGENTS.index(agent) + 1}"))
+    file = job_file(tmp_path, seed=AGENTS.index(agent) + 1)
     monkeypatch.setattr(CoordinatorClient, "put_spec", lambda _, spec: spec.digest().hex())
     junk = up.json("job", "post", "ann", file)["job_id"]
 

@@ -28,7 +28,9 @@ from sentinel_market.chain.network import load_network
 from sentinel_market.cli.common import EXIT_CODES, plain, table
 from sentinel_market.cli.main import NOUNS, cli
 from sentinel_market.cli.reference import commands, render
+from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.config import SETTINGS
+from sentinel_market.domain.job_spec import template
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Settlement, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
@@ -38,7 +40,6 @@ from sentinel_market.ports import SignedReport
 from sentinel_market.wire.dto import SettlementLeaf, SettlementProposal
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from tests.support.localnet import take_seat
-from tests.support.models import job_file
 
 TOKEN = 10**18
 ROOT = Path(__file__).parents[2]
@@ -207,7 +208,7 @@ def test_job_file(home: Cli, tmp_path: Path) -> None:
     home("job", "init", file)
     assert "exists already" in home("job", "init", file, code=2).output
     home("job", "init", file, "--force")
-    file.write_text(file.read_text().replace("steps = 600", "stepps = 600").replace("num_heads = 4", "num_heads = 5"))
+    file.write_text(file.read_text().replace("steps = 600", "stepps = 600").replace("quorum = 2", "quorum = 5"))
     error = home.json("job", "quote", file, code=2)["error"]
     assert len(error["problems"]) >= 2
     assert "did you mean" in error["message"]
@@ -351,7 +352,7 @@ def test_a_dry_run_says_everything_and_sends_nothing(up: Cli) -> None:
 def test_job(up: Cli, tmp_path: Path) -> None:
     up("key", "new", "sam")
     up("faucet", "sam", "--tokens", "900")
-    file = job_file(up, tmp_path)
+    file = job_file(tmp_path)
     text = file.read_text()
     quote = up.json("job", "quote", file)
     assert quote["enough"]
@@ -439,12 +440,12 @@ def person(up: Cli, name: str) -> str:
     return str(account)
 
 
-def job_file(up: Cli, folder: Path) -> Path:
+def job_file(folder: Path, **settings: Any) -> Path:
+    """As a person writes it: without digests."""
     data, file = folder / "data.txt", folder / "job.toml"
-    data.write_text("the quick brown fox jumps over the lazy dog\n" * 2000)
-    up("job", "init", file)
-    text = file.read_text().replace('kind = "stdlib"', 'kind = "text"').replace('path = ""', f'path = "{data}"')
-    file.write_text(text)
+    data.write_text("".join(f"the quick brown fox jumps over {number} dogs\n" for number in range(200)))
+    given = {"model__name": tiny_model(), "model__method": "full", "data__path": data, "parallelism__stages": 4}
+    file.write_text(template(**given | settings))
     return file
 
 
@@ -476,7 +477,7 @@ def cut_short(up: Cli, account: str, end: str, last: int, *args: object) -> None
 def test_a_job_is_posted_once_though_the_command_was_cut_short(up: Cli, tmp_path: Path, end: str) -> None:
     name = f"pia{ENDS.index(end)}"
     account, jobs = person(up, name), job_count(up)
-    command = ("job", "post", name, job_file(up, tmp_path))
+    command = ("job", "post", name, job_file(tmp_path))
     cut_short(up, account, end, 1, *command)  # it approves first
     assert up.json(*command)["job_id"] == jobs + 1 == job_count(up)
     assert up.json("stake", "show", name)["wallet"] == str(1500 * TOKEN)
@@ -499,7 +500,7 @@ def test_stake_is_deposited_once_though_the_command_was_cut_short(up: Cli, end: 
 
 @pytest.mark.chain
 def test_the_same_command_beside_one_that_still_waits_tells_the_same_job(up: Cli, tmp_path: Path) -> None:
-    command = ("job", "post", "tess", job_file(up, tmp_path), "--json")
+    command = ("job", "post", "tess", job_file(tmp_path), "--json")
     with Mempool(up, person(up, "tess")) as mempool, started(up, *command) as first:
         mempool.hold(1, first)
         with started(up, *command) as second:
@@ -517,19 +518,21 @@ def test_a_job_whose_file_strangers_pushed_out_is_served_all_the_same(
     """They hand in as many as the coordinator keeps, between the file and the transaction that names it."""
     up("key", "new", "fay")
     up("faucet", "fay", "--tokens", "900")
-    up("job", "init", tmp_path / "job.toml")
+    job_file(tmp_path)
     honest = JobMarket.post_job
 
     def flooded(*args: Any) -> Any:
         (index,) = up.home.rglob("index.sqlite3")
         with contextlib.closing(sqlite3.connect(index)) as database, database:
             assert database.execute("DELETE FROM specs").rowcount > 0
+        for blob in (up.home / "blobs-unsigned").iterdir():
+            blob.unlink()
         return honest(*args)
 
     monkeypatch.setattr(JobMarket, "post_job", flooded)
     posted = up.json("job", "post", "fay", tmp_path / "job.toml")
     with CoordinatorClient(load_network(up.home / "network.json").coordinator) as coordinator:
-        assert coordinator.spec(bytes.fromhex(posted["spec_digest"])).digest().hex() == posted["spec_digest"]
+        assert coordinator.get(coordinator.spec(bytes.fromhex(posted["spec_digest"])).data.digest)
     up("job", "cancel", "fay", posted["job_id"])
 
 
@@ -543,18 +546,13 @@ def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> 
         up("faucet", name, "--tokens", tokens)
     for name, tokens in (("wanda", 100), ("wilma", 100), ("vera", 600)):
         up("stake", "deposit", name, tokens)
-    data, file = tmp_path / "data.txt", tmp_path / "job.toml"
-    data.write_text("the quick brown fox jumps over the lazy dog\n" * 2000)
-    file.write_text(
-        job_file(
-            data__kind="text",
-            data__path=str(data),
-            parallelism__stages=1,
-            parallelism__replicas=2,
-            seats__num=1,
-            seats__quorum=1,
-            market__planned_seconds=60,
-        )
+    file = job_file(
+        tmp_path,
+        parallelism__stages=1,
+        parallelism__replicas=2,
+        seats__num=1,
+        seats__quorum=1,
+        market__planned_seconds=60,
     )
     job_id = up.json("job", "post", "sue", file)["job_id"]
     roster = {name: ChainRoster(ChainClient.connect(network, key=store.open_hot(name, "pw"))) for name in given}

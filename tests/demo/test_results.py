@@ -7,14 +7,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from sentinel_market.demo.settings import DemoSettings, job_toml
 
+from sentinel_market.cli.local.crew import Cast
+from sentinel_market.data.prepare import Sample
 from sentinel_market.demo.plan import Hostile
+from sentinel_market.demo.play import exact
 from sentinel_market.demo.results import check, detections
-from sentinel_market.demo.run import Cast, JobRun, verification_share
-from sentinel_market.domain.job_spec import parse_job
+from sentinel_market.demo.run import JobRun, verification_share
+from sentinel_market.domain.job_spec import parse_job, template
 
-SETTINGS = DemoSettings(steps=2, stages=1, replicas=2)
+SPEC = parse_job(template(training__steps=2, training__epoch_steps=2, parallelism__replicas=2))
 
 
 @dataclass
@@ -46,15 +48,9 @@ class FakeChain:
 
 
 def run() -> JobRun:
-    cast = Cast(
-        "submitter",
-        ("worker-0", "worker-1"),
-        ("verifier-0", "verifier-1", "verifier-2"),
-        (Hostile(0, "sign_flip", 0, 1),),
-    )
-    found = JobRun(cast, SETTINGS, parse_job(job_toml(SETTINGS)), 1)
+    cast = Cast.of(workers=2, verifiers=3)
+    found = JobRun(cast, SPEC, 1, dict.fromkeys(cast.verifiers, 5), (Hostile(0, "sign_flip", 0, 1),))
     found.steps = [{"step": 0, "loss": 2.0}, {"step": 1, "loss": 1.0}]
-    found.stake_before = dict.fromkeys(("verifier-0", "verifier-1", "verifier-2"), 5)
     found.stake_after = dict(found.stake_before)
     return found
 
@@ -69,6 +65,10 @@ def summary(**changes: Any) -> dict[str, Any]:
 
 def failed(chain: FakeChain, one: JobRun, data: dict[str, Any]) -> list[str]:
     return [c.text for c in check(chain.market(), one, data) if not c.holds]
+
+
+def test_only_the_very_answer_counts_as_exact() -> None:
+    assert exact([Sample([1], "?", "job 1")] * 4, ["job 1", "job 12", "Job 1", ""]) == 0.25
 
 
 def test_a_true_run_passes() -> None:

@@ -33,6 +33,8 @@ def worker(number: int, *, caught: bool = False) -> dict[str, Any]:
 def summary() -> dict[str, Any]:
     return {
         "seed": 0,
+        "task": {"exact_before": 0.0, "exact_after": 0.9},
+        "result": "runs/1/model",
         "steps": 600,
         "tokens_per_second": 9000.5,
         "verification_share": 0.07,

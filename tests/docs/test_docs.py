@@ -167,19 +167,21 @@ def test_every_job_setting_is_documented() -> None:
         assert f"| `{name}` |" in page
 
 
-def test_the_readme_edits_the_job_file_as_it_says() -> None:
+def test_the_walk_through_edits_the_job_file_as_it_says() -> None:
     """The `sed` line of the walk-through meets the template, and what comes out can be run."""
     (line,) = [
-        line for line in (ROOT / "README.md").read_text(encoding="utf-8").splitlines() if line.startswith("sed ")
+        line
+        for line in (ROOT / "docs" / "by-hand.md").read_text(encoding="utf-8").splitlines()
+        if line.startswith("sed ")
     ]
     text = template()
     edits = re.findall(r"s/([^/]*)/([^/]*)/", line)
-    assert len(edits) == 4
+    assert len(edits) == 5
     for old, new in edits:
         text, count = re.subn(old, new, text, flags=re.MULTILINE)
         assert count == 1, old
     spec = parse_job(text)
-    assert (spec.training.steps, spec.parallelism.stages, spec.parallelism.replicas) == (120, 2, 2)
+    assert (spec.training.steps, spec.parallelism.stages, spec.parallelism.replicas) == (20, 2, 2)
     assert spec.market.planned_seconds == 120
 
 
@@ -193,6 +195,11 @@ def test_every_signed_message_is_in_the_protocol() -> None:
     assert len(typed) >= 13
     for name in typed:
         assert f"| `{name}` |" in page
+
+
+@pytest.mark.parametrize(("page", "most"), [("README.md", 130), ("docs/train.md", 80)])
+def test_the_first_pages_are_short(page: str, most: int) -> None:
+    assert len((ROOT / page).read_text(encoding="utf-8").splitlines()) <= most
 
 
 def test_the_glossary_is_sorted() -> None:
@@ -263,5 +270,5 @@ def coordinator(tmp_path: Path) -> FastAPI:
 
 def test_the_cheat_of_the_walk_through_acts_where_it_gets_its_place() -> None:
     """The last worker gets a slot of the last stage."""
-    [spec] = re.findall(r"worker start w4 --attack (\S+)", (ROOT / "README.md").read_text(encoding="utf-8"))
+    [spec] = re.findall(r"worker start w4 --attack (\S+)", (ROOT / "docs" / "by-hand.md").read_text(encoding="utf-8"))
     assert 1 in get_attack(spec, seed=0, onset=0).stages(2)

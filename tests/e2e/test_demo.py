@@ -1,4 +1,4 @@
-"""The main job with everything real: a chain, a coordinator, 15 processes, money in and out."""
+"""The demo on the tiny model, with all else real: a chain, a coordinator, 9 processes, money in and out."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ from sentinel_market.evidence import replay_bundle
 from tests.support.summary import check_summary
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
-STEPS = 104
+STEPS = 30
 SENTINEL = Path(sys.executable).with_name("sentinel")
 
 
 def start(out: Path, *arguments: str) -> tuple[subprocess.Popen[str], int, int]:
     rpc_port, port = free_port(), free_port()
-    command = [str(SENTINEL), "demo", "--out", str(out), "--rpc-port", str(rpc_port), "--port", str(port), *arguments]
+    command = [str(SENTINEL), "demo", "--offline", "--out", str(out), *arguments]
+    command += ["--rpc-port", str(rpc_port), "--port", str(port)]
     process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
     )
@@ -54,7 +55,7 @@ def alive(out: Path) -> list[str]:
 def until_step_one(process: subprocess.Popen[str]) -> None:
     assert process.stdout is not None
     for line in process.stdout:
-        if "step 1/" in line:
+        if line.startswith("step "):
             return
     pytest.fail("the demo ended before its first step")
 
@@ -78,7 +79,7 @@ def test_every_hostile_worker_is_banned_and_slashed_and_nobody_else(finished: tu
     assert check_summary(summary) == []
     assert summary["steps"] == STEPS
     hostile = [w for w in summary["workers"] if w["attack"]]
-    assert len(hostile) == 3
+    assert len(hostile) == 2
     for worker in summary["workers"]:
         slashed = int(worker["stake_before"]) - int(worker["stake_after"])
         if worker["attack"]:
@@ -99,7 +100,15 @@ def test_the_money_adds_up_to_the_base_unit(finished: tuple[Path, str]) -> None:
     assert job["budget"] == job["paid"] + job["refunded"] + job["fee"]
     drawn = sum(int(p["paid"]) for p in (*summary["workers"], *summary["verifiers"]))
     assert drawn == job["paid"], "everything promised was claimed"
-    assert "everybody took its money out again" in finished[1]
+    assert "everybody took their money out again" in finished[1]
+
+
+def test_the_screen_fits_a_terminal_and_ends_with_the_task(finished: tuple[Path, str]) -> None:
+    directory, printed = finished
+    assert [line for line in printed.splitlines() if len(line) > 80 and str(directory) not in line] == []
+    assert f"step {STEPS}/{STEPS}  loss" in printed, "a checkpoint does not hide the loss of its step"
+    assert "Exact answers to 40 held-out requests: 0 % before" in printed
+    assert json.loads((directory / "summary.json").read_text())["result"] == str(directory / "model")
 
 
 def test_the_files_stand_by_themselves(finished: tuple[Path, str]) -> None:
@@ -110,7 +119,7 @@ def test_the_files_stand_by_themselves(finished: tuple[Path, str]) -> None:
     assert 'href="http' not in report
     assert (directory / "model" / "model.safetensors").stat().st_size > 100_000
     bundles = [p.parent for p in (directory / "evidence").glob("*/manifest.json")]
-    assert len(bundles) >= 3
+    assert len(bundles) >= 2
     for bundle in bundles:
         assert replay_bundle(bundle).verdict.kind.value.upper() == "VIOLATION"
 
@@ -118,7 +127,7 @@ def test_the_files_stand_by_themselves(finished: tuple[Path, str]) -> None:
 def test_nothing_about_the_attack_reaches_the_others(finished: tuple[Path, str]) -> None:
     """Only a hostile worker's own home and log, and the results written at the end, may name its attack."""
     directory = finished[0]
-    names = (b"sign_flip", b"direction=backward", b"--attack")  # "identity" is also a word of the screen
+    names = (b"sign_flip", b"random_value", b"direction=backward", b"--attack")  # the others are common words
     for path in directory.rglob("*"):
         parts = path.relative_to(directory).parts
         if path.is_file() and parts[0] in {"homes", "logs"} and not any(p.startswith("worker-") for p in parts[1:]):
@@ -140,7 +149,7 @@ def test_no_key_is_logged(finished: tuple[Path, str]) -> None:
 def test_ctrl_c_stops_everything_and_a_second_run_can_start_at_once(tmp_path: Path) -> None:
     process, rpc_port, port = start(tmp_path, "--steps", "5000")
     until_step_one(process)
-    assert len(process_ids(tmp_path)) == 15, "12 workers, 3 verifiers; chain and coordinator are known by their ports"
+    assert len(process_ids(tmp_path)) == 9, "6 workers, 3 verifiers; chain and coordinator are known by their ports"
     os.killpg(process.pid, signal.SIGINT)
     process.communicate(timeout=120)
     assert process.returncode == 130

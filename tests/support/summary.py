@@ -72,6 +72,7 @@ _LOSS: Final[Mapping[str, Check]] = {
     "clean": _or_null(_number),
     "unverified": _or_null(_number),
 }
+_TASK: Final[Mapping[str, Check]] = {"exact_before": _share, "exact_after": _share}
 _DETECTION: Final[Mapping[str, Check]] = {
     "median_steps_to_quarantine": _or_null(_number),
     "max_seconds_to_ban": _or_null(_number),
@@ -85,6 +86,8 @@ def _contracts(value: Any) -> bool:
 _CHAIN: Final[Mapping[str, Check]] = {"rpc": _text, "chain_id": _whole, "contracts": _contracts}
 _TOP: Final[Mapping[str, Check]] = {
     "seed": _whole,
+    "task": lambda value: isinstance(value, dict),
+    "result": _text,
     "steps": _whole,
     "tokens_per_second": _number,
     "verification_share": _share,
@@ -100,7 +103,8 @@ _TOP: Final[Mapping[str, Check]] = {
 def check_summary(summary: Mapping[str, Any]) -> list[str]:
     """What is wrong with a summary: missing, unknown or malformed keys, and sums that do not hold."""
     found = _shape(summary, _TOP, "")
-    for key, checks in (("val_loss", _LOSS), ("job", _JOB), ("chain", _CHAIN), ("detection", _DETECTION)):
+    parts = {"val_loss": _LOSS, "job": _JOB, "chain": _CHAIN, "detection": _DETECTION, "task": _TASK}
+    for key, checks in parts.items():
         if isinstance(summary.get(key), dict):
             found += _shape(summary[key], checks, f"{key}.")
     for key, checks in (("workers", _WORKER), ("verifiers", _VERIFIER)):

@@ -10,6 +10,7 @@ import logging
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -27,6 +28,7 @@ class SeatEvents:
 
     def __init__(self, path: Path, coordinator: CoordinatorClient, job_id: int) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
+        self._steps: deque[dict[str, object]] = deque(maxlen=256)
         self._path = path
         self._coordinator = coordinator
         self._job_id = job_id
@@ -79,6 +81,9 @@ class SeatEvents:
 
     def _publish_step(self, data: dict[str, object]) -> None:
         self._quarantines = int(str(data.get("quarantines", self._quarantines)))
+        # A checkpoint is told later than its step, and at the coordinator the newer report replaces the older.
+        data = next((one for one in self._steps if one["step"] == data["step"]), {}) | data
+        self._steps.append(data)
         self._coordinator.post_metrics(
             dto.StepMetrics(
                 job_id=self._job_id,
