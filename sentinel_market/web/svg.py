@@ -90,7 +90,9 @@ def line_chart(
     if not drawn:
         return '<p class="muted">Nothing to draw.</p>'
     everything = [point for _, points in drawn for point in points]
-    axes = _Axes([step for step, _ in everything], [value for _, value in everything], width, height)
+    # Thinning moves the first point of a long run to the right of early marks.
+    steps = [step for step, _ in everything] + [mark.step for mark in marks]
+    axes = _Axes(steps, [value for _, value in everything], width, height)
     parts = [
         f'<svg viewBox="0 0 {width:g} {height:g}" role="img" aria-label="{escape(title)}">',
         f"<title>{escape(title)}</title>",
@@ -103,12 +105,11 @@ def line_chart(
         parts.append(f'<text x="{axes.x(step):.1f}" y="{height - 16}" text-anchor="middle">{_number(step)}</text>')
     parts.append(f'<text x="{width - _RIGHT}" y="{height - 2}" text-anchor="end">step</text>')
     for mark in marks:
-        if axes.first <= mark.step <= axes.last:
-            at = axes.x(mark.step)
-            parts.append(
-                f'<line class="mark" x1="{at:.1f}" x2="{at:.1f}" y1="{_TOP}" y2="{height - _BOTTOM}">'
-                f"<title>{escape(mark.name)}</title></line>"
-            )
+        at = axes.x(mark.step)
+        parts.append(
+            f'<line class="mark" x1="{at:.1f}" x2="{at:.1f}" y1="{_TOP}" y2="{height - _BOTTOM}">'
+            f"<title>{escape(mark.name)}</title></line>"
+        )
     for one, points in drawn:
         parts.append(_line(one, points, axes))
     return "".join(parts) + "</svg>"

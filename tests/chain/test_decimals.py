@@ -12,7 +12,7 @@ from sentinel_market.chain.deployer import read_settings
 from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.network import load_network
-from sentinel_market.domain.amounts import TOKEN_DECIMALS, format_amount, use_decimals
+from sentinel_market.domain.amounts import TOKEN_DECIMALS, use_decimals
 from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Settlement
@@ -110,7 +110,7 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
     money = net.client().escrow.money(job_id)
     assert (money.paid, money.fee) == (sum(amounts.values()), -(-sum(amounts.values()) * 2 // 100))
     assert submitter.cold.token.balance_of(submitter.account) == 400 * unit - money.paid - money.fee
-    assert f"promised {format_amount(money.paid, decimals)}, " in operator("job", "show", job_id).output
+    assert f"promised {money.paid / unit:.2f} tokens" in operator("job", "show", job_id).output
 
 
 def test_amounts_that_a_token_does_not_have_are_named() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from sentinel_market.web.report import Curve, DistanceSeries, ReportExtras, write_report
-from sentinel_market.web.svg import MAX_POINTS, Series, line_chart, thin, ticks
+from sentinel_market.web.svg import MAX_POINTS, Mark, Series, line_chart, thin, ticks
 from tests.demo.test_summary import address, summary
 
 EVIL = "<script>alert(1)</script>\"'&"
@@ -168,7 +168,8 @@ def test_odd_curves(points: list[tuple[float, float]]) -> None:
 def test_long_curves_are_thinned() -> None:
     points = [(float(step), 1.0) for step in range(100_000)]
     assert len(thin(points)) <= MAX_POINTS and thin(points)[-1] == (99_999.0, 1.0)
-    assert len(line_chart([Series(name="x", style="a", points=points)], title="t")) < 20_000
+    text = line_chart([Series(name="x", style="a", points=points)], title="t", marks=[Mark(step=3, name="early")])
+    assert len(text) < 20_000 and "early" in text
 
 
 def test_ticks_are_round_and_inside() -> None:
