@@ -10,7 +10,7 @@ from sentinel_market.cli.common import DEVICE_HELP, App, job_or_fail, verb
 from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError
 
 CHANGED = 6
-"""The exit code."""
+"""Exit code of ``model verify`` for a folder that fails a check."""
 _MAX_LINES = 20
 _group = click.Group()
 _folder = click.argument("folder", type=click.Path(path_type=Path))

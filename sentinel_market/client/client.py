@@ -104,8 +104,8 @@ class Client:
         return self.coordinator.spec(job.spec_digest)
 
     def follow(self, job_id: int, interval: float = 10.0) -> Iterator[Progress]:
-        """The job's progress every ``interval`` seconds, until its last checkpoint is there. It outlasts a network that
-        is away. Fatal where the job ends before, or can never begin. Leaving the loop does not stop the job."""
+        """The job's progress every ``interval`` seconds, until its last checkpoint is there. It keeps trying while the
+        network is down. Fatal if the job ends early or cannot begin. Leaving the loop does not stop the job."""
         spec = self.spec(job_id)
         progress = Progress(steps=spec.training.steps, money_left=spec.market.budget)
         while True:

@@ -71,7 +71,7 @@ def require_runnable(spec: JobSpec) -> None:
 
 
 def completed(spec: JobSpec, coordinator: CoordinatorClient | None = None) -> tuple[JobSpec, bytes]:
-    """A job file with all that is generated but the digest of the weights, and its file of tokens. A file that is
+    """The job with its generated settings (except ``model.digest``), and its file of tokens. A file that is
     complete already keeps its digests; its data is read again only where the ``coordinator`` does not have it."""
     if spec.is_complete and coordinator is not None:
         try:

@@ -37,7 +37,7 @@ _HOUR: Final = 3600
 
 @dataclass(frozen=True)
 class Offer:
-    """A job that can be posted; print it for the whole screen. ``cost`` is expected, in base units. ``seconds`` is an
+    """A job that can be posted; ``str`` gives its summary. ``cost`` is expected, in base units. ``seconds`` is an
     estimate for workers of one CPU core each. ``local``: all of them run on this machine. ``files`` are uploaded with
     the job. ``prepared`` is None for a job that continues another."""
 
@@ -164,7 +164,7 @@ def _offer(
     cores = min(spec.parallelism.num_slots, _cores()) if local else spec.parallelism.num_slots
     seconds = int(found.train_flops / (CORE_FLOPS * cores) + _STEP_SECONDS * spec.training.steps)
     seconds += _START_AND_END_SECONDS
-    # The planned time slows pay down, and the deadline ends a slow job. Among one's own processes neither is of use.
+    # The planned time slows pay down, and the deadline ends a slow job. A local run needs neither.
     pace, patience = (10, 600 * _HOUR) if local else (seconds, _HOUR)
     spec = replace(spec, market=replace(spec.market, planned_seconds=pace, claim_deadline_seconds=patience))
     no_repeats = replace(spec, market=replace(spec.market, reserve_bps=0))

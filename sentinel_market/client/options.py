@@ -17,12 +17,12 @@ from sentinel_market.domain.quote import QuoteParams, quote, stage_flops
 from sentinel_market.errors import ConfigError
 
 FLOPS_A_TOKEN: Final = 10**14
-"""The work that one token of money buys from workers."""
+"""FLOPs that one token of money (not of text) buys from workers."""
 _MICROBATCH_TOKENS: Final = 128
-"""More makes a CPU little faster, and takes memory."""
+"""Text tokens in a microbatch. A larger one needs more memory, and is hardly faster on a CPU."""
 _MICROBATCHES_A_VERIFIER: Final = 3
 _FEWEST_STEPS: Final = 24
-"""With fewer updates a model learns little, so little data gets small microbatches."""
+"""With fewer updates a model learns little, so a small data set gets small microbatches."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,7 @@ from sentinel_market.store import UnitOfWork
 from sentinel_market.wire import dto
 
 MAX_POINTS: Final = 1000
-"""Of each of the two losses."""
+"""Points in the curve of the training loss, and in that of the held-out loss."""
 RECENT_STEPS: Final = 20
 SILENT_STEPS: Final = 5
 """A run seems stopped after a silence of so many usual steps, and of at least ``SILENT_SECONDS``."""

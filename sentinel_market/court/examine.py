@@ -149,9 +149,8 @@ class Examiner:
         strange = [one for one in bundle.microbatches if one >= count]
         if strange or step >= spec.training.steps:
             raise ProtocolError("evidence", f"step {step}, microbatches {strange[:8]} are not in this job")
-        require_base(
-            spec.model
-        )  # here, so that a base that is missing on this machine is never held against a reporter
+        # Before the replay, so that a base that is missing on this machine never counts against a reporter.
+        require_base(spec.model)
         rows = self._data(case.job_id)
         hashes = None if rows is None else rows.hashes(step, *bundle.microbatches)
         return Known.of_job(spec, self.client.network.domain("JobMarket"), signers, hashes)

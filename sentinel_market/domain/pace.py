@@ -9,9 +9,9 @@ from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import stage_flops
 
 SLOWEST_FLOPS: Final = 2 * 10**9
-"""A second: one core that twenty programs share."""
+"""FLOPs per second: one core that twenty programs share."""
 SLOWEST_LINE_BYTES: Final = 2 << 20
-"""A second."""
+"""Bytes per second of the slowest network connection."""
 LEAST_TOKENS: Final = 64
 """A pass with fewer tokens is not faster: it still reads all weights."""
 LONGEST_SECONDS: Final = 1800

@@ -1,6 +1,6 @@
 """The models that a job may name, built by ``transformers`` and ``peft`` without their weights.
 
-A job holds its model's ``config.json`` as one line of text, ``model.architecture``. That is a stranger's word. So only
+A job holds its model's ``config.json`` as one line of text, ``model.architecture``. That text is not trusted. So only
 the families below are built, and only from the settings that their configuration class declares: no other setting can
 make the library fetch code.
 """

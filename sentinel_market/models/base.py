@@ -88,7 +88,7 @@ def base_bytes(model: ModelSection) -> int:
 
 
 def require_base(model: ModelSection) -> None:
-    """See to it that a stranger's model can be computed here; its base is downloaded where it is missing. A folder
+    """Make sure that a stranger's model can be computed here; its base is downloaded where it is missing. A folder
     that a job names is one of the submitter's machine, and is never read. Raises ConfigError, HubUnreachable."""
     require_described(model)
     if not model.digest:

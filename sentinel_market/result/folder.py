@@ -99,7 +99,7 @@ def write_result(
 def _base_here(model: ModelSection, base: Path | None) -> tuple[ModelSection, Path]:
     """The job's model under its name on this machine, and the folder with its tokenizer.
 
-    The name may be a stranger's word. So a folder is used only if it has the job's configuration and weights.
+    The name may come from a stranger. So a folder is used only if it has the job's configuration and weights.
     """
     way = "name a copy of the job's model with --base FOLDER"
     named = replace(model, name=str(base), revision="") if base else model

@@ -89,7 +89,7 @@ def _in_tensors(path: Path, first: int, last: int) -> str:
 
 
 def _unsigned_model(folder: Path, receipt: Receipt) -> Iterator[str]:
-    """What a receipt that was edited along with the files cannot hide."""
+    """Each difference between the model's files and what was signed. An edited receipt cannot hide these."""
     checkpoint = receipt.checkpoint()
     model, hashes = checkpoint.spec.model, checkpoint.signed.new_weights
     if checkpoint.steps != receipt.steps:

@@ -15,7 +15,7 @@ from sentinel_market.errors import Fatal
 _POLL_SECONDS: Final = 0.25
 _SETTLE_SECONDS: Final = 180.0
 _NOTICE_SECONDS: Final = 90.0
-"""Verifiers name a dead one within ten seconds, and a silent one within a good minute."""
+"""Time for the other verifiers to report a failed one: ten seconds if it died, about a minute if it is silent."""
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Cast:
 
     @classmethod
     def of(cls, workers: int, verifiers: int, prefix: str = "") -> Cast:
-        """So many honest ones."""
+        """A cast with these numbers of workers and verifiers, all honest."""
         return cls(
             f"{prefix}submitter",
             tuple(f"{prefix}worker-{number}" for number in range(workers)),
@@ -63,7 +63,7 @@ class Crew:
         self.verifiers = [start("verifier", name) for name in self.cast.verifiers]
 
     def check(self, *, begun: bool) -> None:
-        """Fatal, with their own words, where processes are gone that the job cannot do without."""
+        """Raises Fatal if a process that the job needs has stopped. The message quotes the errors in the logs."""
         if problem := self.market.net.problem():
             raise Fatal(problem)
         gone = [one for one in self.verifiers if one.exit_code]
