@@ -33,6 +33,10 @@ class ConfigError(UserError):
     """A setting or file is missing or wrong."""
 
 
+class DownloadFailed(ConfigError):  # noqa: N818
+    """A job's model or data cannot be fetched now. Who looks for a job passes this one over; who judges tries again."""
+
+
 class JobSpecError(UserError):
     """A job file cannot be run; ``problems`` lists everything found at once."""
 

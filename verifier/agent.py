@@ -35,7 +35,7 @@ from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import ConfigError, Fatal, Recoverable, Rejected, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
-from sentinel_market.models.base import base_bytes, require_base, store_folder
+from sentinel_market.models.base import missing_base_bytes, require_base, store_folder
 from sentinel_market.models.device import use_device
 from sentinel_market.models.jobs import require_trainable, seat_bytes
 from sentinel_market.ports import JobInfo, SeatInfo
@@ -217,7 +217,7 @@ class _Agent:
         require_trainable(spec)
         if roster.held_seat(job_id) is None:
             memory, size = seat_bytes(spec)
-            disk = {self.settings.home: size, store_folder(): size + base_bytes(spec.model)}
+            disk = {self.settings.home: size, store_folder(): size + missing_base_bytes(spec.model)}
             require_ready(roster.client, coordinator, job_id, memory, disk)
         require_base(spec.model)
         return fetch_corpus(spec, coordinator)
@@ -296,13 +296,14 @@ class _Agent:
         announced = self.options.public or f"{self.address[0]}:{self.port}"
         message = Endpoint(job_id, mine.account, announced, int(time.time() * 1000))
         await announce(coordinator, message, context.sign(message).signature)
-        # Again under this seat's signature: the coordinator may forget what others store, and arbitrators need it.
-        await asyncio.to_thread(coordinator.put, place.corpus.to_bytes())
-        for stage, digest in enumerate(spec.start.weights.split()):  # and workers that come late need these
-            if stage in context.my_stages:
-                await asyncio.to_thread(coordinator.put, bytes(place.start[digest]))
         self.say(f"seat {mine.index} listens on {announced}; primary of stages {list(context.my_stages)}")
         try:
+            # Again under this seat's signature, because the coordinator may forget what others store. Arbitrators
+            # need the data, and workers that come late need the first weights.
+            await seat.store(place.corpus.to_bytes(), "the job's data")
+            for stage, digest in enumerate(spec.start.weights.split()):
+                if stage in context.my_stages:
+                    await seat.store(bytes(place.start[digest]), "the checkpoint that the job starts from")
             await self._find_peers(coordinator, context)
             await self._wait_for(
                 "slots",

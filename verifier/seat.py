@@ -342,8 +342,9 @@ class Seat:
         told = self.book[step].record_signatures
         return [told[seat.account].secret if seat.account in told else b"" for seat in self.context.seats]
 
-    async def _store(self, blob: bytes) -> None:
-        """Put a part of a checkpoint where all can read it. A coordinator that is started anew ends no run."""
+    async def store(self, blob: bytes, what: str = "") -> None:
+        """Put a blob where all can read it. A coordinator that is started anew ends no run. Raises Fatal."""
+        what = what or f"the checkpoint of step {self.step}"
         until = time.monotonic() + STORE_SECONDS
         while True:
             try:
@@ -351,17 +352,17 @@ class Seat:
                 return
             except PeerGone as error:
                 if time.monotonic() > until:
-                    raise Fatal(f"the checkpoint of step {self.step} cannot be stored: {error}") from error
+                    raise Fatal(f"{what} cannot be stored: {error}") from error
                 log.warning("step %d: %s; trying again", self.step, error)
             except SentinelError as error:
-                raise Fatal(f"the checkpoint of step {self.step} is not taken: {error}") from error
+                raise Fatal(f"{what} is not taken: {error}") from error
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _reduce(self, state: StepState, reducer: Reducer) -> Update:
         update = await reducer.reduce(state)
         if self.context.ends_epoch(state.step):
             for blob in reducer.checkpoint():
-                await self._store(blob)
+                await self.store(blob)
         state.aggregates[reducer.stage] = update.aggregate
         state.changed()
         await self.peers.broadcast(pb.SeatMessage(aggregate=update.aggregate))
@@ -381,7 +382,7 @@ class Seat:
         built = step_records.build(c, state, dones, previous, self.weights.hashes[state.step], epoch)
         state.quarantines, record = built.quarantines, built.record
         if built.manifest is not None:
-            await self._store(built.manifest)
+            await self.store(built.manifest)
         barred = {slot for slot, nonce in state.quarantines if c.is_present(slot, nonce)}
         for holder, quarantine in state.quarantines.items():
             self.payroll.offences.setdefault(holder, quarantine.offence_step)

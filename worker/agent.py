@@ -25,7 +25,7 @@ from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal, PeerGone, Rejected, SentinelError, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
-from sentinel_market.models.base import base_bytes, require_base, store_folder
+from sentinel_market.models.base import missing_base_bytes, require_base, store_folder
 from sentinel_market.models.device import use_device
 from sentinel_market.models.jobs import frame_shapes, require_trainable, worker_bytes
 from sentinel_market.ports import SeatInfo, SlotInfo
@@ -186,7 +186,7 @@ class _Agent:
         held = roster.held_slots(job_id)
         if not held:
             memory, size = worker_bytes(spec)
-            disk = {self.settings.home: size, store_folder(): base_bytes(spec.model)}
+            disk = {self.settings.home: size, store_folder(): missing_base_bytes(spec.model)}
             require_ready(client, coordinator, job_id, memory, disk)
         require_base(spec.model)
         self._start = fetch_start(spec, coordinator, moments=False)

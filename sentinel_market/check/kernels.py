@@ -334,7 +334,7 @@ def moments_numba(x: Array, y: Array | None, ema: Array | None, directions: Arra
     sliced = 0.0
     if ema is not None:
         sliced = _sliced(x, usual, sampled_rows(x.shape[1], x.shape[0]), directions)
-    if not math.isfinite(total) and math.isfinite(sums[0]) and math.isfinite(sums[7]):  # rare, so slowly
+    if not math.isfinite(total) and math.isfinite(sums[0]) and math.isfinite(sums[5]):  # rare, so slowly
         change_mean = narrow((x.astype(np.float64) - there).mean(axis=(0, 1)))
     return Moments(*sums, sliced, mean, change_mean, lengths)
 

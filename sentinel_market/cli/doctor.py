@@ -95,12 +95,14 @@ def _permissions(keystore: Keystore) -> Check:
 
 
 def _job(app: App, client: ChainClient, job_id: int) -> Iterator[Check]:
+    from sentinel_market.models.base import missing_base_bytes, store_folder
     from sentinel_market.models.jobs import seat_bytes, worker_bytes
 
     job = job_or_fail(app, job_id)
     spec = app.coordinator.spec(job.spec_digest)
     for role, (memory, disk) in (("worker", worker_bytes(spec)), ("verifier", seat_bytes(spec))):
-        for check in job_checks(job, client.now(), memory, {app.settings.home: disk}):
+        folders = {app.settings.home: disk, store_folder(): disk + missing_base_bytes(spec.model)}
+        for check in job_checks(job, client.now(), memory, folders):
             yield replace(check, name=f"{check.name}, as a {role}")
 
 

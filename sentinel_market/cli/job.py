@@ -142,6 +142,7 @@ def post(app: App, name: str, path: Path) -> None:
     """Check a job file, price it, upload its data, pay its budget into the escrow and post it."""
     from sentinel_market.chain.job_market import JobTerms
     from sentinel_market.client.draft import completed, post_job, spec_uri, with_base
+    from sentinel_market.data.job_start import fetch_start
     from sentinel_market.domain.quote import check_budget
 
     app.keystore.get(name)
@@ -157,7 +158,8 @@ def post(app: App, name: str, path: Path) -> None:
     if app.dry_run:
         client.market.post_job(terms, uri)
         return
-    job_id, transaction = post_job(client, app.coordinator, spec, [data], app.note)
+    start = map(bytes, fetch_start(spec, app.coordinator).values())
+    job_id, transaction = post_job(client, app.coordinator, spec, [data, *start], app.note)
     posted = client.market.job(job_id)  # perhaps by an earlier try, with the deadlines of then
     app.emit(
         {

@@ -52,14 +52,14 @@ def pull(app: App, job_id: int, folder: Path, merge: bool, base: Path | None) ->
 def generate(app: App, folder: Path, prompt: str, max_tokens: int, temperature: float | None, device: str) -> None:
     """Ask a trained model. One that learned from chats answers the prompt; one that learned from texts continues it."""
     from sentinel_market.models.device import use_device
-    from sentinel_market.result.answers import Answerer
+    from sentinel_market.result.answers import TextGenerator
 
     use_device(device)
-    answerer = Answerer.of_result(folder)
-    chat = answerer.spec.data.chat
+    generator = TextGenerator.of_result(folder)
+    chat = generator.spec.data.chat
     if temperature is None:
         temperature = 0.0 if chat else 0.7  # a greedy text soon repeats itself
-    (answer,) = answerer.answers([answerer.prompt(prompt)], max_tokens, temperature)
+    (answer,) = generator.answers([generator.prompt(prompt)], max_tokens, temperature)
     app.emit({"prompt": prompt, "answer": answer}, _printable(answer if chat else prompt + answer))
 
 

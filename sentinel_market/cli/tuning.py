@@ -31,7 +31,7 @@ from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import ConfigError, Fatal, SentinelError
 from sentinel_market.models.architecture import max_seq_len
 from sentinel_market.models.base import HubUnreachable, look_up
-from sentinel_market.result.answers import Answerer, load_tokenizer
+from sentinel_market.result.answers import TextGenerator, load_tokenizer
 from sentinel_market.result.checkpoint import published_steps
 from sentinel_market.result.folder import require_free
 from sentinel_market.result.receipt import Receipt
@@ -52,7 +52,7 @@ class Trained:
 
     def after(self) -> list[str]:
         """What the model in the folder answers."""
-        return _answers(Answerer.of_result(self.folder), self.samples) if self.samples else []
+        return _answers(TextGenerator.of_result(self.folder), self.samples) if self.samples else []
 
 
 def say(app: App, text: str = "") -> None:
@@ -224,10 +224,10 @@ def _before(spec: JobSpec, offer: Offer, count: int) -> tuple[list[Sample], list
     samples = [one for one in held_out if len(one.prompt_tokens) < max_seq_len(spec.model)][:count]
     if not samples:
         return [], []
-    return samples, _answers(Answerer.of_base(spec, load_tokenizer(look_up(spec.model)[1])), samples)
+    return samples, _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), samples)
 
 
-def _answers(model: Answerer, samples: Sequence[Sample]) -> list[str]:
+def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
     """With room for the true answers and their end, up to 64 tokens: an untrained model would go on and on."""
     longest = max(len(model.tokenizer.encode(one.answer)) for one in samples)
     return model.answers([one.prompt_tokens for one in samples], min(64, longest + 4))

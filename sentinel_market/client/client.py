@@ -131,8 +131,7 @@ class Client:
         since = max(known.saved, step - min(2 * training.epoch_steps, 1000))
         for one in self.coordinator.metrics(job_id, since).steps:
             if one.loss is not None and one.tokens_per_second:
-                tokens = training.microbatches * training.microbatch_size * spec.model.seq_len
-                left = (training.steps - one.step - 1) * tokens / one.tokens_per_second
+                left = (training.steps - one.step - 1) * spec.step_tokens / one.tokens_per_second
                 known = replace(known, step=one.step + 1, loss=one.loss, seconds_left=left)
             if one.record:
                 known = replace(known, saved=one.step + 1, held_out_loss=one.validation_loss)
@@ -144,6 +143,9 @@ class Client:
                 raise Fatal(problem)
             notes.append(f"Waiting for {job.num_slots} workers and {job.num_seats} verifiers to begin.")
         elif view.status.kind == "silent":
-            notes.append(f"No step has followed step {step} for unusually long.")
+            notes.append(
+                f"No step has followed step {step} for unusually long. Check the network with `sentinel doctor`, "
+                f"or end the job with `sentinel job close NAME {job_id}`."
+            )
         earned = known.step * training.microbatches * (spec.market.price_per_microbatch + spec.market.relay_price)
         return replace(known, money_left=job.budget - max(earned, int(view.money.promised)), notes=tuple(notes))

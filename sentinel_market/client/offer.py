@@ -51,8 +51,7 @@ class Offer:
     @property
     def tokens(self) -> int:
         """Positions of text that are computed over the whole job, padding included."""
-        training = self.spec.training
-        return training.steps * training.microbatches * training.microbatch_size * self.spec.model.seq_len
+        return self.spec.training.steps * self.spec.step_tokens
 
     def __str__(self) -> str:
         return "\n".join(
@@ -80,7 +79,7 @@ class Offer:
                 "The embedding stays frozen: it is tied to the output, which is in another stage." * frozen,
                 "A folder is not uploaded: each worker and verifier needs a copy (`sentinel model add`)." * by_hand,
             ],
-            "Data": [*data, "Workers and verifiers can read your data."],
+            "Data": [*data, "Workers, verifiers and all others on the network can read your data."],
             "Training": [f"{length}."],
             "Workers": [
                 f"{shape.num_slots} (stages: {shape.stages}, replicas: {shape.replicas}), "

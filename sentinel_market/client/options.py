@@ -16,7 +16,7 @@ from sentinel_market.domain.pay_math import ceil_div
 from sentinel_market.domain.quote import QuoteParams, quote, stage_flops
 from sentinel_market.errors import ConfigError
 
-FLOPS_A_TOKEN: Final = 10**14
+FLOPS_FOR_A_UNIT_OF_MONEY: Final = 10**14
 """FLOPs that one token of money (not of text) buys from workers."""
 _MICROBATCH_TOKENS: Final = 128
 """Text tokens in a microbatch. A larger one needs more memory, and is hardly faster on a CPU."""
@@ -113,7 +113,7 @@ def with_prices(spec: JobSpec) -> JobSpec:
     stages = spec.parallelism.stages
     flops = 3 * spec.training.microbatch_size * sum(stage_flops(spec.model, stages))
     # However small the model, a microbatch has to be signed and sent.
-    price = ceil_div(max(flops, 10**10) * parse_amount("1"), FLOPS_A_TOKEN)
+    price = ceil_div(max(flops, 10**10) * parse_amount("1"), FLOPS_FOR_A_UNIT_OF_MONEY)
     market = replace(spec.market, price_per_microbatch=price, relay_price=price // 5, audit_price=price // stages)
     return replace(spec, market=market)
 

@@ -13,7 +13,7 @@ from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.examine import Examiner
 from sentinel_market.court.examined import UNSERVED, UPHELD
 from sentinel_market.domain.amounts import show_amount
-from sentinel_market.errors import Recoverable, Rejected
+from sentinel_market.errors import DownloadFailed, Recoverable, Rejected
 from sentinel_market.ports import SlotInfo
 from sentinel_market.waiting import until
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
@@ -119,7 +119,7 @@ class Appeals:
             if found.ruling != UNSERVED:
                 return found.ruling == UPHELD, found.reason
             missing = found.reason
-        except (Recoverable, Refused) as error:
+        except (Recoverable, Refused, DownloadFailed) as error:
             missing = f"the evidence cannot be fetched: {error}"
             if self._told.get(case.case_id) != missing:
                 self._told[case.case_id] = missing

@@ -15,7 +15,7 @@ from sentinel_market.chain.signing import HotKey
 from sentinel_market.court.examine import Dispute, Examiner, find_dispute
 from sentinel_market.court.examined import UNSERVED, Examined
 from sentinel_market.court.panel import Committee
-from sentinel_market.errors import ConfigError, PeerGone, Rejected, SentinelError
+from sentinel_market.errors import ConfigError, DownloadFailed, PeerGone, Rejected, SentinelError
 from sentinel_market.waiting import MENDED_LATER
 from sentinel_market.wire import dto
 from sentinel_market.wire.http_client import CoordinatorClient
@@ -79,7 +79,7 @@ class Arbitrator:
                 continue
             try:
                 self._advance(find_dispute(self.client, case_id), say)
-            except MENDED_LATER as error:
+            except (*MENDED_LATER, DownloadFailed) as error:
                 # Said once, and not again for every second of days.
                 waits = "".join(char for char in str(error) if not char.isdigit())
                 if self._waits.get(case_id) != waits:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.errors import ConfigError, PeerGone
+from sentinel_market.errors import ConfigError, DownloadFailed, PeerGone
 from sentinel_market.ports import BlobStore
 
 
@@ -17,11 +17,11 @@ def with_data(spec: JobSpec, corpus: Corpus) -> JobSpec:
 
 
 def fetch_corpus(spec: JobSpec, blobs: BlobStore) -> Corpus:
-    """The job's data from the coordinator. ConfigError where it is not served, or does not fit the job."""
+    """The job's data from the coordinator. DownloadFailed where it is not served, ConfigError where it does not fit."""
     try:
         data = blobs.get(spec.data.digest)
     except PeerGone as error:
-        raise ConfigError(f"the job's data cannot be fetched ({error}); try again, or choose another job") from None
+        raise DownloadFailed(f"the job's data cannot be fetched ({error}); try again, or choose another job") from None
     return read_corpus(spec, data)
 
 

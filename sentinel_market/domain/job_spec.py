@@ -100,6 +100,11 @@ class JobSpec:
         m = self.model
         return all((m.seq_len, m.dim, m.num_layers, m.vocab_size, m.layer_weights, self.data.digest))
 
+    @property
+    def step_tokens(self) -> int:
+        """Positions of text that one step computes, padding included."""
+        return self.training.microbatches * self.training.microbatch_size * self.model.seq_len
+
     def checked(self) -> JobSpec:
         """A complete spec that was changed by code, as the other parties will read it. Raises JobSpecError."""
         return self.from_canonical(self.canonical_json())

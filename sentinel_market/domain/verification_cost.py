@@ -51,12 +51,12 @@ def seat_share(spec: JobSpec) -> float:
 
 def worker_needs(spec: JobSpec, tflops: int) -> WorkerNeeds:
     """Of a worker at the stage with the most FLOPs, which sets the pace of all."""
-    model, stages, training = spec.model, spec.parallelism.stages, spec.training
+    model, stages = spec.model, spec.parallelism.stages
     heaviest = max(stage_flops(model, stages))
     tokens = tflops * 1e12 * model.seq_len / (3 * heaviest)
     activations = TENSORS_A_TOKEN * FLOAT_BYTES * (model.dim if stages > 1 else 1) * tokens
     # Once a step its gradient goes out and the new weights come in; it computes its part of the step's tokens.
-    own_tokens = training.microbatches * training.microbatch_size * model.seq_len / spec.parallelism.replicas
+    own_tokens = spec.step_tokens / spec.parallelism.replicas
     updates = 2 * FLOAT_BYTES * model.trained_in_stage(stages) * tokens / own_tokens
     return WorkerNeeds(
         tflops=tflops,

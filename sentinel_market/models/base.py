@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from sentinel_market.domain.job_settings import ModelSection
-from sentinel_market.errors import ConfigError
+from sentinel_market.errors import ConfigError, DownloadFailed
 from sentinel_market.models.architecture import described, require_described, skeleton
 from sentinel_market.models.layout import spec_of
 
@@ -34,7 +34,7 @@ _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 _TENSOR_NAME: Final = re.compile(r"\w[\w.]{0,200}", re.ASCII)
 
 
-class HubUnreachable(ConfigError):  # noqa: N818
+class HubUnreachable(DownloadFailed):
     """The model hub does not answer, and the model is not in its cache here."""
 
 
@@ -80,7 +80,7 @@ def with_weights(model: ModelSection) -> ModelSection:
 # ---- for everybody who computes
 
 
-def base_bytes(model: ModelSection) -> int:
+def missing_base_bytes(model: ModelSection) -> int:
     """Bytes of disk that the base still needs on this machine: the download, and the fp32 copy."""
     if not model.digest or (store_folder() / model.digest).is_dir():
         return 0
@@ -95,7 +95,7 @@ def require_base(model: ModelSection) -> None:
         if model.method != "full":
             raise ConfigError(f"{model.name} has no weights to adapt; to train it from random weights, use method full")
         return
-    if base_bytes(model):
+    if missing_base_bytes(model):
         if not model.revision:
             raise ConfigError(
                 f"the model {Path(model.name).name} (digest {model.digest[:16]}) is a folder of the job's submitter; "
@@ -205,7 +205,7 @@ def _download(model: ModelSection, *patterns: str) -> Path:
     if not _HUB_NAME.fullmatch(model.name):
         raise unknown
     try:
-        takes_long = _WEIGHTS in patterns and (not model.digest or base_bytes(model))
+        takes_long = _WEIGHTS in patterns and (not model.digest or missing_base_bytes(model))
         with nullcontext() if takes_long else disable_progress_bars():
             found = snapshot_download(
                 model.name, revision=model.revision or None, allow_patterns=list(patterns), ignore_patterns=["*/*"]

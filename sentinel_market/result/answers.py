@@ -50,7 +50,7 @@ def generation_config(spec: JobSpec, tokenizer: PreTrainedTokenizerBase) -> dict
     return {"do_sample": False, "eos_token_id": ends, "pad_token_id": encoder.end}
 
 
-class Answerer:
+class TextGenerator:
     """A whole model with its tokenizer. ``flat``: its trained weights [N], as one stage."""
 
     def __init__(self, spec: JobSpec, tokenizer: PreTrainedTokenizerBase, flat: torch.Tensor) -> None:
@@ -59,13 +59,13 @@ class Answerer:
         self._model = build_stages(spec.model, [flat])[0].model
 
     @classmethod
-    def of_base(cls, spec: JobSpec, tokenizer: PreTrainedTokenizerBase) -> Answerer:
+    def of_base(cls, spec: JobSpec, tokenizer: PreTrainedTokenizerBase) -> TextGenerator:
         """The model before any training. Raises ConfigError."""
         require_base(spec.model)
         return cls(spec, tokenizer, init_flat(spec.model, 0, 1, spec.seed))
 
     @classmethod
-    def of_result(cls, folder: Path) -> Answerer:
+    def of_result(cls, folder: Path) -> TextGenerator:
         """The model in a result's folder. An adapter's base is downloaded where it is missing. Raises UserError."""
         receipt = read_receipt(folder)
         spec = receipt.spec

@@ -22,7 +22,7 @@ from sentinel_market.result.answers import generation_config, load_tokenizer
 from sentinel_market.result.card import model_card
 from sentinel_market.result.checkpoint import Checkpoint
 from sentinel_market.result.receipt import RECEIPT, Figures, File, Receipt, code_in_use, files_in, read_receipt
-from sentinel_market.result.weights import trained_tensors, write_adapter, write_json, write_whole
+from sentinel_market.result.weights import trained_tensors, write_adapter, write_full_model, write_json
 from sentinel_market.wire.tensors import decode
 
 MERGED_ADAPTER: Final = "adapter"
@@ -83,7 +83,7 @@ def write_result(
             if model.method == "lora":
                 write_adapter(part / MERGED_ADAPTER if merge else part, model, trained)
             if merge or model.method == "full":
-                write_whole(part, spec.model, trained)
+                write_full_model(part, spec.model, trained)
             tokenizer.save_pretrained(part)
             write_json(part / "generation_config.json", generation_config(spec, tokenizer))
             (part / "README.md").write_text(model_card(receipt), encoding="utf-8")

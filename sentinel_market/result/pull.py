@@ -26,9 +26,8 @@ def pull(
     steps = [one for one in published_steps(coordinator, job_id) if one.step < checkpoint.steps]
     losses = [one.loss for one in steps if one.loss is not None]
     workers = coordinator.workers(job_id)
-    training = checkpoint.spec.training
     figures = Figures(
-        tokens=checkpoint.steps * training.microbatches * training.microbatch_size * checkpoint.spec.model.seq_len,
+        tokens=checkpoint.steps * checkpoint.spec.step_tokens,
         first_loss=losses[0] if losses else None,
         last_loss=losses[-1] if losses else None,
         held_out_loss=steps[-1].validation_loss if steps else None,

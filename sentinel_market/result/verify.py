@@ -39,7 +39,7 @@ def changes(folder: Path) -> list[str]:
     if receipt.merged or (model.method == "full" and spec_of(model, 0, stages, table_names(model)[0]) is None):
         require_base(model)
     try:
-        return list(_unsigned_model(folder, receipt))
+        return list(_differences_from_signed(folder, receipt))
     except UserError as error:
         return [str(error)]
 
@@ -88,7 +88,7 @@ def _in_tensors(path: Path, first: int, last: int) -> str:
     return f", in {' to '.join(names[:1] + names[1:][-1:])}" if names else ""
 
 
-def _unsigned_model(folder: Path, receipt: Receipt) -> Iterator[str]:
+def _differences_from_signed(folder: Path, receipt: Receipt) -> Iterator[str]:
     """Each difference between the model's files and what was signed. An edited receipt cannot hide these."""
     checkpoint = receipt.checkpoint()
     model, hashes = checkpoint.spec.model, checkpoint.signed.new_weights

@@ -92,7 +92,7 @@ def write_adapter(folder: Path, model: ModelSection, trained: dict[str, Tensor])
     write_json(folder / ADAPTER_CONFIG, adapter_config(model))
 
 
-def write_whole(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
+def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
     """One file, or several with an index."""
     places: dict[str, str] = {}
     shard: dict[str, Tensor] = {}

@@ -126,7 +126,7 @@ def test_every_format_gives_the_same_examples(name: str) -> None:
     assert documents(prepared) == expected(PAIRS)
     assert prepared.report.lines() == [
         "Read 3 documents from 1 file.",
-        "Training reads 18 tokens in 2 sequences of 16.",
+        "Training reads 18 text tokens in 2 sequences of 16.",
         "The model learns to write 10 of these tokens (55 %).",
         "Held out 9 more tokens to measure the result.",
     ]

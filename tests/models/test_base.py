@@ -16,7 +16,7 @@ import torch
 from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.architecture import skeleton
-from sentinel_market.models.base import add_base, base_bytes, require_base, store_folder
+from sentinel_market.models.base import add_base, missing_base_bytes, require_base, store_folder
 from sentinel_market.models.evaluate import evaluate
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.jobs import require_trainable
@@ -47,12 +47,12 @@ def test_shards_give_the_same_weights(folder, tmp_path):
 def test_a_strangers_folder_is_not_read_until_it_is_added(folder):
     model = model_of(folder)
     shutil.rmtree(store_folder())
-    assert base_bytes(model) > (folder / "model.safetensors").stat().st_size
+    assert missing_base_bytes(model) > (folder / "model.safetensors").stat().st_size
     with pytest.raises(ConfigError, match="get a copy and run `sentinel model add FOLDER`"):
         require_base(model)
     add_base(folder)
     require_base(model)
-    assert base_bytes(model) == 0
+    assert missing_base_bytes(model) == 0
 
 
 def test_weights_of_another_digest_are_not_kept(folder):

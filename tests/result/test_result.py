@@ -26,7 +26,7 @@ from sentinel_market.errors import ChainMismatch, ConfigError
 from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.init import init_flat
 from sentinel_market.result import weights
-from sentinel_market.result.answers import Answerer
+from sentinel_market.result.answers import TextGenerator
 from sentinel_market.result.checkpoint import Checkpoint
 from sentinel_market.result.folder import write_result
 from sentinel_market.result.receipt import RECEIPT, Figures, File, files_in, read_receipt
@@ -129,18 +129,18 @@ def test_it_loads_without_this_package_as_its_card_says(results: dict[str, Made]
         assert len(logits) == (2 if kind in ("adapter", "gpt-2") else 1)
         for one in logits:
             torch.testing.assert_close(one, made.logits(list(range(16))), rtol=0, atol=1e-5)
-        ours = Answerer.of_result(made.folder)
+        ours = TextGenerator.of_result(made.folder)
         assert ours.answers([ours.prompt("hi")]) == [answer.strip()], kind
 
 
 @pytest.mark.parametrize("kind", ["adapter", "gpt-2"])
 def test_a_batch_answers_as_single_prompts_do(results: dict[str, Made], kind: str) -> None:
-    after = Answerer.of_result(results[kind].folder)
+    after = TextGenerator.of_result(results[kind].folder)
     prompts = [after.prompt(text) for text in ("a", "a much longer question")]
     assert byte_tokenizer().decode(prompts[0]) == "<|system|>Be\nbrief<|end|><|user|>a<|end|><|assistant|>"
     answers = after.answers(prompts, 8)
     assert answers == [after.answers([one], 8)[0] for one in prompts]
-    assert answers != Answerer.of_base(after.spec, byte_tokenizer()).answers(prompts, 8)
+    assert answers != TextGenerator.of_base(after.spec, byte_tokenizer()).answers(prompts, 8)
     with pytest.raises(ConfigError, match="has 128 tokens; give one of 1 to 127"):
         after.answers([[1] * 128])
 
@@ -266,7 +266,7 @@ def test_the_commands(folder: Path, tmp_path: Path) -> None:
         assert result.exit_code == code, result.output
         return result.output
 
-    ours = Answerer.of_result(folder)
+    ours = TextGenerator.of_result(folder)
     assert "sentinel model add" in run("generate", folder, "hi", code=2)
     assert ours.spec.model.digest[:16] in run("model", "add", ours.spec.model.name)
     answer = json.loads(run("generate", folder, "hi", "--max-tokens", 5, "--json"))["answer"]

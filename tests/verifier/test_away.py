@@ -50,15 +50,15 @@ def test_a_checkpoint_waits_for_the_coordinator(tmp_path: Path, monkeypatch: pyt
         async with OneSeat(tmp_path) as one:
             blobs = Flaky([AWAY, AWAY])
             one.seat.outside = cast(Any, SimpleNamespace(blobs=blobs))
-            await one.seat._store(b"weights")
+            await one.seat.store(b"weights")
             assert b"weights" in blobs.blobs.values()
             blobs.errors = [Refused(507, "full", "no room")]
             with pytest.raises(Fatal, match="no room"):
-                await one.seat._store(b"more")
+                await one.seat.store(b"more")
             monkeypatch.setattr(seat_module, "STORE_SECONDS", -1.0)
             blobs.errors = [AWAY]
             with pytest.raises(Fatal, match="does not answer"):
-                await one.seat._store(b"more")
+                await one.seat.store(b"more")
 
     asyncio.run(story())
 

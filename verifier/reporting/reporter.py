@@ -145,7 +145,7 @@ class Reporter:
         if self.context.me != assignment.lead_of(self.context.live):
             return
         training = self.context.spec.training
-        self._tokens += training.microbatches * training.microbatch_size * self.context.spec.model.seq_len
+        self._tokens += self.context.spec.step_tokens
         seconds = time.monotonic() - self._began
         self._events.step(
             {
