@@ -37,7 +37,8 @@ class Report:
         share = 100 * self.trained_tokens // self.tokens
         sentences = [
             f"Read {_count(self.documents, 'document')} from {_count(self.files, 'file')}.",
-            f"Training reads {_count(self.tokens, 'text token')} in {_count(self.sequences, 'sequence')} of {self.seq_len}.",
+            f"Training reads {_count(self.tokens, 'text token')} "
+            f"in {_count(self.sequences, 'sequence')} of {self.seq_len}.",
             f"The model learns to write {self.trained_tokens:,} of these tokens ({share} %).",
             f"Held out {_count(self.held_out_tokens, 'more token')} to measure the result.",
             *(f"Dropped {_count(n, 'document')}: {reason}." for reason, n in Counter(self.dropped).most_common()),

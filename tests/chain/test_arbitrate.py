@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.arbitrator import Arbitrator
 from sentinel_market.court.panel import Committee
 from sentinel_market.evidence import publish
+from sentinel_market.models.base import HubUnreachable
 from sentinel_market.wire.http_client import CoordinatorClient
 from tests.chain.test_case_verbs import Home
 from tests.support.localnet import TOKEN, Actor, LocalNet
@@ -86,6 +88,12 @@ def test_a_framed_worker_appeals_by_itself_and_wins(
         assert waiting.is_alive(), said
         stopping.wait(0.1)
     assert "4.00 tokens (2.00 tokens of it the arbitrators' fee)" in said[0]
+
+    member, told = Arbitrator(members[0].hot, members[0].hot_key, coordinator), list[str]()
+    with mock.patch("sentinel_market.court.examine.require_base", side_effect=HubUnreachable("no hub")) as download:
+        member.look(told.append)
+        member.look(told.append)
+    assert download.call_count == 2 and len(told) == 1, "a download that failed is told once, and tried again"
 
     first = home.json("arbitrate", "member-1", short)
     assert (first["ruling"], first["ruled"]) == ("overturned", None)
