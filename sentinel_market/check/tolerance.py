@@ -15,7 +15,7 @@ from sentinel_market.errors import ConfigError
 _MAX_ERROR = 10**15
 ROUNDING = 100
 """How many times further than the fp32 recompute an honest one may lie from the precise result, on a machine that adds
-in another order. On frames of real data that is below every tolerance."""
+in another order."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,7 +148,7 @@ def compare_sum(
     """The same for a sum of gradients [N], held to the limit of sketches. ``lengths``: the norms of its parts, added.
     Where the parts cancel, the sum may be as wrong as they may: the error counts against whatever is larger, the
     reference's norm or the parts' norms times ``relative_e6 / sketch_e6``. ``rounded`` as for ``compare``."""
-    scale = max(float(reference.double().square().sum().sqrt()), lengths * tolerance.relative_e6 / tolerance.sketch_e6)
+    scale = max(_norms(reference, reference)[0], lengths * tolerance.relative_e6 / tolerance.sketch_e6)
 
     def error_of(one: torch.Tensor) -> float:
         if one.shape != reference.shape or not math.isfinite(lengths) or not math.isfinite(scale):

@@ -60,7 +60,7 @@ def write_model(folder: Path, family: str = "llama-3.2", **saving: Any) -> Path:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     torch.manual_seed(0)
-    whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**json.loads(json.dumps(CONFIGS[family]))))
+    whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**json.loads(json.dumps(CONFIGS[family]))))  # type: ignore[no-untyped-call]
     for one in whole.parameters():
         one.data += 0.1 * torch.randn_like(one)
     whole.save_pretrained(folder, **saving)
