@@ -99,7 +99,9 @@ def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained
         # One verifier measures the held-out loss alone: on a tenth of what all workers read since the last time.
         validation_sequences=min(64, max(8, every * microbatches * size // 10)),
     )
-    return replace(spec, training=training)
+    # Audits are ten times as frequent at first. That must not fill a short job.
+    warmup = min(spec.verification.warmup_steps, max(2, steps // 8))
+    return replace(spec, training=training, verification=replace(spec.verification, warmup_steps=warmup))
 
 
 def checkpoint_steps(model: ModelSection, steps: int) -> int:

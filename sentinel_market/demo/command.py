@@ -10,6 +10,7 @@ import click
 from sentinel_market.cli.common import App, verb
 from sentinel_market.cli.local.processes import Nursery, run_folder
 from sentinel_market.errors import UserError
+from sentinel_market.machine import require_free_port
 
 EXAMPLE = """
 sentinel demo
@@ -46,6 +47,9 @@ def demo(
     """
     if compare and honest:
         raise UserError("--compare runs with and without attackers; leave --honest out")
+    # Before the fork server starts: it cannot be stopped while it loads.
+    require_free_port("127.0.0.1", rpc_port, "the local chain", "--rpc-port")
+    require_free_port("127.0.0.1", port, "the coordinator", "--port")
     with run_folder(out) as folder:
         app.note("Starting a network on this machine ...")
         nursery = Nursery()  # it loads its libraries while this process loads the same

@@ -21,7 +21,7 @@ from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.keys.keystore import Identity, Keystore
 from sentinel_market.wire.http_client import CoordinatorClient
 
-if TYPE_CHECKING:  # it loads torch, and a port in use is told before that
+if TYPE_CHECKING:  # it loads torch, which the network does not need to start
     from sentinel_market.client import Client
 
 PASSWORD: Final = "demo"

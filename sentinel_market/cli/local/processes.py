@@ -24,17 +24,25 @@ _PR_SET_PDEATHSIG = 1
 
 @contextlib.contextmanager
 def run_folder(parent: Path) -> Iterator[Path]:
-    """A new folder for one run. While it lasts, SIGTERM does as Ctrl-C: children stopped, ports free."""
+    """A new folder for one run. While it lasts, SIGTERM and a closed terminal do as Ctrl-C."""
     folder = parent / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
     try:
         folder.mkdir(parents=True, mode=0o700)
     except OSError as error:
         raise UserError(f"cannot write to {folder}: {error.strerror}; choose another folder") from None
     previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if (hangup := signal.getsignal(signal.SIGHUP)) != signal.SIG_IGN:  # under nohup the run goes on
+        signal.signal(signal.SIGHUP, _hang_up)
     try:
         yield folder
     finally:
         signal.signal(signal.SIGTERM, previous)
+        signal.signal(signal.SIGHUP, hangup)
+
+
+def _hang_up(*_: object) -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # it comes twice: from the shell and from the system
+    raise KeyboardInterrupt
 
 
 @dataclass
