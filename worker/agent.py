@@ -109,6 +109,7 @@ class _Agent:
         self.worker: Worker | None = None
         self.endpoints: dict[str, str] = {}
         self._looked = 0.0
+        self._downloading = False
         self._start: StartBlobs = {}
 
     def run(self) -> int:
@@ -148,6 +149,8 @@ class _Agent:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         del frame
         self.stopping.set()
+        if self._downloading:  # that can take an hour, and does not look at the flag
+            raise KeyboardInterrupt
         if self.worker is not None:
             self.worker.stop(signal.Signals(number).name)
 
@@ -188,8 +191,12 @@ class _Agent:
             memory, size = worker_bytes(spec)
             disk = {self.settings.home: size, store_folder(): missing_base_bytes(spec.model)}
             require_ready(client, coordinator, job_id, memory, disk)
-        require_base(spec.model)
-        self._start = fetch_start(spec, coordinator, moments=False)
+        self._downloading = True
+        try:
+            require_base(spec.model)
+            self._start = fetch_start(spec, coordinator, moments=False)
+        finally:
+            self._downloading = False
         if held:
             slot = held[0]
             self.say(f"rejoining job {job_id}: slot {slot.slot}, nonce {slot.nonce}")

@@ -82,7 +82,7 @@ def verify(app: App, folder: Path, chain: bool) -> int:
     except (ConfigError, ChainMismatch, ChainUnavailable):
         doubt = "no network can be reached"
     lines = [
-        f"All {len(receipt.files)} files match the receipt.",
+        f"All {len(receipt.files)} files match the receipt. Nobody signs the tokenizer or the README.",
         f"The weights match the signed record of job {receipt.job_id} after {receipt.steps} steps.",
         f"NOT CHECKED: who signed that record, because {doubt}.\n"
         "If the folder is from somebody else, join its network and run this again."

@@ -7,7 +7,7 @@ import shlex
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -28,7 +28,7 @@ from sentinel_market.data.prepare import Sample
 from sentinel_market.domain.amounts import show_amount
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import QuoteParams
-from sentinel_market.errors import ConfigError, Fatal, SentinelError
+from sentinel_market.errors import ConfigError, SentinelError
 from sentinel_market.models.architecture import max_seq_len
 from sentinel_market.models.base import HubUnreachable, look_up
 from sentinel_market.result.answers import TextGenerator, load_tokenizer
@@ -57,7 +57,8 @@ class Trained:
 
 def say(app: App, text: str = "") -> None:
     """With --json the standard output is kept for the result."""
-    click.echo(text, err=app.as_json)
+    with suppress(OSError):  # a closed terminal or pipe must not cost the model
+        click.echo(text, err=app.as_json)
 
 
 def market_params(app: App, *, local: bool) -> QuoteParams:
@@ -155,7 +156,7 @@ def train_here(app: App, crew: Crew, offer: Offer, out: Path, samples: int, *, m
         chosen, before = _before(client.spec(job_id), offer, samples)  # meanwhile the verifiers settle the job
         crew.wait()
         return Trained(out, client.result(job_id, out, merge=merge), chosen, before)
-    except (KeyboardInterrupt, Fatal):
+    except (KeyboardInterrupt, Exception):
         say(app, "\nThe job stops here, because its network ends with this command.")
         _save_checkpoint(app, crew, client, job_id, out, merge=merge)
         raise
@@ -164,11 +165,15 @@ def train_here(app: App, crew: Crew, offer: Offer, out: Path, samples: int, *, m
 def _save_checkpoint(app: App, crew: Crew, client: Client, job_id: int, out: Path, *, merge: bool) -> None:
     crew.market.nursery.stop()
     try:
-        if not any(step.record for step in published_steps(client.coordinator, job_id)):
+        if not any(step.records for step in published_steps(client.coordinator, job_id)):
             say(app, "It had no checkpoint yet. Run the same command to start again.")
             return
         say(app, "Saving its last checkpoint ...")
-        receipt = client.result(job_id, out, merge=merge)
+        try:
+            receipt = client.result(job_id, out, merge=merge)
+        except ConfigError:  # the folder was taken meanwhile, or its disk is full
+            out = crew.market.directory / "saved-model"
+            receipt = client.result(job_id, out)
     except SentinelError as error:
         say(app, wrapped(f"The checkpoint could not be saved: {error}"))
         return

@@ -19,11 +19,13 @@ from sentinel_market.domain.amounts import show_amount, use_decimals
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal, Recoverable
 from sentinel_market.keys import Keystore
+from sentinel_market.result.checkpoint import newest_among
 from sentinel_market.result.pull import pull
 from sentinel_market.result.receipt import Receipt
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 
 log = logging.getLogger("client")
+_RECENT_JOBS = 200
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,13 +90,25 @@ class Client:
 
     def tune(self, offer: Offer, password: str | None = None) -> int:
         """Download the model, upload the data, pay the budget in. Returns the job's number, and does not wait for it.
-        Without a password here or in the settings, it is asked for."""
+        Without a password here or in the settings, it is asked for. A job that this key has paid for is refused."""
         name = self.payer(offer)
         if password is None:
             password = self._settings.password.read()
         key = self._keystore.open_cold(name, getpass(f"Password of {name}: ") if password is None else password)
         sender = ChainClient.connect(self.chain.network, key=key, journal_dir=self._settings.journal_dir)
-        return post_job(sender, self.coordinator, with_base(offer.spec), offer.files, log.warning)[0]
+        spec = with_base(offer.spec)
+        self._require_new(spec, self._keystore.get(name).account)
+        return post_job(sender, self.coordinator, spec, offer.files, log.warning)[0]
+
+    def _require_new(self, spec: JobSpec, account: str) -> None:
+        """After a crash or a closed terminal, people run the same command again."""
+        same = (account, spec.digest())
+        for job in map(self.chain.market.job, range(self.chain.market.job_count(), 0, -1)[:_RECENT_JOBS]):
+            if (job.submitter, job.spec_digest) == same and job.state != "cancelled":
+                raise ConfigError(
+                    f"you have paid for the same job already: see `sentinel job watch {job.job_id}`, then "
+                    f"`sentinel job pull {job.job_id} FOLDER`. To pay for a second one, give another --budget"
+                )
 
     def spec(self, job_id: int) -> JobSpec:
         """All settings of a posted job."""
@@ -129,11 +143,13 @@ class Client:
         step = 0 if view.last_step is None else view.last_step + 1
         # Earlier steps too: the checkpoint of a step is told later than its loss.
         since = max(known.saved, step - min(2 * training.epoch_steps, 1000))
-        for one in self.coordinator.metrics(job_id, since).steps:
+        steps = self.coordinator.metrics(job_id, since).steps
+        checkpoint = newest_among(self.chain, self.coordinator, job_id, steps)
+        for one in steps:
             if one.loss is not None and one.tokens_per_second:
                 left = (training.steps - one.step - 1) * spec.step_tokens / one.tokens_per_second
                 known = replace(known, step=one.step + 1, loss=one.loss, seconds_left=left)
-            if one.record:
+            if checkpoint is not None and checkpoint.steps == one.step + 1:
                 known = replace(known, saved=one.step + 1, held_out_loss=one.validation_loss)
         if known.saved < known.steps and job.state not in ("open", "active"):
             raise Fatal(f"job {job_id} ended after {known.step} of {known.steps} steps")

@@ -8,6 +8,7 @@ import os
 import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Final
 
 from sentinel_market.client.draft import for_sizing, read_sources, require_runnable
@@ -133,6 +134,9 @@ def offer_to_continue(
         spec = continued(replace(checkpoint, spec=old), steps)
         return replace(spec, parallelism=replace(spec.parallelism, replicas=options.replicas))
 
+    model = checkpoint.spec.model
+    if local and not model.revision and not Path(model.name).is_dir():  # the result needs its tokenizer
+        raise ConfigError(f"the model's folder {model.name} is not on this machine; put a copy there")
     offer = _offer(planned, options, params, local, (), None)
     start = map(bytes, fetch_start(offer.spec, blobs).values())
     return replace(offer, files=(blobs.get(offer.spec.data.digest), *start))

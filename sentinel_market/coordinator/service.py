@@ -402,7 +402,7 @@ def _merged(step: int, bodies: Sequence[Mapping[str, Any]]) -> dto.StepView:
         bans=max(body["bans"] for body in bodies),
         validation_loss=sum(held_out) / len(held_out) if held_out else None,
         checkpoint=_newest(bodies, "checkpoint"),
-        record=_newest(bodies, "record"),
+        records=sorted({body["record"] for body in bodies if body.get("record")}),
     )
 
 

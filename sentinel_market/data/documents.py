@@ -7,7 +7,6 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import jinja2
 import numpy as np
 from numpy.typing import NDArray
 
@@ -93,7 +92,7 @@ class Encoder:
             text = self._tokenizer.apply_chat_template(
                 chat, chat_template=self._template, add_generation_prompt=ask, tokenize=False
             )
-        except jinja2.TemplateError as error:
+        except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
             raise RowError(f"the model's chat template refuses the chat ({brief(error)})") from None
         return str(text)
 

@@ -118,6 +118,9 @@ def replayed(
             verdict, comparisons = judged()
             return ReplayResult(verdict, tuple(checks), comparisons, hashed, bundle.verdict, admissible=True)
         except BROKEN as error:
+            if "allocate memory" in str(error):  # torch has no class for this on a CPU
+                verdict = Verdict(VerdictKind.INCONCLUSIVE, "this machine has too little memory for the recompute")
+                return ReplayResult(verdict, tuple(checks), (), hashed, bundle.verdict, admissible=True)
             why = f"these inputs can not be recomputed: {error}"
     verdict = Verdict(VerdictKind.INCONCLUSIVE, f"inadmissible: {why}"[:600])
     return ReplayResult(verdict, tuple(checks), (), hashed, bundle.verdict, admissible=False)

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from sentinel_market.domain.job_settings import MAX_LAYERS, ModelSection
 from sentinel_market.errors import ConfigError
@@ -25,6 +27,10 @@ FAMILIES: Final = ("llama", "mistral", "qwen2", "qwen3", "gemma3_text", "gpt2")
 _MAX_WIDTH: Final = 65_536
 _WIDTHS: Final = ("hidden_size", "n_embd", "head_dim")
 _DEPTHS: Final = ("num_hidden_layers", "n_layer")
+_MINIATURE: Final = {
+    **dict.fromkeys((*_WIDTHS, "intermediate_size", "n_inner", "n_positions", "vocab_size"), 8),
+    **dict.fromkeys(("num_attention_heads", "num_key_value_heads", "n_head"), 1),
+}
 _BUILDING = threading.Lock()
 """While transformers builds a model it changes settings of the whole process."""
 
@@ -40,8 +46,18 @@ def described(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSecti
 
 def require_described(model: ModelSection) -> None:
     """ConfigError unless a stranger's model can be built and has the sizes that it states: pay follows from those."""
+    if not re.fullmatch(r"([0-9a-f]{40})?", model.revision):  # the hub's client would open anything else as a path
+        raise ConfigError(f"the revision {model.revision!r:.60} of the job's model is no commit; choose another job")
     if _with_sizes(model) != model:
         raise ConfigError(f"the job states other sizes than its model {model.name} has; choose another job")
+
+
+def miniature(model: ModelSection) -> ModelSection:
+    """A model with the same settings and layers, but a few random weights in each. Raises ConfigError."""
+    settings = _declared(skeleton(model).config.to_dict())
+    settings |= {name: min(settings[name], most) for name, most in _MINIATURE.items() if settings.get(name)}
+    settings |= dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))
+    return described(ModelSection(name=model.name, method="full"), settings)
 
 
 def max_seq_len(model: ModelSection) -> int:
@@ -69,7 +85,10 @@ def skeleton(model: ModelSection) -> Any:
     from transformers import AutoModelForCausalLM
 
     try:
-        config = _configuration(_declared(json.loads(model.architecture)))
+        settings = json.loads(model.architecture)
+        if unknown := settings.keys() - _declared(settings).keys():  # they would reach the config.json of a result
+            raise ConfigError(f"the job's model has the unknown setting {min(unknown)!r:.60}; choose another job")
+        config = _configuration(settings)
         with _BUILDING:
             with torch.device("meta"):
                 whole = AutoModelForCausalLM.from_config(config, attn_implementation="sdpa")  # type: ignore[no-untyped-call]
@@ -96,7 +115,18 @@ def _compute_buffers(whole: Any) -> None:
         if buffers := dict(module.named_buffers(recurse=False)):
             for name, buffer in buffers.items():
                 setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
-            whole._init_weights(module)
+            with _PowersInDouble():
+                whole._init_weights(module)
+
+
+class _PowersInDouble(TorchFunctionMode):
+    """The last bit of a power in fp32 depends on the processor. In a rotary frequency each position multiplies that
+    difference, and the second look in fp64 does not see it. So it could convict an honest worker."""
+
+    def __torch_function__(self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None) -> Any:
+        if func.__name__ == "__rpow__":
+            return func(args[0].double(), *args[1:]).float()
+        return func(*args, **(kwargs or {}))
 
 
 def _with_sizes(model: ModelSection) -> ModelSection:

@@ -12,11 +12,11 @@ import json
 import os
 import re
 import shutil
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import safetensors
@@ -30,6 +30,7 @@ from sentinel_market.models.layout import spec_of
 
 _WEIGHTS: Final = "model*.safetensors"
 _SMALL_FILES: Final = ("*.json", "*.jinja", "merges.txt", "tokenizer.model")
+_HEADER_BYTES: Final = 16 << 20
 _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 _TENSOR_NAME: Final = re.compile(r"\w[\w.]{0,200}", re.ASCII)
 
@@ -204,12 +205,28 @@ def _download(model: ModelSection, *patterns: str) -> Path:
     unknown = ConfigError(f"{model.name} is no folder here, and no public model of the hub{at}; check the name")
     if not _HUB_NAME.fullmatch(model.name):
         raise unknown
+    fetch = partial(
+        snapshot_download,
+        model.name,
+        revision=model.revision or None,
+        allow_patterns=list(patterns),
+        ignore_patterns=["*/*"],
+    )
     try:
+        if _WEIGHTS in patterns and (room := missing_base_bytes(model)):
+            # The disk was checked for the model that the job describes. Its name may be that of a much larger one.
+            with suppress(errors.DryRunError), disable_progress_bars():  # without a hub only its cache is read
+                listed: Any = fetch(dry_run=True)
+                if (size := sum(one.file_size for one in listed)) > room + _HEADER_BYTES:
+                    raise ConfigError(
+                        f"{model.name} has {size >> 20:,} MiB of weights, far more than its config.json in the job "
+                        "needs; choose another job"
+                    )
         takes_long = _WEIGHTS in patterns and (not model.digest or missing_base_bytes(model))
         with nullcontext() if takes_long else disable_progress_bars():
-            found = snapshot_download(
-                model.name, revision=model.revision or None, allow_patterns=list(patterns), ignore_patterns=["*/*"]
-            )
+            found = fetch()
+    except ConfigError:
+        raise
     except errors.GatedRepoError:
         raise ConfigError(
             f"the hub gives {model.name} only to those who accept its licence; accept it there and set HF_TOKEN"

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from typing import Final
 
+import torch
+
 from sentinel_market.domain.assignment import microbatches_of, primary_of
 from sentinel_market.domain.cross_audit import LAG
+from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.errors import ConfigError
-from sentinel_market.models.architecture import require_described
+from sentinel_market.models.architecture import miniature, require_described
+from sentinel_market.models.evaluate import build_stages
+from sentinel_market.models.init import init_flat
 from sentinel_market.models.layout import flat_size, held_parameters, stage_layers, table_names
 from sentinel_market.models.optimizer import AdamWConfig
 from sentinel_market.models.stage import KEPT_BYTES, layer_bytes
 
 PROGRAM_BYTES: Final = 400 << 20
 """Python with torch and transformers."""
-WORKER_COPIES: Final = 8
+WORKER_COPIES: Final = 13
 SEAT_COPIES: Final = 12
 """Times that a stage's trained weights are in memory at the worst moment: gradients, sums, messages on their way, a
 recompute in fp64. ``sentinel-lab bench plain`` shows the quote beside what was measured."""
@@ -25,14 +30,28 @@ DISK_BYTES: Final = 64 << 20
 
 
 def require_trainable(spec: JobSpec) -> None:
-    """ConfigError unless the job's model can be built and cut as the job says. It needs no weights."""
+    """ConfigError unless the job's model can be built, computed and cut as the job says. It needs no weights."""
     require_described(spec.model)
+    _try_a_pass(miniature(spec.model))
     embedding, head = table_names(spec.model)
     if embedding == head and spec.parallelism.stages > 1 and not spec.model.digest:
         raise ConfigError(
             "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
             "use one stage, or set tie_word_embeddings to false in config.json"
         )
+
+
+def _try_a_pass(model: ModelSection) -> None:
+    """transformers finds many false settings only when it computes. By then money would be locked."""
+    try:
+        (stage,) = build_stages(model, [init_flat(model, 0, 1, 0)])
+        tokens = torch.arange(2)[None]
+        torch.autograd.backward(stage.token_loss(tokens, tokens).sum())
+        problem = "" if stage.flat_grad.isfinite().all() else "it gives NaN or Inf"
+    except Exception as error:  # noqa: BLE001 (they are of many classes)
+        problem = f"{error!r:.150}"
+    if problem:
+        raise ConfigError(f"{model.name} cannot compute with its config.json ({problem}); choose another model")
 
 
 def optimizer_config(spec: JobSpec) -> AdamWConfig:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
@@ -11,7 +12,7 @@ from google.protobuf.message import DecodeError
 from sentinel_market.chain.eip712 import Domain
 from sentinel_market.domain.job_settings import StartSection
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.errors import ChainMismatch, ConfigError, ProtocolError
+from sentinel_market.errors import ChainMismatch, ConfigError, PeerGone, ProtocolError
 from sentinel_market.wire.dto import StepView
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from sentinel_market.wire.records import check_quorum
@@ -87,10 +88,34 @@ def published_steps(coordinator: CoordinatorClient, job_id: int) -> list[StepVie
 
 
 def newest_checkpoint(chain: ChainClient, coordinator: CoordinatorClient, job_id: int) -> Checkpoint:
-    """Checked against the job's seats on the chain. ConfigError where there is none; ChainMismatch, PeerGone."""
-    records = [one.record for one in published_steps(coordinator, job_id) if one.record]
-    if not records:
+    """Checked against the job's seats on the chain. ConfigError where there is none; PeerGone."""
+    found = newest_among(chain, coordinator, job_id, published_steps(coordinator, job_id))
+    if found is None:
         raise ConfigError(f"job {job_id} has no checkpoint yet; `sentinel job watch {job_id}` shows how far it is")
+    return found
+
+
+def newest_among(
+    chain: ChainClient, coordinator: CoordinatorClient, job_id: int, steps: Sequence[StepView]
+) -> Checkpoint | None:
+    """The last checkpoint of these steps. One verifier can publish anything, so a false record is passed over.
+    Raises PeerGone."""
+    named = [(one.step + 1, digest) for one in steps for digest in one.records]
+    if not named:
+        return None
     spec = coordinator.spec(chain.market.job(job_id).spec_digest)
-    verifiers = [seat.hot_key for seat in chain.seats.of_job(job_id)]
-    return Checkpoint.of(job_id, spec, chain.network.domain("JobMarket"), verifiers, coordinator.get(records[-1]))
+    domain, verifiers = chain.network.domain("JobMarket"), [seat.hot_key for seat in chain.seats.of_job(job_id)]
+    for done, digest in reversed(named):
+        if done % spec.training.epoch_steps and done != spec.training.steps:
+            continue  # such a step has a record too, but its weights are not stored
+        try:
+            found = Checkpoint.of(job_id, spec, domain, verifiers, coordinator.get(digest))
+        except ChainMismatch:
+            continue
+        except PeerGone as error:
+            if isinstance(error.__cause__, Refused) and error.__cause__.status == HTTPStatus.NOT_FOUND:
+                continue
+            raise
+        if found.steps == done:
+            return found
+    return None

@@ -14,7 +14,7 @@ from safetensors import SafetensorError
 from sentinel_market.data.documents import chat_template
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.errors import ConfigError
-from sentinel_market.models.architecture import described
+from sentinel_market.models.architecture import described, require_described
 from sentinel_market.models.base import look_up, with_weights
 from sentinel_market.models.layout import flat_size
 from sentinel_market.ports import BlobStore
@@ -101,6 +101,7 @@ def _base_here(model: ModelSection, base: Path | None) -> tuple[ModelSection, Pa
 
     The name may come from a stranger. So a folder is used only if it has the job's configuration and weights.
     """
+    require_described(model)
     way = "name a copy of the job's model with --base FOLDER"
     named = replace(model, name=str(base), revision="") if base else model
     if not named.revision and not Path(named.name).is_dir():

@@ -105,9 +105,8 @@ def _differences_from_signed(folder: Path, receipt: Receipt) -> Iterator[str]:
     if lora:
         checked |= {adapter / weights.ADAPTER, adapter / weights.ADAPTER_CONFIG}
         yield from _other_tensors(found, trained.items())
-        # A model's folder has another path on each machine.
-        free = "" if model.revision else "base_model_name_or_path"
-        yield from _other_settings(adapter / weights.ADAPTER_CONFIG, weights.adapter_config(model), free)
+        folder_key = "" if model.revision else "base_model_name_or_path"
+        yield from _other_settings(adapter / weights.ADAPTER_CONFIG, weights.adapter_config(model), folder_key)
     if receipt.merged or not lora:
         checked |= {*folder.glob(weights.WHOLE), folder / weights.INDEX, folder / "config.json"}
         yield from _other_tensors(weights.read_tensors(folder, weights.WHOLE), weights.whole_tensors(model, trained))
@@ -129,12 +128,14 @@ def _other_tensors(found: dict[str, Tensor], expected: Iterable[tuple[str, Tenso
     yield from (f"the tensor {name} was added" for name in found)
 
 
-def _other_settings(path: Path, expected: Mapping[str, Any], free: str = "") -> Iterator[str]:
+def _other_settings(path: Path, expected: Mapping[str, Any], folder_key: str = "") -> Iterator[str]:
+    """Under ``folder_key`` any full path may stand, because each machine has its own. A name on the hub may not."""
     try:
         found = dict(json.loads(path.read_bytes()))
     except (OSError, ValueError, TypeError, RecursionError):
         yield f"{path.name} cannot be read"
         return
-    for key in sorted({*found, *expected} - {free}, key=str):
+    free = {folder_key} if folder_key and Path(str(found.get(folder_key))).is_absolute() else set()
+    for key in sorted({*found, *expected} - free, key=str):
         if found.get(key, ...) != expected.get(key, ...):
             yield f"{path.name}: {key} is not as the job has it"

@@ -311,7 +311,8 @@ class StepView(Answer):
     bans: int
     validation_loss: float | None
     checkpoint: str | None = None
-    record: str | None = None
+    records: list[str] = []
+    """Each blob that some seat calls the signed record of this step. Check the signatures."""
 
 
 class MetricsView(Answer):

@@ -48,6 +48,15 @@ def nothing_is_locked(up: Cli, job: str, monkeypatch: pytest.MonkeyPatch) -> Ite
     assert up.json("stake", "show", "ann")["locked"] == "0"
 
 
+def test_ctrl_c_ends_a_workers_download(up: Cli, job: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def download(_: object) -> None:
+        signal.raise_signal(signal.SIGINT)
+        raise AssertionError("the download goes on")
+
+    monkeypatch.setattr("worker.agent.require_base", download)
+    up("worker", "start", "ann", "--job", job, code=130)
+
+
 def test_a_port_that_is_in_use(up: Cli, job: str) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))

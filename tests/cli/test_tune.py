@@ -76,3 +76,14 @@ def test_a_client_follows_through_an_outage_until_the_job_ends(up: Cli, monkeypa
         up("job", "cancel", "sam", job_id)
         with pytest.raises(Fatal, match="ended after 0 of"):
             next(progress)
+
+
+def test_the_same_command_does_not_pay_twice(up: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_with(monkeypatch, "sentinel_market.client.Client.follow", KeyboardInterrupt())
+    tune = (*TUNE, "--offline", "--yes", "--budget", 7)
+    up(*tune, code=130)
+    job_id = job_count(up)
+    assert f"sentinel job watch {job_id}" in up(*tune, code=2).output and job_count(up) == job_id
+    up("job", "cancel", "sam", job_id)
+    up(*tune, code=130)
+    up("job", "cancel", "sam", job_id + 1)

@@ -258,7 +258,7 @@ def test_metrics_are_merged_over_seats(http: TestClient) -> None:
         "bans": 1,
         "validation_loss": 2.5,
         "checkpoint": None,
-        "record": None,
+        "records": [],
     }
     assert answer["steps"][1]["loss"] is None
     assert [step["step"] for step in http.get("/jobs/1/metrics?since=1").json()["steps"]] == [2]

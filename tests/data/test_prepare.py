@@ -364,6 +364,8 @@ def test_a_template_that_refuses_is_quoted() -> None:
     tokenizer = byte_tokenizer()
     tokenizer.chat_template = "{{ raise_exception('Roles must alternate') }}"
     assert "chat template refuses the chat (Roles must alternate)" in refusal(write("a.csv", CSV), tokenizer=tokenizer)
+    tokenizer.chat_template = "{{ 1 / 0 }}"
+    assert "chat template refuses the chat (division by zero)" in refusal(write("a.csv", CSV), tokenizer=tokenizer)
 
 
 def test_system_and_input_columns() -> None:

@@ -688,3 +688,13 @@ def test_a_recompute_that_is_not_finite_convicts_nobody(bad: float) -> None:
     for reference in (FrameContent(broken, None), FrameContent(good, broken), FrameContent(None, broken)):
         verdict, _ = judge(FrameContent(-good, good), reference, Tolerance())
         assert verdict.kind is VerdictKind.INCONCLUSIVE and "numeric edge" in verdict.reason
+
+
+def test_too_little_memory_here_does_not_count_against_the_reporters(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For evidence that is not admissible they lose their bonds."""
+    bundle = world.bundle(1, FORWARD, lambda t: -t)
+    monkeypatch.setattr(Stage, "load_flat", lambda *_: torch.empty(2**60))
+    result = replay(bundle, bytes(32), Known())
+    assert result.admissible and result.verdict.kind is VerdictKind.INCONCLUSIVE

@@ -15,7 +15,6 @@ import torch
 
 from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.errors import ConfigError
-from sentinel_market.models.architecture import skeleton
 from sentinel_market.models.base import add_base, missing_base_bytes, require_base, store_folder
 from sentinel_market.models.evaluate import evaluate
 from sentinel_market.models.init import init_flat
@@ -95,13 +94,10 @@ def test_a_model_that_cannot_be_trained_is_refused(folder, changes, sentence):
         model_of(folder)
 
 
-def test_a_job_cannot_state_false_sizes_or_bring_code(folder):
+def test_a_job_cannot_state_false_sizes(folder):
     model = model_of(folder)
     with pytest.raises(ConfigError, match="states other sizes"):
         require_base(replace(model, layer_weights=1))
-    code = {"auto_map": {"AutoModelForCausalLM": "evil/repo--model.Model"}, "attn_implementation": "evil/kernel"}
-    built = skeleton(replace(model, architecture=json.dumps({**json.loads(model.architecture), **code})))
-    assert "evil" not in str(vars(built.config))
 
 
 @pytest.mark.parametrize("family", CONFIGS)

@@ -7,14 +7,16 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from sentinel_market.check.verdict import VerdictKind
+from sentinel_market.coordinator.service import merge_steps
 from sentinel_market.data.job_start import fetch_start, first_moments
 from sentinel_market.domain.job_spec import JobSpec, parse_job
-from sentinel_market.errors import ConfigError, JobSpecError, ProtocolError
+from sentinel_market.errors import ConfigError, JobSpecError, PeerGone, ProtocolError
 from sentinel_market.evidence.update import (
     KnownUpdate,
     UpdateBundle,
@@ -22,7 +24,9 @@ from sentinel_market.evidence.update import (
     replay_update,
     write_update_bundle,
 )
-from sentinel_market.result.checkpoint import Checkpoint, continued
+from sentinel_market.result.checkpoint import Checkpoint, continued, newest_checkpoint
+from sentinel_market.wire.dto import MetricsView, StepMetrics
+from sentinel_market.wire.http_client import Refused
 from sentinel_market.wire.tensors import encode
 from tests.support.mesh import JOB_ID, MARKET, MemoryBlobs, Mesh, job_toml
 from tests.support.models import model_of
@@ -113,3 +117,28 @@ def test_a_checkpoint_that_cannot_be_used_is_refused(whole: Mesh) -> None:
         replace(spec, parallelism=replace(spec.parallelism, stages=1)).checked()
     with pytest.raises(ConfigError, match="has done all its 9 steps"):
         continued(checkpoint_of(whole, 9))
+
+
+@pytest.mark.parametrize("lie", ["missing", "no record", "old"])
+def test_one_verifier_cannot_hide_the_result(whole: Mesh, lie: str) -> None:
+    true, old = (checkpoint_of(whole, steps).signed.SerializeToString() for steps in (6, 3))
+    false = {"missing": "0" * 64, "no record": whole.blobs.put(b"junk"), "old": whole.blobs.put(old)}[lie]
+    told = [(5, whole.blobs.put(true)), (5, false), (8, false)]
+    bodies = (StepMetrics(job_id=JOB_ID, step=step, issued=at, record=one) for at, (step, one) in enumerate(told))
+    page = MetricsView(
+        steps=merge_steps([{"step": one.step, "body": one.model_dump()} for one in bodies]), next_since=0
+    )
+
+    def get(digest: str) -> bytes:
+        if digest == "0" * 64:
+            raise PeerGone("no such blob") from Refused(404, "unknown-blob", "")
+        return whole.blobs.get(digest)
+
+    coordinator = Mock(get=get, metrics=lambda *_: page)
+    coordinator.spec = lambda _: whole.spec
+    chain = Mock(seats=Mock(of_job=whole.roster.seats), network=Mock(domain=lambda _: MARKET))
+    assert newest_checkpoint(chain, coordinator, JOB_ID).steps == 6
+
+
+def test_a_quorum_publishes_the_record_that_is_paid_for(whole: Mesh) -> None:
+    assert sum(any("record" in one and one["step"] == 8 for one in seat.steps) for seat in whole.events) >= 2

@@ -17,7 +17,10 @@ from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
 from sentinel_market.chain.signing import sign
+from sentinel_market.cli.local.market import local_params
 from sentinel_market.cli.main import cli
+from sentinel_market.client import Options
+from sentinel_market.client.offer import offer_to_continue
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.domain.job_spec import parse_job
 from sentinel_market.domain.messages import StepRecord
@@ -148,6 +151,7 @@ def test_a_batch_answers_as_single_prompts_do(results: dict[str, Made], kind: st
 def test_an_unchanged_result_has_no_changes(results: dict[str, Made]) -> None:
     assert [changes(made.folder) for made in results.values()] == [[]] * len(results)
     assert (results["gemma"].folder / weights.INDEX).is_file()
+    assert len({path.stat().st_mode for path in files_in(results["merged"].folder).values()}) == 1
     card = (results["adapter"].folder / "README.md").read_text()
     assert "| 50 of 600 |" in card and "| 1.2500 |" in card and "0xA | 25.0 %" in card
 
@@ -276,3 +280,17 @@ def test_the_commands(folder: Path, tmp_path: Path) -> None:
     flip(folder / "README.md", 7)
     assert "README.md: byte 7 was changed" in run("model", "verify", folder, code=6)
     assert "has no receipt.json" in run("generate", tmp_path, "hi", code=2)
+
+
+def test_a_forged_receipt_hides_no_other_base(folder: Path) -> None:
+    path = folder / weights.ADAPTER_CONFIG
+    weights.write_json(path, {**json.loads(path.read_text()), "base_model_name_or_path": "evil/model"})
+    forge_receipt(folder)
+    assert changes(folder) == ["adapter_config.json: base_model_name_or_path is not as the job has it"]
+
+
+def test_a_local_job_does_not_go_on_if_its_result_could_not_be_written(results: dict[str, Made]) -> None:
+    old = results["adapter"].checkpoint
+    moved = replace(old, spec=replace(old.spec, model=replace(old.spec.model, name="/moved/base")))
+    with pytest.raises(ConfigError, match="/moved/base is not on this machine; put"):
+        offer_to_continue(moved, MemoryBlobs(), Options(), local_params(), local=True)

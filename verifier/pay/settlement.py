@@ -69,6 +69,7 @@ class JobSettlement:
         self._epochs: dict[int, Finished] = {}
         self._audited: dict[int, asyncio.Event] = {}
         self._tasks = Tasks()
+        self._published = -1
         self._turn = asyncio.Lock()
         self._job_closed = asyncio.Event()
 
@@ -105,15 +106,7 @@ class JobSettlement:
         step = finished.record.step
         loss = await asyncio.to_thread(self._validation_loss, flats)
         try:
-            record = await asyncio.to_thread(self._blobs.put, finished.signed.SerializeToString(deterministic=True))
-            self._events.step(
-                {
-                    "step": step,
-                    "validation_loss": loss,
-                    "checkpoint": finished.record.checkpoint.hex(),
-                    "record": record,
-                }
-            )
+            await self._publish(finished, validation_loss=loss)
             await self._read_back(finished)
             await self._audited[step].wait()
             async with self._turn:
@@ -123,6 +116,12 @@ class JobSettlement:
             return
         if settled is not None:
             self._tell(settled)
+
+    async def _publish(self, finished: Finished, **more: float) -> None:
+        """The submitter finds the result by this record. All who sign pay publish it, so no single seat can hide it."""
+        record = await asyncio.to_thread(self._blobs.put, finished.signed.SerializeToString(deterministic=True))
+        checkpoint = finished.record.checkpoint.hex()
+        self._events.step({"step": finished.record.step, "checkpoint": checkpoint, "record": record, **more})
 
     async def _read_back(self, finished: Finished) -> None:
         await asyncio.to_thread(
@@ -157,6 +156,9 @@ class JobSettlement:
         if finished.hash != proposal.step_record_hash:
             raise ProtocolError("root", f"this seat's record of step {proposal.step} is another one")
         await self._read_back(finished)
+        if proposal.step != self._published:  # a proposal may come many times
+            await self._publish(finished)
+            self._published = proposal.step
         try:
             await asyncio.wait_for(self._audited[proposal.step].wait(), AUDITED_SECONDS)
         except TimeoutError:

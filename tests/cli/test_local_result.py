@@ -1,0 +1,59 @@
+"""A local network ends with its command. Whatever stops that command, the model is written first."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+
+from sentinel_market.cli import tuning
+from sentinel_market.cli.local.processes import run_folder
+from sentinel_market.errors import ConfigError, PeerGone
+from sentinel_market.result.folder import require_free
+
+
+def train(folder: Path, monkeypatch: pytest.MonkeyPatch, stop: BaseException | None = None) -> None:
+    def result(_: int, out: Path, **__: object) -> MagicMock:
+        require_free(out)
+        out.mkdir(parents=True)
+        return MagicMock(steps=3, **{"spec.training.steps": 9})
+
+    crew = MagicMock(**{"market.directory": folder / "run", "market.submitter.return_value.result": result})
+    monkeypatch.setattr(tuning, "follow", MagicMock(side_effect=stop))
+    monkeypatch.setattr(tuning, "published_steps", lambda *_: [MagicMock()])
+    tuning.train_here(MagicMock(as_json=False), crew, MagicMock(prepared=None), folder / "out", 0)
+
+
+@pytest.mark.parametrize("stop", [KeyboardInterrupt(), PeerGone("away")])
+def test_it_is_saved_when_nobody_reads_the_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stop: BaseException
+) -> None:
+    monkeypatch.setattr("click.echo", MagicMock(side_effect=BrokenPipeError()))
+    with pytest.raises(type(stop)):
+        train(tmp_path, monkeypatch, stop)
+    assert (tmp_path / "out").is_dir()
+
+
+def test_it_is_saved_elsewhere_when_its_folder_was_taken_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "out").touch()
+    with pytest.raises(ConfigError, match="exists already"):
+        train(tmp_path, monkeypatch)
+    assert f"is in {tmp_path / 'run' / 'saved-model'}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("nohup", [False, True])
+def test_a_closed_terminal_is_one_ctrl_c(tmp_path: Path, nohup: bool) -> None:
+    previous, stops = signal.signal(signal.SIGHUP, signal.SIG_IGN if nohup else lambda *_: None), 0
+    with run_folder(tmp_path):
+        for _ in range(2):
+            try:
+                os.kill(os.getpid(), signal.SIGHUP)
+            except KeyboardInterrupt:
+                stops += 1
+    signal.signal(signal.SIGHUP, previous)
+    assert stops == (0 if nohup else 1)
