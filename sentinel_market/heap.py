@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 _TRIM_THRESHOLD: Final = -1
@@ -29,3 +31,20 @@ def keep_buffers() -> bool:
         return False
     settings = {_MMAP_THRESHOLD: _LARGEST_IN_HEAP, _TRIM_THRESHOLD: _KEPT, _ARENA_MAX: 1}
     return all(mallopt(name, value) for name, value in settings.items())
+
+
+@contextmanager
+def trimmed(buffer_bytes: int) -> Iterator[None]:
+    """Around seldom work with buffers of this size: give free memory back before and after, if they are large.
+
+    The gaps that one kind of work leaves in the heap do not fit the buffers of another. So their peaks would add up.
+    """
+
+    def trim() -> None:
+        if buffer_bytes > _LARGEST_IN_HEAP // 2:
+            with suppress(AttributeError, OSError, TypeError):  # not glibc
+                ctypes.CDLL(None).malloc_trim(0)
+
+    trim()
+    yield
+    trim()

@@ -59,3 +59,15 @@ def test_the_same_pages_serve_one_buffer_after_the_other() -> None:
 def test_threads_that_wait_keep_no_buffers_of_their_own() -> None:
     kept, megabytes = _said(THREADS)
     assert kept == "False" or megabytes < 100, f"{megabytes} MB for 12 threads that took 40 MB one after the other"
+
+
+def test_large_work_gives_its_memory_back() -> None:
+    code = """
+from sentinel_market.heap import keep_buffers, trimmed
+kept = keep_buffers()
+with trimmed(%d):
+    [b"x" * (20 << 20) for _ in range(10)]
+print(kept, int(open("/proc/self/statm").read().split()[1]) if kept else 0)
+"""
+    (kept, small), (_, large) = _said(code % 1), _said(code % (20 << 20))
+    assert kept == "False" or large < small / 4

@@ -69,14 +69,17 @@ def add_to(bench: click.Group) -> None:
     @click.option("--microbatches", type=click.IntRange(3, 4096), default=9, show_default=True, help="A step.")
     @click.option("--seconds", type=click.IntRange(0), default=250, show_default=True, help="No step begins later.")
     def plain(app: App, name: str, seq_len: int, microbatch_size: int, microbatches: int, seconds: int) -> None:
-        """Speed and memory of LoRA on three workers under three verifiers, against one plain process."""
+        """Speed and memory of LoRA on three workers under three verifiers, against one plain process.
+
+        Speed needs an idle machine, and OMP_NUM_THREADS must not be set. For memory alone, set it to 1.
+        """
         from lab.cost.plain import compare
         from sentinel_market.domain.job_settings import ModelSection
         from sentinel_market.models.base import look_up, with_weights
 
         model = with_weights(look_up(ModelSection(name=name, seq_len=seq_len))[0])
         found = compare(model, microbatches, microbatch_size, seconds, app.note)
-        app.emit({"market": found.market, "plain": found.plain, "peaks": found.peaks}, "\n".join(found.lines()))
+        app.emit(asdict(found), "\n".join(found.lines()))
 
     @verb(bench, "check", example="sentinel-lab bench check\nsentinel-lab bench check --dim 512 --tokens 2048")
     @click.option("--dim", "dims", type=click.IntRange(16, 16384), multiple=True, help="Hidden widths.  [256 .. 4096]")

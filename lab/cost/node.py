@@ -7,6 +7,7 @@ step every process says what it has used so far, and the seats wait until they m
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import logging
 import multiprocessing
@@ -191,6 +192,7 @@ def _end_with_parent() -> None:
 
 def run_node(plan: NodePlan, name: str, line: Connection) -> None:
     """One process: a seat or a worker, until it is told to stop or the benchmark ends, however it does."""
+    gc.freeze()  # a collection would write to every page that is shared with the fork server
     threading.Thread(target=_end_with_parent, daemon=True).start()
     with plan.log(name).open("a") as file:
         logging.basicConfig(stream=file, level=logging.WARNING, force=True)

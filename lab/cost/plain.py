@@ -2,6 +2,9 @@
 
 LoRA in one stage, three workers, three verifiers, the default verification. The plain loop has ``transformers``,
 ``peft``, torch's AdamW and all cores. The two take turns step by step, on the same microbatches. Linux only.
+
+Speed needs an idle machine. On a busy one the plain loop's threads wait for each other for minutes; there,
+OMP_NUM_THREADS=1 still gives the figures of memory.
 """
 
 from __future__ import annotations
@@ -38,12 +41,14 @@ LEAST_SPEED, MOST_VERIFIER_GB, MOST_WORKER = 0.85, 0.6, 1.3
 @dataclass(frozen=True)
 class Comparison:
     """``market``, ``plain``: seconds of each step after the first. ``peaks``: by process, the most bytes of memory that
-    no file backs. The libraries are in it, and a mapped base is not."""
+    no file backs. The libraries are in it, and a mapped base is not. ``shared``: how much of that the market's
+    processes have in common, because they were forked after their imports."""
 
     spec: JobSpec
     market: dict[int, float]
     plain: dict[int, float]
     peaks: dict[str, int]
+    shared: int
 
     def speed(self, seconds: list[float]) -> float:
         """Tokens a second."""
@@ -64,9 +69,10 @@ class Comparison:
                 f"{ours / theirs:.2f} (wanted: {LEAST_SPEED} or more)"
             )
         seat, worker = (max(v for name, v in self.peaks.items() if name.startswith(one)) for one in ("seat", "worker"))
-        yield f"verifier beside the base: {seat / 1e9:.2f} GB (wanted: {MOST_VERIFIER_GB} or less)"
+        yield f"verifier, private: {(seat - self.shared) / 1e9:.2f} GB (wanted: {MOST_VERIFIER_GB} or less)"
+        yield f"verifier with its own copy of the libraries: {seat / 1e9:.2f} GB"
         times = (worker + base) / self.peaks["plain"]
-        yield f"worker with the base: {times:.2f} x plain (wanted: {MOST_WORKER} or less)"
+        yield f"worker with base and libraries: {times:.2f} x plain (wanted: {MOST_WORKER} or less)"
         quoted = {
             "base": base,
             "quoted verifier": seat_bytes(self.spec)[0],
@@ -105,12 +111,13 @@ def compare(
             say(f"step {step}: {turn.wall:.1f} s; CPU {turn.cpu:.1f} s, {turn.compute:.1f} s of it training; {looks}")
             if time.monotonic() > until:
                 break
-    return Comparison(spec, market, plain, peaks)
+        shared = min(_memory(pid, "smaps_rollup", "Shared_Dirty") for pid in mesh.pids.values())
+    return Comparison(spec, market, plain, peaks, shared)
 
 
 @cache
 def _plain_loop(spec: JobSpec) -> tuple[Any, torch.optim.AdamW, Batches]:
-    torch.set_num_threads(len(os.sched_getaffinity(0)))
+    torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0))))
     whole, trained = uncut_model(spec.model, [init_flat(spec.model, 0, 1, spec.seed)])
     adam = optimizer_config(spec)
     optimizer = torch.optim.AdamW(
@@ -131,6 +138,10 @@ def _plain_step(spec: JobSpec, step: int) -> float:
     return time.monotonic() - began
 
 
+def _memory(pid: int, file: str, name: str) -> int:
+    return int(re.findall(rf"{name}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text())[0]) << 10
+
+
 @contextmanager
 def _peaks(pids: Mapping[str, int]) -> Iterator[dict[str, int]]:
     peaks, over = dict.fromkeys(pids, 0), threading.Event()
@@ -139,8 +150,7 @@ def _peaks(pids: Mapping[str, int]) -> Iterator[dict[str, int]]:
         with suppress(OSError, IndexError):  # a process has ended; the step that needs it says why
             while not over.wait(SAMPLE_SECONDS):
                 for name, pid in pids.items():
-                    kib = re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]
-                    peaks[name] = max(peaks[name], int(kib) << 10)
+                    peaks[name] = max(peaks[name], _memory(pid, "status", "RssAnon"))
 
     thread = threading.Thread(target=watch)
     thread.start()

@@ -116,7 +116,10 @@ def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Te
 
 
 def _save(path: Path, tensors: dict[str, Tensor]) -> None:
+    path.touch()
+    mode = path.stat().st_mode
     save_file(tensors, path, metadata={"format": "pt"})
+    path.chmod(mode)  # safetensors lets only the owner read, so a server under another user could not load it
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:

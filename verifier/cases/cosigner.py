@@ -30,6 +30,7 @@ from sentinel_market.evidence import (
     signing_slots,
     unpack,
 )
+from sentinel_market.heap import trimmed
 from sentinel_market.ports import Court
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.cases.sealed_judgement import SALT_BYTES, check_committed, open_seal, seal
@@ -215,7 +216,7 @@ class Cosigner:
         """A stranger's bundle, recomputed here (blocking). SentinelError, ValueError, OSError: it is none, or
         ``check(bundle)``, which comes before the recompute, raised it."""
         c = self.context
-        with self._meter.section("recompute"), TemporaryDirectory() as name:
+        with self._meter.section("recompute"), trimmed(len(packed)), TemporaryDirectory() as name:
             directory = Path(name) / "bundle"
             unpack(packed, directory, max_bytes=MAX_BUNDLE_BYTES)
             bundle = read_any(directory)

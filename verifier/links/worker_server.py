@@ -194,6 +194,7 @@ class WorkerSession:
                         await write(part)
             except TimeoutError:
                 raise PeerGone(f"it reads nothing of what it was sent {self._unread_seconds:g} s ago") from None
+            del item, message  # weights are large, and the next message may be a while
 
     def close(self, reason: str) -> None:
         if self.closed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TypeVar
 
@@ -12,6 +13,7 @@ import torch
 
 from sentinel_market.evidence.gradient import RunningSum
 from sentinel_market.evidence.recompute import Recomputed, recompute
+from sentinel_market.heap import trimmed
 from sentinel_market.models.stage import Stage
 from verifier.context import SeatContext
 from verifier.work.cpu_meter import CpuMeter
@@ -29,7 +31,7 @@ class Recomputer:
         self.context = context
         self._weights = weights
         self._meter = meter
-        self._lock = asyncio.Lock()
+        self._thread = ThreadPoolExecutor(1)  # always the same: the matrix library keeps buffers for each thread
         self._computing = threading.Lock()
         """A caller that is cancelled gives up ``_lock``, while its thread still computes with the stage."""
         self._stages: dict[int, Stage] = {}
@@ -70,10 +72,9 @@ class Recomputer:
             module = self._stages.get(stage)
             if module is None:
                 module = self._stages[stage] = Stage(self.context.config, stage, self.context.num_stages)
-            with self._computing, self._meter.section("recompute"):
+            with self._computing, self._meter.section("recompute"), trimmed(weights.nbytes):
                 module.load_flat(weights)
                 return work(module)
 
-        async with self._lock:
-            self.count += 1
-            return await asyncio.to_thread(run)
+        self.count += 1
+        return await asyncio.get_running_loop().run_in_executor(self._thread, run)

@@ -23,6 +23,7 @@ from sentinel_market.data.job_start import first_moments, first_weights
 from sentinel_market.domain import step_record
 from sentinel_market.domain.messages import AggregateCommitment, Signed, StageGradient
 from sentinel_market.errors import PeerGone, ProtocolError
+from sentinel_market.heap import trimmed
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.layout import layout
 from sentinel_market.models.optimizer import decay_mask, step_
@@ -321,7 +322,7 @@ class Reducer:
     ) -> tuple[Update, torch.Tensor]:
         """Aggregate in slot order, AdamW, commitment; the aggregate [N] too. Runs in a thread; the new state is adopted
         by ``adopt``."""
-        with self._meter.section("reduce"):
+        with self._meter.section("reduce"), trimmed(self.state.weights.nbytes):
             entries = [to_stage_sum(entry) for entry, _ in sums]
             gradient = robust.aggregate(
                 self.context.spec.verification.aggregation, [flat for _, flat in sums], [s.count for s in entries]

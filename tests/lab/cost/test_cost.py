@@ -268,11 +268,12 @@ def test_what_a_worker_uses_until_it_is_asked_for_work_is_no_part_of_a_step(monk
 def test_the_comparison_with_a_plain_loop_keeps_the_warm_up_apart() -> None:
     spec = CostSettings(dim=64, seq_len=10, microbatch_size=1, warmup=3).spec()
     peaks = {"seat-0": 5 * 10**8, "seat-1": 10**8, "worker-0": 12 * 10**8, "plain": 10**9}
-    assert list(Comparison(spec, {1: 3.0, 2: 5.0, 3: 2.5}, {1: 2.0, 3: 2.0}, peaks).lines())[:4] == [
+    assert list(Comparison(spec, {1: 3.0, 2: 5.0, 3: 2.5}, {1: 2.0, 3: 2.0}, peaks, 10**8).lines())[:5] == [
         "in warm-up (2 steps): 30 tokens/s, plain 60: 0.50 (wanted: 0.85 or more)",
         "after warm-up (1 steps): 48 tokens/s, plain 60: 0.80 (wanted: 0.85 or more)",
-        "verifier beside the base: 0.50 GB (wanted: 0.6 or less)",
-        "worker with the base: 1.20 x plain (wanted: 1.3 or less)",
+        "verifier, private: 0.40 GB (wanted: 0.6 or less)",
+        "verifier with its own copy of the libraries: 0.50 GB",
+        "worker with base and libraries: 1.20 x plain (wanted: 1.3 or less)",
     ]
 
 
