@@ -24,7 +24,7 @@ import torch
 from lab.bench.calibrate import CRITERIA, MARGIN, Sample, calibrate
 from lab.bench.recording import MODEL, Recording, corpus_of, real_model
 from lab.corpus import small_llama, standard_library
-from lab.sim.conditions import TOLERANCES, InHalves, plain_attention, two_threads
+from lab.sim.conditions import TOLERANCES, in_halves, plain_attention, two_threads
 from sentinel_market.check.frame import BACKWARD, FORWARD
 from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.errors import ConfigError
@@ -103,7 +103,7 @@ def ways(dtype: torch.dtype) -> tuple[dict[str, Way], dict[str, Way]]:
         "two threads": within(two_threads),
         "plain attention": within(plain_attention),
         "a sequence at a time": sequence_at_a_time,
-        "products in two halves": within(InHalves),
+        "products in two halves": within(in_halves),
     }
     if dtype is torch.float32:
         honest["double precision"] = in_double

@@ -12,13 +12,13 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
+from unittest.mock import patch
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F  # noqa: N812
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.overrides import TorchFunctionMode
 
 from lab.corpus import Tokens
 from sentinel_market.check.tolerance import Tolerance
@@ -117,21 +117,20 @@ def two_threads() -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-class InHalves(TorchFunctionMode):
+def in_halves() -> AbstractContextManager[Any]:
     """Matrix products summed in two halves, as another blocking does."""
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        del types
-        if func is not F.linear:
-            return func(*args, **(kwargs or {}))
-        x, weight, bias = args
+    def linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         half = weight.shape[1] // 2
         return x[..., :half] @ weight[:, :half].T + x[..., half:] @ weight[:, half:].T + (0 if bias is None else bias)
+
+    # A function mode of torch would be off where a backward pass computes a layer again.
+    return patch.object(F, "linear", linear)
 
 
 @contextmanager
 def _two_threads_in_halves() -> Iterator[None]:
-    with two_threads(), InHalves():
+    with two_threads(), in_halves():
         yield
 
 
