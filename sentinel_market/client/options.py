@@ -84,7 +84,7 @@ def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained
     size = max(1, min(_MICROBATCH_TOKENS // spec.model.seq_len, read // (microbatches * _FEWEST_STEPS)))
     steps = options.steps or ceil_div(read, microbatches * size)
     # Wider models need smaller steps: 1e-3 at width 576, 1.5e-4 at 4096. Weights that are trained already need a tenth.
-    usual = min(0.01, 0.6 / spec.model.dim) / (10 if pretrained and spec.model.method == "full" else 1)
+    usual = min(0.003, 0.6 / spec.model.dim) / (10 if pretrained and spec.model.method == "full" else 1)
     rate = options.learning_rate or float(f"{usual:.2g}")
     every = checkpoint_steps(spec.model, steps)
     training = replace(

@@ -90,9 +90,11 @@ def _job(
 
 
 def _compare(app: App, losses: dict[str, float]) -> list[str]:
-    clean = losses["clean"]
+    clean, found = losses["clean"], []
     for name, loss in losses.items():
         tuning.say(app, f"Held-out loss, {name}: {loss:.3f} ({loss / clean - 1:+.1%})")
-    # Audits are drawn in secret, and a microbatch that is repeated for one counts twice in its step.
-    tuning.say(app, "Two runs as short as these can differ by about 5 % by chance.")
-    return [] if losses["verified"] < losses["unverified"] else ["the loss with checks is not below the loss without"]
+    if losses["verified"] > 1.03 * clean:
+        found.append("the verified loss is more than 3 % above the clean one")
+    if losses["unverified"] < 1.05 * clean:
+        found.append("the unverified loss is less than 5 % above the clean one")
+    return found
