@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -57,3 +59,21 @@ def test_a_closed_terminal_is_one_ctrl_c(tmp_path: Path, nohup: bool) -> None:
                 stops += 1
     signal.signal(signal.SIGHUP, previous)
     assert stops == (0 if nohup else 1)
+
+
+def test_no_child_outlives_a_killed_command(tmp_path: Path) -> None:
+    (tmp_path / "child.py").write_text(
+        "import multiprocessing, os, time\n"
+        "os.kill(multiprocessing.parent_process().pid, 9)\n"
+        "time.sleep(20)\n"
+        "print('still here')\n"
+    )
+    command = (
+        "import multiprocessing.forkserver, pathlib\n"
+        "from sentinel_market.cli.local.processes import Nursery\n"
+        "multiprocessing.forkserver.ensure_running()\n"  # before the Nursery asks it to load torch
+        "Nursery().start('child', [], {}, pathlib.Path('log'), 'child').process.join()\n"
+    )
+    # The fork server holds the captured output open until its last child has ended.
+    done = subprocess.run([sys.executable, "-c", command], cwd=tmp_path, capture_output=True, check=False)
+    assert done.returncode == -signal.SIGKILL and "still here" not in (tmp_path / "log").read_text()

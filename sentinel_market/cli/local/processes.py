@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import logging
 import multiprocessing.forkserver
 import os
@@ -11,6 +10,7 @@ import runpy
 import secrets
 import signal
 import sys
+import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,8 +18,6 @@ from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 
 from sentinel_market.errors import UserError
-
-_PR_SET_PDEATHSIG = 1
 
 
 @contextlib.contextmanager
@@ -110,11 +108,18 @@ class Nursery:
                 return
 
 
+def _end_with_command() -> None:
+    """The system's signal for a dead parent does not help: that parent is the fork server, which stays."""
+    command = multiprocessing.parent_process()
+    assert command is not None
+    command.join()
+    os._exit(1)
+
+
 def _run(command: list[str], environment: dict[str, str], log: str) -> None:
     """In the child: away from the terminal's Ctrl-C (the command stops its children in order), gone with its parent."""
     os.setsid()
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+    threading.Thread(target=_end_with_command, daemon=True).start()
     for name in [name for name in os.environ if name.startswith("SENTINEL_")]:
         del os.environ[name]
     os.environ.update(environment)
