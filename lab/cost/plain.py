@@ -52,8 +52,7 @@ class Comparison:
 
     def speed(self, seconds: list[float]) -> float:
         """Tokens a second."""
-        training = self.spec.training
-        return len(seconds) * training.microbatches * training.microbatch_size * self.spec.model.seq_len / sum(seconds)
+        return len(seconds) * self.spec.step_tokens / sum(seconds)
 
     def lines(self) -> Iterator[str]:
         """The figures with their limits."""

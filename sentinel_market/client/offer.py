@@ -72,6 +72,9 @@ class Offer:
             data = "\n".join(self.prepared.report.lines()).replace("\n  ", " ").splitlines()
             length += f"; reads the data {self.tokens / model.seq_len / self.prepared.report.sequences:.1f} times"
         where = "on this machine" if self.local else "after all have joined, if a worker has one CPU core"
+        readers = "Workers, verifiers and all others on the network can read your data."
+        if self.local:
+            readers = "Workers and verifiers can read your data. They all run on this machine."
         by_hand = not self.local and not model.revision and has_weights(model)
         return {
             "Model": [
@@ -80,7 +83,7 @@ class Offer:
                 "The embedding stays frozen: it is tied to the output, which is in another stage." * frozen,
                 "A folder is not uploaded: each worker and verifier needs a copy (`sentinel model add`)." * by_hand,
             ],
-            "Data": [*data, "Workers, verifiers and all others on the network can read your data."],
+            "Data": [*data, readers],
             "Training": [f"{length}."],
             "Workers": [
                 f"{shape.num_slots} (stages: {shape.stages}, replicas: {shape.replicas}), "
@@ -92,7 +95,7 @@ class Offer:
                 f"About {show_amount(self.cost)}: {show_amount(self.cost * 10**6 // self.tokens)} for a million text "
                 "tokens.",
                 f"You pay in {show_amount(spec.market.budget)}. What is not spent is yours again.",
-                "This is test money. Your data does not leave this machine." * self.local,
+                "This is test money." * self.local,
             ],
         }
 
