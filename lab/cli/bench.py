@@ -109,14 +109,14 @@ def report(app: App, path: Path) -> None:
     )
 
 
-@verb(bench, "real", json_flag=False, example="sentinel-lab bench real runs/real")
+@verb(bench, "real", example="sentinel-lab bench real runs/real")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option(
     "--model", help="Name on the model hub, or a folder. Use a FOLDER for one model.  [default: SmolLM2-135M]"
 )
 @click.option("--frames", type=click.IntRange(0), default=20_000, show_default=True, help="Honest frames to record.")
 @click.option("--attacks/--no-attacks", default=True, show_default=True, help="Try the attacks that FOLDER lacks.")
-def real(_app: App, folder: Path, model: str | None, frames: int, attacks: bool) -> None:
+def real(app: App, folder: Path, model: str | None, frames: int, attacks: bool) -> None:
     """Honest flags and every attack on a real model: LoRA, 2 stages, 64 tokens a sequence.
 
     Takes about two hours of one core, and 3 GB in FOLDER. The same command goes on where it stopped. With --frames 0
@@ -127,8 +127,11 @@ def real(_app: App, folder: Path, model: str | None, frames: int, attacks: bool)
     from lab.bench.recording import MODEL, Recording, real_model
 
     found = real_model(model or MODEL)
-    click.echo(honest_table(found, folder, frames) + "\n")
-    click.echo(attack_table(Recording(found, folder, 0), names() if attacks else (), partial(click.echo, err=True)))
+    tables = {
+        "honest": honest_table(found, folder, frames),
+        "attacks": attack_table(Recording(found, folder, 0), names() if attacks else (), partial(click.echo, err=True)),
+    }
+    app.emit(tables, "\n\n".join(tables.values()))
 
 
 bench_cost.add_to(bench)

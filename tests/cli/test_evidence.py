@@ -74,7 +74,7 @@ def bundle(world: World, tmp_path: Path) -> Path:
 def test_replay_of_a_directory_and_of_its_tar(sentinel: Cli, bundle: Path, tmp_path: Path) -> None:
     text = sentinel("evidence", "replay", bundle).output
     assert "VIOLATION: the recompute disagrees: relative error 2 beyond the limit 0.0001" in text
-    assert "screening: the same 12 scores" in text
+    assert "screening: the same 13 scores" in text
     assert "re-derived: the files give the verdict that they state, VIOLATION" in text
     assert "pin it with --signer" in text
     tar = tmp_path / "elsewhere" / "b.tar"
