@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
+import httpx
 import pytest
 from fastapi.testclient import TestClient
 
@@ -30,7 +31,15 @@ def client(settings: CoordinatorSettings, chain: FakeChain) -> Iterator[Coordina
     app = create_app(dataclasses.replace(settings, contracts={**CONTRACTS, "ViolationCourt": COURT}))
     with TestClient(app) as http:
         app.state.service.indexer.tick()
-        yield CoordinatorClient("http://testserver", transport=http._transport)
+
+        def forward(request: httpx.Request) -> httpx.Response:
+            """The test client is built on another HTTP library than ours."""
+            answer = http.request(
+                request.method, str(request.url), content=request.read(), headers=dict(request.headers)
+            )
+            return httpx.Response(answer.status_code, content=answer.content)
+
+        yield CoordinatorClient("http://testserver", transport=httpx.MockTransport(forward))
 
 
 def verdict(member: int, ruling: int = 2, case_id: bytes = CASE, key: signing.HotKey | None = None) -> Verdict:

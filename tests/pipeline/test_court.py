@@ -66,7 +66,7 @@ def test_two_statements_under_one_number_convict_without_a_vote(tmp_path: Path) 
     (case,) = mesh.court.cases.values()
     assert (case.state, case.slot) == ("executed", VICTIM)
     assert quarantined(mesh) == {}
-    assert "under number" in mesh.worker_errors[VICTIM]
+    assert "two different results under the same message number" in mesh.worker_errors[VICTIM]
     assert all(VICTIM not in step[1] for step in multisets(mesh)[3:])
     assert mesh.escrow.finished
 
