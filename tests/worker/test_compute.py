@@ -116,9 +116,9 @@ def test_a_task_that_fails_in_the_middle_adds_nothing_to_the_sum() -> None:
     stage = runner(1)
     stage.loss(0, activation(0), tokens(0))
     before = stage.gradient()
-    with pytest.raises((IndexError, RuntimeError)):
+    with pytest.raises(ValueError, match="outside the vocabulary"):
         stage.loss(1, activation(1), tokens(1) + 100_000)
-    with pytest.raises((IndexError, RuntimeError)):
+    with pytest.raises(ValueError, match="outside the vocabulary"):
         runner(0).forward(("0xA", 1), 0, tokens(1) - 100_000)
     assert torch.equal(stage.gradient(), before)
 
