@@ -100,7 +100,6 @@ class Seat:
         """``endpoint_of(account)``: where another seat listens. ``refresh_slots()`` reads the slots from the chain
         (blocking): a worker that claimed after the start is found by it."""
         self.context = context
-        self.corpus = corpus
         self.outside = outside
         self.batches = Batches(context.spec, corpus)
         self.meter = CpuMeter()

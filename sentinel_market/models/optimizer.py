@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.models.layout import ALIGNMENT, ParamSpec
+from sentinel_market.models.layout import ParamSpec
 
 _CHUNK = 1 << 17
 """Elements that are updated at once: no temporary is as large as a stage."""
@@ -80,7 +80,7 @@ class AdamWConfig:
 def decay_mask(specs: tuple[ParamSpec, ...]) -> Tensor:
     """fp32 [N]: 1 where a parameter is decayed (matrices), 0 on norms and padding."""
     last = specs[-1]
-    mask = torch.zeros(-(-(last.offset + last.size) // ALIGNMENT) * ALIGNMENT)
+    mask = torch.zeros(last.offset + last.padded_size)
     for spec in specs:
         if spec.decay:
             mask[spec.offset : spec.offset + spec.size] = 1.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -31,9 +30,9 @@ class Recomputer:
         self.context = context
         self._weights = weights
         self._meter = meter
-        self._thread = ThreadPoolExecutor(1)  # always the same: the matrix library keeps buffers for each thread
-        self._computing = threading.Lock()
-        """A caller that is cancelled gives up ``_lock``, while its thread still computes with the stage."""
+        # One thread: a recompute whose caller was cancelled ends before the next one touches the stage. And the matrix
+        # library keeps buffers for each thread.
+        self._thread = ThreadPoolExecutor(1)
         self._stages: dict[int, Stage] = {}
         self.count = 0
 
@@ -72,7 +71,7 @@ class Recomputer:
             module = self._stages.get(stage)
             if module is None:
                 module = self._stages[stage] = Stage(self.context.config, stage, self.context.num_stages)
-            with self._computing, self._meter.section("recompute"), trimmed(weights.nbytes):
+            with self._meter.section("recompute"), trimmed(weights.nbytes):
                 module.load_flat(weights)
                 return work(module)
 
