@@ -3,16 +3,18 @@ pragma solidity ^0.8.28;
 
 import {AccessManaged} from "@openzeppelin/contracts/access/manager/AccessManaged.sol";
 import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
+import {Checkpoints} from "@openzeppelin/contracts/utils/structs/Checkpoints.sol";
 import {ActiveClock} from "./ActiveClock.sol";
 import {IArbitrable, IArbitrator, Ruling} from "./interfaces/IArbitrator.sol";
 import {Dispute, ICommitteeArbitrator, Verdict} from "./interfaces/ICommitteeArbitrator.sol";
 import {IJobMarket} from "./interfaces/IJobMarket.sol";
-import {IMarketParams} from "./interfaces/IMarketParams.sol";
 import {IStakeVault} from "./interfaces/IStakeVault.sol";
 
 /// @title CommitteeArbitrator
 /// @notice See ICommitteeArbitrator.
 contract CommitteeArbitrator is AccessManaged, ActiveClock, ICommitteeArbitrator {
+    using Checkpoints for Checkpoints.Trace208;
+
     struct MemberSet {
         address[] members;
         uint8 threshold;
@@ -25,24 +27,19 @@ contract CommitteeArbitrator is AccessManaged, ActiveClock, ICommitteeArbitrator
 
     IStakeVault private immutable _vault;
     IJobMarket private immutable _market;
-    IMarketParams private immutable _params;
 
     /// @inheritdoc ICommitteeArbitrator
     uint32 public latestSet;
     mapping(uint32 setVersion => MemberSet) private _sets;
+    /// @dev The version of each list, under the first job that it decides.
+    Checkpoints.Trace208 private _setsByJob;
     mapping(bytes32 caseId => Dispute) private _disputes;
     /// @inheritdoc ICommitteeArbitrator
     mapping(bytes32 caseId => mapping(uint8 member => uint256)) public feeDrawn;
 
-    constructor(
-        address access,
-        IStakeVault vault,
-        IJobMarket market,
-        IMarketParams params_
-    ) AccessManaged(access) ActiveClock(access) {
+    constructor(address access, IStakeVault vault, IJobMarket market) AccessManaged(access) ActiveClock(access) {
         _vault = vault;
         _market = market;
-        _params = params_;
     }
 
     /// @inheritdoc ICommitteeArbitrator
@@ -58,16 +55,16 @@ contract CommitteeArbitrator is AccessManaged, ActiveClock, ICommitteeArbitrator
         }
         setVersion = ++latestSet;
         _sets[setVersion] = MemberSet(members, threshold);
+        _setsByJob.push(uint48(_market.jobCount() + 1), setVersion);
         emit SetAdded(setVersion, members, threshold);
     }
 
     /// @inheritdoc IArbitrator
-    function createDispute(bytes32 caseId) external {
-        if (_vault.controllerId(msg.sender) == 0) revert NotCourt(msg.sender);
-        uint32 setVersion = latestSet;
+    function createDispute(bytes32 caseId, uint256 jobId) external {
+        if (msg.sender != _market.court()) revert NotCourt(msg.sender);
+        uint32 setVersion = setOfJob(jobId);
         if (setVersion == 0) revert NoCommittee();
         Dispute storage own = _disputes[caseId];
-        if (own.court != address(0)) revert DisputeKnown(caseId);
         (own.court, own.setVersion) = (msg.sender, setVersion);
         emit DisputeCreated(caseId, msg.sender, setVersion);
     }
@@ -111,9 +108,9 @@ contract CommitteeArbitrator is AccessManaged, ActiveClock, ICommitteeArbitrator
 
     // --- views
 
-    /// @inheritdoc IArbitrator
-    function arbitrationCost(uint32 paramsVersion) external view returns (uint256) {
-        return _params.disputeTerms(paramsVersion).arbitrationFee;
+    /// @inheritdoc ICommitteeArbitrator
+    function setOfJob(uint256 jobId) public view returns (uint32) {
+        return uint32(_setsByJob.upperLookup(uint48(jobId)));
     }
 
     /// @inheritdoc ICommitteeArbitrator
@@ -144,8 +141,7 @@ contract CommitteeArbitrator is AccessManaged, ActiveClock, ICommitteeArbitrator
     // --- inside
 
     function _hasSeat(uint256 jobId, address account) private view returns (bool) {
-        (, , , uint8 seatPlusOne) = _market.accountInJob(jobId, account);
-        return seatPlusOne != 0;
+        return _market.memberOf(jobId, account).seatPlusOne != 0;
     }
 
     function _check(

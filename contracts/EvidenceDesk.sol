@@ -5,7 +5,7 @@ import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
 import {IEvidenceDesk, SeatNumber, SeatStatement, Statement, WorkNumber} from "./interfaces/IEvidenceDesk.sol";
 import {IJobMarket} from "./interfaces/IJobMarket.sol";
 import {ISeatRegistry, Seat} from "./interfaces/ISeatRegistry.sol";
-import {Accusation, IViolationCourt, ViolationKind, Vote} from "./interfaces/IViolationCourt.sol";
+import {Accusation, FIRST_SEAT_ID, IViolationCourt, ViolationKind, Vote} from "./interfaces/IViolationCourt.sol";
 import {EvidenceLib} from "./libraries/EvidenceLib.sol";
 
 /// @title EvidenceDesk
@@ -56,7 +56,7 @@ contract EvidenceDesk is IEvidenceDesk {
             IViolationCourt(_market.court()).reportObjective(
                 Accusation(
                     number.jobId,
-                    number.seat,
+                    FIRST_SEAT_ID + number.seat,
                     0,
                     ViolationKind.VerifierEquivocation,
                     EvidenceLib.pairHash(one, other)

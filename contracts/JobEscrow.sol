@@ -3,89 +3,78 @@ pragma solidity ^0.8.28;
 
 import {IERC20} from "@openzeppelin/contracts/token/ERC20/IERC20.sol";
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
-import {EIP712} from "@openzeppelin/contracts/utils/cryptography/EIP712.sol";
+import {Hashes} from "@openzeppelin/contracts/utils/cryptography/Hashes.sol";
 import {MerkleProof} from "@openzeppelin/contracts/utils/cryptography/MerkleProof.sol";
+import {MessageHashUtils} from "@openzeppelin/contracts/utils/cryptography/MessageHashUtils.sol";
 import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {SafeCast} from "@openzeppelin/contracts/utils/math/SafeCast.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
 import {ActiveClock} from "./ActiveClock.sol";
-import {IJobEscrow, Root} from "./interfaces/IJobEscrow.sol";
-import {IJobMarket} from "./interfaces/IJobMarket.sol";
+import {Cheque, IJobEscrow, Record, RecordState} from "./interfaces/IJobEscrow.sol";
+import {IJobMarket, Job} from "./interfaces/IJobMarket.sol";
 import {PAY_AREA} from "./interfaces/IMarketClock.sol";
-import {ISeatRegistry} from "./interfaces/ISeatRegistry.sol";
 import {IMarketParams, Params} from "./interfaces/IMarketParams.sol";
-import {IReceiptDesk} from "./interfaces/IReceiptDesk.sol";
-import {IRootCourt} from "./interfaces/IRootCourt.sol";
+import {ISeatRegistry} from "./interfaces/ISeatRegistry.sol";
+import {EvidenceLib} from "./libraries/EvidenceLib.sol";
 import {PayMath} from "./libraries/PayMath.sol";
 
 /// @title JobEscrow
 /// @notice See IJobEscrow.
-contract JobEscrow is EIP712, ReentrancyGuardTransient, ActiveClock, IJobEscrow {
+contract JobEscrow is ReentrancyGuardTransient, ActiveClock, IJobEscrow {
     using SafeERC20 for IERC20;
     using SafeCast for uint256;
 
-    enum Status {
-        None,
-        Funded,
-        Divided
-    }
-
-    /// @dev Amounts are at most the budget, which the terms of a job bound by 2^96. Roots and claims write the first word only.
+    /// @dev Amounts are at most the budget, which is below 2^96. A claim writes only the first word, a record only the second.
     struct Money {
-        uint96 paid;
-        uint96 claimedTotal;
-        uint40 lastEpoch;
-        Status status;
+        uint96 spent; // drawn, or returned to the submitter
+        uint96 activeTotal; // the largest total of a record that was claimed from; once settled, of all that count
+        uint40 heldSince; // records whose window ends later are held or void; 0: none are
         uint16 feeBps;
-        uint96 budget;
-        uint96 cover;
-        uint32 plannedSeconds;
+        bool settled;
+        uint96 promised; // the largest total of a posted record
+        uint40 settlesFrom;
+        uint40 steps;
+        uint8 coveringSeats; // the quorum less the slashed seats
         uint32 objectionWindow;
+        uint32 plannedSeconds;
+        uint96 budget;
+        uint96 seatStake;
+        uint32 evidenceTail;
+        uint16 holds; // open cases about false records
         address submitter;
-        uint96 refund;
+        uint96 returned;
         address treasury;
         uint96 refunded;
-        bytes32 payRoot;
+        uint96 fee; // once settled
     }
 
-    /// @dev What an account has got of a job: drawn, or allotted for its receipts. `beyond`: the part of it that no leaf of a
-    /// root that it showed covers. `waiting`: some of it is not collected.
+    /// @dev One account in one job. `keep` counts while it has open cases or is convicted.
     struct Share {
-        uint120 total;
-        uint120 beyond;
-        bool waiting;
+        uint96 drawn;
+        uint96 keep;
+        uint16 openCases;
+        bool convicted;
+        uint96 returned;
     }
 
-    /// @dev EIP-712 type of a settlement root.
-    bytes32 private constant SETTLEMENT_TYPEHASH =
-        keccak256(
-            "Settlement(uint256 jobId,uint64 epoch,bytes32 root,uint128 totalCumulative,bytes32 stepRecordHash)"
-        );
-
-    /// @dev How long what a divided job promised waits for those who can claim it.
+    /// @dev How long the pay of a settled job waits to be drawn.
     uint256 private constant CLAIM_PERIOD = 180 days;
 
     IERC20 private immutable _token;
     IJobMarket private immutable _market;
     ISeatRegistry private immutable _seats;
     IMarketParams private immutable _params;
-    IReceiptDesk private immutable _receipts;
-    IRootCourt private immutable _rootCourt;
 
     mapping(uint256 jobId => Money) private _money;
-    mapping(uint256 jobId => mapping(uint64 epoch => Root)) private _roots;
+    mapping(bytes32 recordId => Record) private _records;
     mapping(uint256 jobId => mapping(address account => Share)) private _shares;
-    /// @inheritdoc IJobEscrow
-    mapping(uint256 jobId => mapping(address account => uint256)) public allotted;
-    /// @inheritdoc IJobEscrow
-    mapping(uint256 jobId => uint256) public receiptsUntil;
     /// @inheritdoc IJobEscrow
     mapping(address treasury => uint256) public fees;
     /// @inheritdoc IJobEscrow
     uint256 public owed;
 
-    modifier onlyRootCourt() {
-        if (msg.sender != address(_rootCourt)) revert NotRootCourt(msg.sender);
+    modifier onlyCourt() {
+        if (msg.sender != _market.court()) revert NotCourt(msg.sender);
         _;
     }
 
@@ -94,206 +83,80 @@ contract JobEscrow is EIP712, ReentrancyGuardTransient, ActiveClock, IJobEscrow 
         _;
     }
 
-    constructor(
-        IERC20 token_,
-        IJobMarket market,
-        ISeatRegistry seats,
-        IMarketParams params_,
-        IReceiptDesk receipts,
-        IRootCourt rootCourt
-    ) EIP712("JobEscrow", "1") ActiveClock(params_.clock()) {
+    constructor(IERC20 token_, IJobMarket market, ISeatRegistry seats, IMarketParams params_) ActiveClock(params_.clock()) {
         _token = token_;
         _market = market;
         _seats = seats;
         _params = params_;
-        _receipts = receipts;
-        _rootCourt = rootCourt;
     }
 
     // --- market only
 
     /// @inheritdoc IJobEscrow
-    function fund(
-        uint256 jobId,
-        address submitter,
-        uint256 budget,
-        uint256 cover,
-        uint32 plannedSeconds,
-        uint32 paramsVersion,
-        bytes32 payRoot_
-    ) external onlyMarket nonReentrant {
+    function fund(uint256 jobId) external onlyMarket nonReentrant {
         _whileOpen(PAY_AREA);
+        Job memory job = _market.getJob(jobId);
+        Params memory params = _params.get(job.paramsVersion);
         Money storage money = _money[jobId];
-        if (money.status != Status.None) revert AlreadyFunded(jobId);
-        Params memory params = _params.get(paramsVersion);
-        money.status = Status.Funded;
-        money.budget = budget.toUint96();
-        money.cover = uint96(Math.min(cover, budget));
-        money.plannedSeconds = plannedSeconds;
-        money.objectionWindow = params.objectionWindow;
-        money.feeBps = params.feeBps;
-        money.submitter = submitter;
-        money.treasury = params.treasury;
-        money.payRoot = payRoot_;
-        owed += budget;
+        (money.budget, money.seatStake) = (uint96(job.budget), uint96(job.seatStake));
+        (money.submitter, money.coveringSeats, money.plannedSeconds) = (job.submitter, job.quorum, job.plannedSeconds);
+        (money.objectionWindow, money.evidenceTail) = (params.objectionWindow, params.evidenceTail);
+        (money.feeBps, money.treasury) = (params.feeBps, params.treasury);
+        owed += job.budget;
         uint256 before = _token.balanceOf(address(this));
-        _token.safeTransferFrom(submitter, address(this), budget);
+        _token.safeTransferFrom(job.submitter, address(this), job.budget);
         uint256 received = _token.balanceOf(address(this)) - before;
-        if (received != budget) revert InexactTransfer(budget, received);
-        emit JobFunded(jobId, submitter, budget);
+        if (received != job.budget) revert InexactTransfer(job.budget, received);
+        emit JobFunded(jobId, job.submitter, job.budget);
     }
 
     /// @inheritdoc IJobEscrow
     function settle(uint256 jobId) external onlyMarket {
-        Money storage money = _open(jobId);
-        _requireLastActive(jobId, money.lastEpoch, _now());
-        if (_now() < receiptsUntil[jobId]) revert ReceiptsTaken(receiptsUntil[jobId], _now());
-        uint256 unsettled = _rootCourt.unsettled(jobId);
-        if (unsettled != 0) revert SignersUnsettled(jobId, unsettled);
-        uint256 pending = _receipts.pending(jobId);
-        if (pending != 0) revert ReceiptsPending(jobId, pending);
-        uint256 fee = PayMath.feeOf(money.paid, money.feeBps);
-        uint256 refund = money.budget - money.paid - fee;
-        money.status = Status.Divided;
-        money.refund = uint96(refund);
+        Money storage money = _money[jobId];
+        if (_now() < money.settlesFrom) revert RecordsWaiting(money.settlesFrom, _now());
+        money.activeTotal = _total(money);
+        uint256 paid = money.activeTotal - money.returned;
+        uint256 fee = PayMath.feeOf(paid, money.feeBps);
+        (money.settled, money.fee) = (true, uint96(fee));
         fees[money.treasury] += fee;
-        emit JobMoneySettled(jobId, money.paid, fee, refund);
-    }
-
-    /// @inheritdoc IJobEscrow
-    function cancel(uint256 jobId) external onlyMarket {
-        Money storage money = _open(jobId);
-        money.status = Status.Divided;
-        money.refund = money.budget;
-        emit JobMoneySettled(jobId, 0, 0, money.budget);
+        emit JobMoneySettled(jobId, paid, fee, money.budget - paid - fee);
     }
 
     // --- pay
 
     /// @inheritdoc IJobEscrow
-    function submitSettlement(
-        uint256 jobId,
-        uint64 epoch,
-        bytes32 root,
-        uint128 totalCumulative,
-        bytes32 stepRecordHash,
+    function postRecord(
+        Cheque calldata cheque,
         uint8[] calldata seats,
         bytes[] calldata signatures
-    ) external {
-        Root memory stored;
-        stored.submittedAt = uint40(_whileOpen(PAY_AREA));
-        Money storage money = _open(jobId);
-        if (root == bytes32(0)) revert EmptyRoot();
-        if (epoch <= money.lastEpoch || epoch > type(uint40).max) {
-            revert EpochTooLow(uint256(money.lastEpoch) + 1, epoch);
-        }
-        _requireLastActive(jobId, money.lastEpoch, stored.submittedAt);
-        stored.activeAt = uint40(stored.submittedAt + money.objectionWindow);
-        uint64 activeAt = _seats.requireRoot(
-            jobId,
-            settlementDigest(jobId, epoch, root, totalCumulative, stepRecordHash),
-            seats,
-            signatures
-        );
-        _checkTotal(money, totalCumulative, activeAt, stored.submittedAt);
-        (stored.root, stored.totalCumulative) = (root, uint96(totalCumulative)); // below the budget
-        // As many as the seats that were checked: they ascend.
-        for (uint256 i = 0; i < seats.length; ++i) stored.signers |= uint32(1) << seats[i];
-        stored.numSigners = uint8(seats.length);
-        _store(jobId, epoch, stored, stepRecordHash);
+    ) external returns (bytes32) {
+        (bytes32 digest, bytes32 recordId, uint256 total) = readCheque(cheque);
+        _store(cheque, recordId, total, _seats.requireSigners(cheque.jobId, digest, seats, signatures));
+        _announce(cheque, recordId, digest);
+        if (cheque.last) _market.finishJob(cheque.jobId);
+        return recordId;
     }
 
     /// @inheritdoc IJobEscrow
     function claim(
         uint256 jobId,
-        uint64 epoch,
+        uint64 step,
         address account,
         uint256 cumulative,
         bytes32[] calldata proof
     ) external nonReentrant returns (uint256 amount) {
-        Root storage root = _roots[jobId][epoch];
-        uint256 activeAt = root.activeAt;
-        if (activeAt == 0) revert UnknownRoot(jobId, epoch);
-        if (_now() < activeAt) revert RootNotActive(activeAt, _now());
-        _requireClaimable(jobId, epoch, account, root);
-        if (!MerkleProof.verifyCalldata(proof, root.root, leaf(jobId, account, cumulative))) {
-            revert BadProof(jobId, account, cumulative);
-        }
-        return _draw(jobId, account, cumulative);
-    }
-
-    /// @inheritdoc IJobEscrow
-    function allot(uint256 jobId, address account, uint256 cumulative, uint256 since) external {
-        if (msg.sender != address(_receipts)) revert NotReceiptDesk(msg.sender);
-        Money storage money = _open(jobId);
-        _requireLastActive(jobId, money.lastEpoch, _now()); // a false root would take the room of receipts
-        Share storage own = _shares[jobId][account];
-        if (cumulative <= own.total) return;
-        uint256 amount = cumulative - own.total;
-        uint256 room = PayMath.maxPaid(money.budget, money.feeBps) - money.paid;
-        if (amount > room) {
-            // Leaves that were not claimed yet may be counted twice: there is time to claim them, for anyone.
-            uint256 from = since + money.objectionWindow;
-            if (_now() < from) revert BudgetShort(room, amount, from);
-            amount = room;
-        }
-        own.total += uint120(amount);
-        own.beyond += uint120(amount);
-        own.waiting = true;
-        money.claimedTotal += uint96(amount);
-        allotted[jobId][account] += amount;
-        _promise(jobId, money, money.paid + amount);
-        emit PayAllotted(jobId, account, amount);
-    }
-
-    /// @inheritdoc IJobEscrow
-    function suspendRoot(
-        uint256 jobId,
-        uint64 epoch,
-        uint64 until
-    ) external onlyRootCourt returns (Root memory) {
-        Root storage own = _roots[jobId][epoch];
-        if (own.activeAt == 0) revert UnknownRoot(jobId, epoch);
-        if (_now() >= own.activeAt) revert RootActive(own.activeAt, _now());
-        _activate(jobId, epoch, until);
-        return own;
-    }
-
-    /// @inheritdoc IJobEscrow
-    function confirmRoot(uint256 jobId, uint64 epoch) external onlyRootCourt {
-        _activate(jobId, epoch, _now());
-    }
-
-    /// @inheritdoc IJobEscrow
-    function voidRoot(uint256 jobId, uint64 epoch, uint256 takenUntil) external onlyRootCourt {
-        Root storage own = _roots[jobId][epoch];
-        uint96 before = _roots[jobId][own.previousEpoch].totalCumulative;
-        Money storage money = _money[jobId];
-        // Leaves of an earlier root may have been claimed on the strength of this one's total.
-        money.paid = uint96(Math.max(money.paid - (own.totalCumulative - before), money.claimedTotal));
-        (own.root, own.totalCumulative, own.signers, own.numSigners) = (0, before, 0, 0);
-        own.activeAt = uint40(_now());
-        receiptsUntil[jobId] = takenUntil;
-        emit RootVoided(jobId, epoch, money.paid);
-    }
-
-    /// @inheritdoc IJobEscrow
-    function collect(uint256 jobId, address account) external nonReentrant returns (uint256 amount) {
-        amount = allotted[jobId][account];
-        if (amount == 0) revert NothingToPay();
-        allotted[jobId][account] = 0;
-        _shares[jobId][account].waiting = false;
-        _pay(jobId, account, amount, _shares[jobId][account].total);
+        bytes32 root = MerkleProof.processProofCalldata(proof, leaf(jobId, account, cumulative));
+        _requireActive(_money[jobId], _recordId(jobId, step, root));
+        return _draw(jobId, account, uint96(cumulative)); // the escrow built the tree itself, from amounts of 96 bits
     }
 
     /// @inheritdoc IJobEscrow
     function withdrawRefund(uint256 jobId) external nonReentrant returns (uint256 amount) {
         Money storage money = _money[jobId];
-        uint256 left = _left(jobId, money);
-        if (left != 0) _return(jobId, money, left);
-        amount = money.refund - money.refunded;
+        _return(jobId, address(0), _expired(jobId));
+        amount = _refund(money) - money.refunded;
         if (amount == 0) revert NothingToPay();
-        money.refunded = money.refund;
+        money.refunded += uint96(amount);
         owed -= amount;
         emit Refunded(jobId, money.submitter, amount);
         _token.safeTransfer(money.submitter, amount);
@@ -307,6 +170,50 @@ contract JobEscrow is EIP712, ReentrancyGuardTransient, ActiveClock, IJobEscrow 
         owed -= amount;
         emit FeesWithdrawn(treasury, amount);
         _token.safeTransfer(treasury, amount);
+    }
+
+    // --- court only
+
+    /// @inheritdoc IJobEscrow
+    function capPay(uint256 jobId, address account, uint96 keep) external onlyCourt {
+        Share storage share = _shares[jobId][account];
+        share.keep = uint96(Math.min(keep, _keep(share)));
+        share.openCases += 1;
+    }
+
+    /// @inheritdoc IJobEscrow
+    function endCap(uint256 jobId, address account, bool acquitted) external onlyCourt {
+        Share storage share = _shares[jobId][account];
+        share.openCases -= 1;
+        if (!acquitted) share.convicted = true;
+    }
+
+    /// @inheritdoc IJobEscrow
+    function holdRecords(uint256 jobId, bytes32 recordId) external onlyCourt returns (uint32 signers) {
+        Record storage record = _records[recordId];
+        Money storage money = _money[jobId];
+        RecordState state = record.jobId == jobId ? _stateOf(money, record) : RecordState.None;
+        if (state != RecordState.Waiting) revert WrongRecordState(recordId, state, record.activeAt);
+        if (money.heldSince == 0) money.heldSince = uint40(_now());
+        money.holds += 1;
+        return record.signers;
+    }
+
+    /// @inheritdoc IJobEscrow
+    function releaseRecords(uint256 jobId) external onlyCourt {
+        Money storage money = _money[jobId];
+        if (--money.holds == 0 && money.coveringSeats != 0) money.heldSince = 0;
+    }
+
+    /// @inheritdoc IJobEscrow
+    function seatSlashed(uint256 jobId) external onlyCourt {
+        Money storage money = _money[jobId];
+        if (money.coveringSeats == 0 || --money.coveringSeats != 0) return;
+        if (money.heldSince == 0) money.heldSince = uint40(_now());
+        // `promised` may be of a void record. So the job pays up to `activeTotal`, and this is the time to raise that by a claim.
+        money.settlesFrom = uint40(_now() + money.evidenceTail);
+        emit RecordsVoided(jobId, money.heldSince);
+        _market.finishJob(jobId);
     }
 
     // --- views
@@ -333,17 +240,23 @@ contract JobEscrow is EIP712, ReentrancyGuardTransient, ActiveClock, IJobEscrow 
         )
     {
         Money storage money = _money[jobId];
-        uint256 left = _left(jobId, money);
-        settled = money.status == Status.Divided;
-        (budget, paid, refund) = (money.budget, money.paid - left, money.refund + left);
-        fee = settled ? budget - paid - refund : PayMath.feeOf(paid, money.feeBps);
-        return (budget, paid, money.claimedTotal, fee, refund, money.refunded, settled);
+        uint256 expired = _expired(jobId);
+        (budget, refunded, settled) = (money.budget, money.refunded, money.settled);
+        paid = _total(money) - money.returned - expired;
+        claimedTotal = money.spent - money.returned;
+        fee = settled ? money.fee : PayMath.feeOf(paid, money.feeBps);
+        refund = _refund(money) + expired;
     }
 
     /// @inheritdoc IJobEscrow
-    function claimed(uint256 jobId, address account) public view returns (uint256) {
-        Share storage own = _shares[jobId][account];
-        return own.waiting ? own.total - allotted[jobId][account] : own.total;
+    function claimed(uint256 jobId, address account) external view returns (uint256) {
+        return _shares[jobId][account].drawn;
+    }
+
+    /// @inheritdoc IJobEscrow
+    function keepOf(uint256 jobId, address account) external view returns (uint256 keep, bool convicted, uint256 returned) {
+        Share storage share = _shares[jobId][account];
+        return (_keep(share), share.convicted, share.returned);
     }
 
     /// @inheritdoc IJobEscrow
@@ -353,40 +266,26 @@ contract JobEscrow is EIP712, ReentrancyGuardTransient, ActiveClock, IJobEscrow 
     }
 
     /// @inheritdoc IJobEscrow
-    function payRoot(uint256 jobId) external view returns (bytes32) {
-        return _money[jobId].payRoot;
+    function stepsPosted(uint256 jobId) external view returns (uint40) {
+        return _money[jobId].steps;
     }
 
     /// @inheritdoc IJobEscrow
-    function lastEpoch(uint256 jobId) external view returns (uint64) {
-        return _money[jobId].lastEpoch;
+    function getRecord(bytes32 recordId) external view returns (Record memory record, RecordState state) {
+        record = _records[recordId];
+        state = _stateOf(_money[record.jobId], _records[recordId]);
     }
 
     /// @inheritdoc IJobEscrow
-    function activeEpoch(uint256 jobId) public view returns (uint64) {
-        uint64 last = _money[jobId].lastEpoch;
-        Root storage root = _roots[jobId][last];
-        // One root at a time stands in its window, so the one before it is active.
-        return _now() < root.activeAt || root.numSigners == 0 ? root.previousEpoch : last;
-    }
-
-    /// @inheritdoc IJobEscrow
-    function payingSince(uint256 jobId) external view returns (uint256) {
-        return _roots[jobId][activeEpoch(jobId)].activeAt;
-    }
-
-    /// @inheritdoc IJobEscrow
-    function getRoot(uint256 jobId, uint64 epoch) external view returns (Root memory) {
-        return _roots[jobId][epoch];
-    }
-
-    /// @inheritdoc IJobEscrow
-    function allowance(uint256 jobId) external view returns (uint256) {
+    function allowance(uint256 jobId) public view returns (uint256) {
         Money storage money = _money[jobId];
-        uint256 nowAt = _now();
-        if (money.status != Status.Funded || nowAt < _roots[jobId][money.lastEpoch].activeAt) return money.paid;
-        uint256 limit = _limit(money, _market.getJob(jobId).activeAt, nowAt);
-        return Math.min(limit, PayMath.maxPaid(money.budget, money.feeBps));
+        uint256 pace = PayMath.paceLimit(money.budget, _market.secondsActive(jobId), money.plannedSeconds);
+        return Math.min(pace, PayMath.maxPaid(money.budget, money.feeBps));
+    }
+
+    /// @inheritdoc IJobEscrow
+    function cover(uint256 jobId) public view returns (uint256) {
+        return uint256(_money[jobId].seatStake) * _money[jobId].coveringSeats;
     }
 
     /// @inheritdoc IJobEscrow
@@ -395,118 +294,123 @@ contract JobEscrow is EIP712, ReentrancyGuardTransient, ActiveClock, IJobEscrow 
     }
 
     /// @inheritdoc IJobEscrow
-    function settlementDigest(
-        uint256 jobId,
-        uint64 epoch,
-        bytes32 root,
-        uint128 totalCumulative,
-        bytes32 stepRecordHash
-    ) public view returns (bytes32) {
-        return
-            _hashTypedDataV4(
-                keccak256(abi.encode(SETTLEMENT_TYPEHASH, jobId, epoch, root, totalCumulative, stepRecordHash))
-            );
+    function readCheque(Cheque calldata c) public view returns (bytes32 digest, bytes32 recordId, uint256 total) {
+        bytes32 root;
+        (root, total) = _payTree(c.jobId, c.leaves);
+        digest = keccak256(abi.encode(EvidenceLib.RECORD_TYPEHASH, c.jobId, c.step, c.round, root, total, c.last, c.rest));
+        digest = MessageHashUtils.toTypedDataHash(_market.domainSeparator(), digest);
+        recordId = _recordId(c.jobId, c.step, root);
     }
 
     // --- inside
 
-    function _checkTotal(Money storage money, uint256 total, uint256 activeAt, uint256 nowAt) private view {
-        if (total < money.paid) revert TotalDecreased(money.paid, total);
-        uint256 needed = total + PayMath.feeOf(total, money.feeBps);
-        if (needed > money.budget) revert BudgetExceeded(money.budget, needed);
-        uint256 limit = _limit(money, activeAt, nowAt);
-        if (total > limit) revert RateExceeded(limit, total);
-    }
-
-    /// @dev Twice the planned pace since the first claim, and no more new than the signers' locks cover.
-    function _limit(Money storage money, uint256 activeAt, uint256 nowAt) private view returns (uint256) {
-        if (activeAt == 0) return money.paid;
-        uint256 pace = PayMath.paceLimit(money.budget, nowAt - activeAt, money.plannedSeconds);
-        return Math.max(money.paid, Math.min(pace, uint256(money.paid) + money.cover));
-    }
-
-    function _store(uint256 jobId, uint64 epoch, Root memory root, bytes32 stepRecordHash) private {
-        Money storage money = _money[jobId];
-        Root storage last = _roots[jobId][money.lastEpoch];
-        root.previousEpoch = last.numSigners == 0 ? last.previousEpoch : money.lastEpoch;
-        money.paid = root.totalCumulative;
-        money.lastEpoch = uint40(epoch);
-        _roots[jobId][epoch] = root;
-        emit SettlementSubmitted(
-            jobId,
-            epoch,
-            root.root,
-            root.totalCumulative,
-            stepRecordHash,
-            root.activeAt
-        );
-    }
-
-    /// @dev Reverts while a case could take what the root promises the account, and when one has taken it.
-    function _requireClaimable(uint256 jobId, uint64 epoch, address account, Root storage root) private view {
-        (uint32 openCases, uint40 accusedSince, uint64 minEpoch) = _market.claimTerms(jobId, account);
-        // A root from before the accused took up the slot promises nothing that the case could take.
-        if (openCases != 0 && root.submittedAt >= accusedSince) revert ClaimFrozen(jobId, account, openCases);
-        if (epoch < minEpoch) revert RootTainted(minEpoch, epoch);
-    }
-
-    /// @dev Pays what is new in a leaf that is proved.
-    function _draw(uint256 jobId, address account, uint256 cumulative) private returns (uint256 amount) {
-        Share storage own = _shares[jobId][account];
-        (uint256 had, uint256 beyond, bool waiting) = (own.total, own.beyond, own.waiting);
-        if (cumulative <= had - beyond) return 0;
-        amount = cumulative - (had - beyond);
-        Money storage money = _money[jobId];
-        if (beyond != 0) {
-            // The receipts were worth this part of the leaf already; it is not promised twice.
-            uint256 covered = Math.min(amount, beyond);
-            own.beyond = uint120(beyond - covered);
-            amount -= covered;
-            if (money.status == Status.Divided) _return(jobId, money, covered);
-            else _promise(jobId, money, money.paid - covered);
+    /// @dev A complete binary tree in an array: node i is over nodes 2i + 1 and 2i + 2, and the leaves fill it from the end.
+    function _payTree(uint256 jobId, uint256[] calldata leaves) private pure returns (bytes32 root, uint256 total) {
+        if (leaves.length == 0) return (0, 0);
+        bytes32[] memory nodes = new bytes32[](2 * leaves.length - 1);
+        address previous = address(0);
+        unchecked {
+            for (uint256 i = 0; i < leaves.length; ++i) {
+                (address account, uint96 amount) = (address(uint160(leaves[i] >> 96)), uint96(leaves[i]));
+                if (account <= previous) revert LeavesNotAscending(previous, account);
+                nodes[nodes.length - 1 - i] = leaf(jobId, account, amount);
+                (previous, total) = (account, total + amount);
+            }
+            for (uint256 i = leaves.length - 1; i > 0; --i) {
+                nodes[i - 1] = Hashes.commutativeKeccak256(nodes[2 * i - 1], nodes[2 * i]);
+            }
         }
-        uint256 total = money.claimedTotal + amount;
-        if (total > money.paid) revert TotalExceeded(money.paid, total);
-        own.total = uint120(had + amount);
-        money.claimedTotal = uint96(total);
-        if (amount != 0) _pay(jobId, account, amount, waiting ? claimed(jobId, account) : had + amount);
+        return (nodes[0], total);
     }
 
-    function _activate(uint256 jobId, uint64 epoch, uint64 activeAt) private {
-        _roots[jobId][epoch].activeAt = uint40(activeAt);
-        emit RootActiveFrom(jobId, epoch, activeAt);
+    function _store(Cheque calldata cheque, bytes32 recordId, uint256 total, uint32 signers) private {
+        uint256 nowAt = _whileOpen(PAY_AREA);
+        uint256 jobId = cheque.jobId;
+        _market.requireServed(jobId);
+        Money storage money = _money[jobId];
+        if (money.coveringSeats == 0) revert QuorumSlashed(jobId);
+        Record storage known = _records[recordId];
+        if (known.activeAt != 0) {
+            // Whoever posted it first may have left signers out, to hide that they signed two records that contradict each other.
+            if (signers & ~known.signers == 0) revert RecordKnown(recordId);
+            known.signers |= signers;
+            return;
+        }
+        if (total > allowance(jobId)) revert RateExceeded(allowance(jobId), total);
+        money.promised = uint96(Math.max(money.promised, total));
+        // A false record can also take what earlier records promised and nobody has drawn. So that counts as new pay, too.
+        uint256 windows = Math.max(1, Math.ceilDiv(money.promised - money.spent, cover(jobId)));
+        uint40 activeAt = (nowAt + windows * money.objectionWindow).toUint40();
+        money.settlesFrom = uint40(Math.max(money.settlesFrom, activeAt));
+        money.steps = Math.max(money.steps, uint256(cheque.step) + 1).toUint40();
+        _records[recordId] = Record(uint48(jobId), uint96(total), signers, activeAt);
     }
 
-    function _promise(uint256 jobId, Money storage money, uint256 total) private {
-        money.paid = uint96(total);
-        emit PromiseChanged(jobId, total);
+    function _announce(Cheque calldata cheque, bytes32 recordId, bytes32 digest) private {
+        Record storage record = _records[recordId];
+        emit RecordPosted(cheque.jobId, recordId, cheque.step, digest, record.signers, record.activeAt, cheque.leaves);
     }
 
-    /// @dev What a divided job has promised too much is the submitter's.
-    function _return(uint256 jobId, Money storage money, uint256 amount) private {
-        money.refund += uint96(amount);
-        _promise(jobId, money, money.paid - amount);
+    function _requireActive(Money storage money, bytes32 recordId) private {
+        Record storage record = _records[recordId];
+        RecordState state = _stateOf(money, record);
+        if (state != RecordState.Active) revert WrongRecordState(recordId, state, record.activeAt);
+        if (!money.settled && record.total > money.activeTotal) money.activeTotal = record.total;
     }
 
-    /// @dev What nobody has drawn in time. Some of it nobody could: leaves of convicts, totals above their leaves.
-    function _left(uint256 jobId, Money storage money) private view returns (uint256) {
-        if (money.status != Status.Divided || _now() < claimsUntil(jobId)) return 0;
-        return money.paid - money.claimedTotal;
-    }
-
-    function _pay(uint256 jobId, address account, uint256 amount, uint256 cumulative) private {
+    function _draw(uint256 jobId, address account, uint96 cumulative) private returns (uint96 amount) {
+        Share storage share = _shares[jobId][account];
+        Money storage money = _money[jobId];
+        amount = uint96(Math.saturatingSub(Math.min(cumulative, _keep(share)), share.drawn));
+        share.drawn += amount;
+        money.spent += amount;
+        if (share.convicted) {
+            uint96 lost = uint96(Math.saturatingSub(cumulative, share.drawn + share.returned));
+            share.returned += lost;
+            _return(jobId, account, lost);
+        }
+        if (money.spent > money.activeTotal) revert TotalExceeded(money.activeTotal, money.spent);
+        if (amount == 0) return 0;
         owed -= amount;
-        emit PayClaimed(jobId, account, amount, cumulative);
+        emit PayClaimed(jobId, account, amount, share.drawn);
         _token.safeTransfer(account, amount);
     }
 
-    function _requireLastActive(uint256 jobId, uint64 last, uint256 nowAt) private view {
-        uint256 activeAt = _roots[jobId][last].activeAt;
-        if (nowAt < activeAt) revert RootPending(activeAt, nowAt);
+    function _return(uint256 jobId, address account, uint96 amount) private {
+        if (amount == 0) return;
+        _money[jobId].spent += amount;
+        _money[jobId].returned += amount;
+        emit PayReturned(jobId, account, amount);
     }
 
-    function _open(uint256 jobId) private view returns (Money storage money) {
-        money = _money[jobId];
-        if (money.status != Status.Funded) revert NotOpen(jobId);
+    function _stateOf(Money storage money, Record storage record) private view returns (RecordState) {
+        if (record.activeAt == 0) return RecordState.None;
+        bool held = money.heldSince != 0 && record.activeAt > money.heldSince;
+        if (held && money.coveringSeats == 0) return RecordState.Void;
+        if (_now() < record.activeAt) return RecordState.Waiting;
+        return held ? RecordState.Held : RecordState.Active;
+    }
+
+    function _keep(Share storage share) private view returns (uint96) {
+        return share.convicted || share.openCases != 0 ? share.keep : type(uint96).max;
+    }
+
+    /// @dev The largest total of the records that count.
+    function _total(Money storage money) private view returns (uint96) {
+        return money.coveringSeats == 0 ? money.activeTotal : money.promised;
+    }
+
+    function _refund(Money storage money) private view returns (uint256) {
+        return money.settled ? money.budget - money.activeTotal - money.fee + money.returned : 0;
+    }
+
+    /// @dev What nobody has drawn within the claim period.
+    function _expired(uint256 jobId) private view returns (uint96) {
+        Money storage money = _money[jobId];
+        return money.settled && _now() >= claimsUntil(jobId) ? money.activeTotal - money.spent : 0;
+    }
+
+    function _recordId(uint256 jobId, uint64 step, bytes32 payRoot) private pure returns (bytes32) {
+        return keccak256(abi.encode(jobId, step, payRoot));
     }
 }

@@ -3,26 +3,16 @@ pragma solidity ^0.8.28;
 
 import {AccessManaged} from "@openzeppelin/contracts/access/manager/AccessManaged.sol";
 import {EIP712} from "@openzeppelin/contracts/utils/cryptography/EIP712.sol";
-import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
+import {SafeCast} from "@openzeppelin/contracts/utils/math/SafeCast.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
 import {ActiveClock} from "./ActiveClock.sol";
 import {IJobEscrow} from "./interfaces/IJobEscrow.sol";
-import {
-    CaseSubject,
-    IJobMarket,
-    Job,
-    JobState,
-    JobTerms,
-    SlashSplit,
-    Slot,
-    SlotState
-} from "./interfaces/IJobMarket.sol";
+import {CloseRequest, IJobMarket, Job, JobState, JobTerms, Member, Slot, SlotState} from "./interfaces/IJobMarket.sol";
 import {IMarketParams} from "./interfaces/IMarketParams.sol";
 import {ISeatRegistry} from "./interfaces/ISeatRegistry.sol";
 import {IStakeVault} from "./interfaces/IStakeVault.sol";
 import {CallerLib} from "./libraries/CallerLib.sol";
 import {JobLib} from "./libraries/JobLib.sol";
-import {SplitLib} from "./libraries/SplitLib.sol";
 
 /// @title JobMarket
 /// @notice See IJobMarket.
@@ -30,11 +20,7 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
     using JobLib for Job;
     using JobLib for Slot;
     using CallerLib for IStakeVault;
-    using SplitLib for IStakeVault;
 
-    /// @dev EIP-712 type by which seats say that a job is finished.
-    bytes32 private constant FINISH_TYPEHASH =
-        keccak256("JobFinish(uint256 jobId,uint64 epoch,bytes32 stepRecordHash)");
     /// @dev EIP-712 type by which seats say that a worker is gone.
     bytes32 private constant EVICTION_TYPEHASH =
         keccak256("SlotEviction(uint256 jobId,uint32 slot,uint32 nonce,uint64 deadline)");
@@ -55,17 +41,16 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
     mapping(uint256 jobId => Job) private _jobs;
     /// @dev The first assignment of a slot (nonce 0) stores the slot's present nonce in place of its own, which saves a word.
     mapping(uint256 jobId => mapping(uint32 slot => mapping(uint32 nonce => Slot))) private _assignments;
-    mapping(uint256 jobId => mapping(address account => JobLib.Member)) private _members;
-    /// @dev locks whose slot went on to another assignment while a second case still held them
-    mapping(uint256 lockId => bool) private _orphans;
+    mapping(uint256 jobId => mapping(address account => Member)) private _members;
+    mapping(uint256 jobId => CloseRequest) private _closeRequests;
 
-    modifier onlyCourt() {
-        if (msg.sender != court) revert NotCourt(msg.sender);
+    modifier only(address allowed) {
+        _requireCaller(allowed);
         _;
     }
 
-    modifier onlySeats() {
-        if (msg.sender != address(_seats)) revert NotSeatRegistry(msg.sender);
+    modifier onlyCourtOrSeats() {
+        if (msg.sender != court) _requireCaller(address(_seats));
         _;
     }
 
@@ -102,19 +87,10 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         job.plannedSeconds = terms.plannedSeconds;
         job.claimDeadline = uint40(terms.claimDeadline);
         job.deadline = uint40(terms.claimDeadline + PATIENCE * terms.plannedSeconds);
-        job.epochs = terms.epochs;
         job.specDigest = terms.specDigest;
         emit JobPosted(jobId, msg.sender, terms.specDigest, terms.budget, terms.paramsVersion, uri);
         job.enter(jobId, JobState.Open, _now());
-        _escrow.fund(
-            jobId,
-            msg.sender,
-            terms.budget,
-            uint256(terms.quorum) * terms.seatStake,
-            terms.plannedSeconds,
-            terms.paramsVersion,
-            terms.payRoot
-        );
+        _escrow.fund(jobId);
     }
 
     /// @inheritdoc IJobMarket
@@ -132,18 +108,15 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
     }
 
     /// @inheritdoc IJobMarket
-    function finishJob(
-        uint256 jobId,
-        uint64 epoch,
-        bytes32 stepRecordHash,
-        uint8[] calldata seats,
-        bytes[] calldata signatures
-    ) external {
+    function requestClose(uint256 jobId, uint8 seat) external {
         Job storage job = _requireState(jobId, JobState.Active);
-        _seats.requireQuorum(jobId, finishDigest(jobId, epoch, stepRecordHash), seats, signatures);
-        uint64 last = _escrow.lastEpoch(jobId);
-        if (last != epoch) revert WrongEpoch(epoch, last);
-        job.enter(jobId, JobState.Closing, _now());
+        _seats.requireSeat(jobId, seat, msg.sender);
+        // Until then the job may be waiting for workers.
+        if (_now() < job.claimDeadline) revert TooEarly(job.claimDeadline, _now());
+        if (closesAt(jobId) != 0) revert CloseRequestOpen(jobId, closesAt(jobId));
+        uint40 until = uint40(_now() + _params.standstillWindow(job.paramsVersion));
+        _closeRequests[jobId] = CloseRequest(until, _escrow.stepsPosted(jobId));
+        emit CloseRequested(jobId, seat, until);
     }
 
     /// @inheritdoc IJobMarket
@@ -161,7 +134,7 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         Job storage job = _job(jobId);
         if (job.state == JobState.Closing) settleJob(jobId);
         else if (job.isUnderstaffed(_now())) _cancel(jobId, job);
-        else if (job.state == JobState.Active && _now() >= job.deadline) job.enter(jobId, JobState.Closing, _now());
+        else if (job.state == JobState.Active && _isOverdue(jobId, job)) job.enter(jobId, JobState.Closing, _now());
         else revert NothingDue(jobId);
     }
 
@@ -178,13 +151,15 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         }
         if (own.state != SlotState.Vacant) revert SlotTaken(jobId, slot, own.account);
         (address account, address hotKey) = _vault.caller();
-        JobLib.Member storage member = _members[jobId][account];
+        Member storage member = _members[jobId][account];
         if (member.seatPlusOne != 0) revert SeatHeld(jobId, account);
+        if (member.expelled) revert Expelled(jobId, account);
         uint16 stage = uint16(slot / job.replicas);
         uint128 bit = uint128(1) << stage;
         if (member.stageMask & bit != 0) revert StageHeld(jobId, stage, account);
         member.stageMask |= bit;
-        uint256 lockId = _vault.lock(account, job.slotStake);
+        member.worked = true;
+        uint256 lockId = _lock(member, account, job.slotStake);
         own.account = account;
         own.nonce = _nonceOf(jobId, slot);
         own.state = SlotState.Claimed;
@@ -234,7 +209,7 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         if (present != nonce) revert WrongNonce(jobId, slot, nonce, present);
         own.requireWorking(jobId, slot, _now());
         if (_now() >= deadline) revert TooLate(deadline, _now());
-        _seats.requireQuorum(jobId, evictionDigest(jobId, slot, nonce, deadline), seats, signatures);
+        _seats.requireSigners(jobId, evictionDigest(jobId, slot, nonce, deadline), seats, signatures);
         _evict(jobId, job, slot, own);
     }
 
@@ -249,9 +224,8 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         }
         (uint32 exitNotice, uint32 evidenceTail) = _params.exitWindows(job.paramsVersion);
         own.state = SlotState.Exiting;
-        own.exitAt = uint40(_now() + (_isUnpaid(jobId, job) ? 0 : exitNotice));
+        own.exitAt = uint40(_now() + exitNotice);
         uint64 releasableAt = own.exitAt + evidenceTail;
-        _vault.scheduleRelease(own.lockId, releasableAt);
         emit SlotExited(jobId, slot, account, own.nonce, own.exitAt, releasableAt);
     }
 
@@ -265,21 +239,20 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         if (_occupies(jobId, slot, nonce, own)) _vacate(jobId, job, slot, own);
         own.state = SlotState.Released;
         emit SlotReleased(jobId, slot, own.account, nonce);
-        _vault.scheduleRelease(own.lockId, end);
-        _vault.release(own.lockId);
+        _release(jobId, own.account, own.lockId);
     }
 
     // --- seat registry only
 
     /// @inheritdoc IJobMarket
-    function admitSeat(uint256 jobId, address account, uint8 seat) external onlySeats {
+    function admitSeat(uint256 jobId, address account, uint8 seat) external only(address(_seats)) {
         seatsFree(jobId, account);
         _members[jobId][account].seatPlusOne = seat + 1;
         _jobs[jobId].seatsTaken += 1;
     }
 
     /// @inheritdoc IJobMarket
-    function dropSeat(uint256 jobId, address account) external onlySeats {
+    function dropSeat(uint256 jobId, address account) external only(address(_seats)) {
         Job storage job = _jobs[jobId];
         if (job.state != JobState.Open) _requireState(jobId, JobState.Active);
         if (!job.isGathering(_now())) revert SeatsBound(jobId);
@@ -287,80 +260,60 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         job.seatsTaken -= 1;
     }
 
+    // --- escrow only
+
     /// @inheritdoc IJobMarket
-    function openCaseOfSeat(uint256 jobId, address account) external onlySeats {
-        Job storage job = _job(jobId);
-        _requireServed(jobId, job);
-        _addCase(jobId, job, account, 0); // a seat drives from the first step on
+    function finishJob(uint256 jobId) external only(address(_escrow)) {
+        Job storage job = _jobs[jobId];
+        if (job.state == JobState.Active) job.enter(jobId, JobState.Closing, _now());
+    }
+
+    // --- court and seat registry only
+
+    /// @inheritdoc IJobMarket
+    function lockStake(uint256 jobId, address account, uint256 amount) external onlyCourtOrSeats returns (uint256) {
+        return _lock(_members[jobId][account], account, amount);
     }
 
     /// @inheritdoc IJobMarket
-    function closeCaseOfSeat(uint256 jobId, address account) external onlySeats {
-        _dropCase(jobId, account);
+    function releaseStake(uint256 jobId, address account, uint256 lockId) external onlyCourtOrSeats {
+        _release(jobId, account, lockId);
     }
 
     // --- court only
 
     /// @inheritdoc IJobMarket
-    function openCase(
-        uint256 jobId,
-        uint32 slot,
-        uint32 nonce
-    ) external onlyCourt returns (CaseSubject memory subject) {
+    function openCase(uint256 jobId) external only(court) {
         Job storage job = _job(jobId);
-        if (job.state != JobState.Active && job.state != JobState.Closing) revert WrongJobState(jobId, job.state);
-        _requireSeats(jobId, job);
+        _requireStaffed(jobId, job);
+        job.openCases += 1;
+    }
+
+    /// @inheritdoc IJobMarket
+    function closeCase(uint256 jobId) external only(court) {
+        _jobs[jobId].openCases -= 1;
+    }
+
+    /// @inheritdoc IJobMarket
+    function holdSlot(uint256 jobId, uint32 slot, uint32 nonce) external only(court) returns (address, uint48) {
         Slot storage own = _assignments[jobId][slot][nonce];
         own.requireServing(jobId, slot);
-        uint64 end = own.dutyEnd(job, _evidenceTail(job));
+        uint64 end = slotDutyEnd(jobId, slot, nonce);
         if (_now() >= end) revert TooLate(end, _now());
-        subject = CaseSubject(
-            own.account,
-            own.lockId,
-            job.quorum,
-            job.seatsTaken,
-            job.paramsVersion,
-            job.slotStake
-        );
-        _addCase(jobId, job, subject.account, own.claimedAt);
-        _vault.hold(subject.lockId);
+        _vault.hold(own.lockId);
+        return (own.account, own.lockId);
     }
 
     /// @inheritdoc IJobMarket
-    function closeCase(uint256 jobId, address account, uint256 lockId) external onlyCourt {
-        _dropCase(jobId, account);
-        if (_vault.unhold(lockId) == 0 && _orphans[lockId]) _vault.releaseNow(lockId);
-    }
-
-    /// @inheritdoc IJobMarket
-    function convict(
-        uint256 jobId,
-        uint32 slot,
-        uint32 nonce,
-        address account,
-        uint256 lockId,
-        uint64 minEpoch,
-        SlashSplit calldata split
-    ) external onlyCourt {
-        _dropCase(jobId, account);
-        _vault.slashSplit(lockId, _jobs[jobId].submitter, split);
-        _vault.ban(account);
-        _terminate(jobId, slot, nonce, account, minEpoch);
-        _letGo(lockId);
-    }
-
-    /// @inheritdoc IJobMarket
-    function discharge(
-        uint256 jobId,
-        uint32 slot,
-        uint32 nonce,
-        address account,
-        uint256 lockId,
-        uint64 minEpoch
-    ) external onlyCourt {
-        _dropCase(jobId, account);
-        _terminate(jobId, slot, nonce, account, minEpoch);
-        _letGo(lockId);
+    function unholdSlot(uint256 jobId, uint32 slot, uint32 nonce, bool terminate) external only(court) {
+        Slot storage own = _assignments[jobId][slot][nonce];
+        if (terminate && own.state != SlotState.Terminated) {
+            if (_occupies(jobId, slot, nonce, own)) _vacate(jobId, _jobs[jobId], slot, own);
+            own.state = SlotState.Terminated;
+            _members[jobId][own.account].expelled = true;
+            emit SlotTerminated(jobId, slot, own.account, nonce);
+        }
+        if (_vault.unhold(own.lockId) == 0 && own.state == SlotState.Terminated) _release(jobId, own.account, own.lockId);
     }
 
     // --- views
@@ -387,9 +340,9 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         if (_now() >= job.claimDeadline) revert TooLate(job.claimDeadline, _now());
         free = job.numSeats - job.seatsTaken;
         if (free == 0) revert NoSeatLeft(jobId, job.numSeats);
-        JobLib.Member storage member = _members[jobId][account];
+        Member storage member = _members[jobId][account];
         if (member.seatPlusOne != 0) revert SeatHeld(jobId, account);
-        if (member.stageMask != 0) revert WorkerOfJob(jobId, account);
+        if (member.worked) revert WorkerOfJob(jobId, account);
     }
 
     /// @inheritdoc IJobMarket
@@ -401,7 +354,7 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
     function bondBasis(
         uint256 jobId
     ) external view returns (uint128 slotStake, uint128 seatStake, uint8 quorum, uint32 paramsVersion) {
-        Job storage job = _jobs[jobId];
+        Job storage job = _job(jobId);
         return (job.slotStake, job.seatStake, job.quorum, job.paramsVersion);
     }
 
@@ -430,25 +383,25 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
     }
 
     /// @inheritdoc IJobMarket
-    function accountInJob(
-        uint256 jobId,
-        address account
-    ) external view returns (uint128 stageMask, uint32 openCases, uint64 minEpoch, uint8 seatPlusOne) {
-        JobLib.Member storage member = _members[jobId][account];
-        return (member.stageMask, member.openCases, member.minEpoch, member.seatPlusOne);
+    function memberOf(uint256 jobId, address account) external view returns (Member memory) {
+        return _members[jobId][account];
     }
 
     /// @inheritdoc IJobMarket
-    function claimTerms(
-        uint256 jobId,
-        address account
-    ) external view returns (uint32 openCases, uint40 accusedSince, uint64 minEpoch) {
-        JobLib.Member storage member = _members[jobId][account];
-        return (member.openCases, member.accusedSince, member.minEpoch);
+    function closesAt(uint256 jobId) public view returns (uint64) {
+        CloseRequest storage request = _closeRequests[jobId];
+        return request.stepsPosted == _escrow.stepsPosted(jobId) ? request.until : 0;
     }
 
     /// @inheritdoc IJobMarket
-    function slotDutyEnd(uint256 jobId, uint32 slot, uint32 nonce) external view returns (uint64) {
+    function secondsActive(uint256 jobId) external view returns (uint256) {
+        Job storage job = _job(jobId);
+        if (job.activeAt == 0) return 0;
+        return (job.closingAt == 0 ? _now() : job.closingAt) - job.activeAt;
+    }
+
+    /// @inheritdoc IJobMarket
+    function slotDutyEnd(uint256 jobId, uint32 slot, uint32 nonce) public view returns (uint64) {
         Job storage job = _job(jobId);
         return _assignments[jobId][slot][nonce].dutyEnd(job, _evidenceTail(job));
     }
@@ -460,20 +413,17 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
     }
 
     /// @inheritdoc IJobMarket
-    function requireServed(uint256 jobId) external view returns (uint64 activeAt, uint8 quorum) {
+    function requireServed(uint256 jobId) external view {
         Job storage job = _job(jobId);
-        _requireServed(jobId, job);
-        return (job.activeAt, job.quorum);
+        _requireStaffed(jobId, job);
+        if (job.state == JobState.Active) return;
+        uint256 until = job.closingAt + _evidenceTail(job);
+        if (_now() >= until) revert TooLate(until, _now());
     }
 
     /// @inheritdoc IJobMarket
     function evictionDigest(uint256 jobId, uint32 slot, uint32 nonce, uint64 deadline) public view returns (bytes32) {
         return _hashTypedDataV4(keccak256(abi.encode(EVICTION_TYPEHASH, jobId, slot, nonce, deadline)));
-    }
-
-    /// @inheritdoc IJobMarket
-    function finishDigest(uint256 jobId, uint64 epoch, bytes32 stepRecordHash) public view returns (bytes32) {
-        return _hashTypedDataV4(keccak256(abi.encode(FINISH_TYPEHASH, jobId, epoch, stepRecordHash)));
     }
 
     /// @inheritdoc IJobMarket
@@ -483,16 +433,28 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
 
     // --- inside
 
-    function _cancel(uint256 jobId, Job storage job) private {
-        if (job.openCases != 0) revert CasesOpen(jobId, job.openCases);
-        job.enter(jobId, JobState.Cancelled, _now());
-        _escrow.cancel(jobId);
+    function _lock(Member storage member, address account, uint256 amount) private returns (uint256) {
+        member.locked += SafeCast.toUint104(amount);
+        return _vault.lock(account, amount, member.locked);
     }
 
-    /// @dev Two planned epochs without a new root that pays: a worker may leave at once.
-    function _isUnpaid(uint256 jobId, Job storage job) private view returns (bool) {
-        uint256 since = Math.max(job.activeAt, _escrow.payingSince(jobId));
-        return _now() >= since + (2 * uint256(job.plannedSeconds)) / Math.max(job.epochs, 1);
+    function _release(uint256 jobId, address account, uint256 lockId) private {
+        _members[jobId][account].locked -= uint104(_vault.release(lockId));
+    }
+
+    /// @dev Only for a job that never had a quorum at work, so it has neither records nor cases.
+    function _cancel(uint256 jobId, Job storage job) private {
+        job.enter(jobId, JobState.Cancelled, _now());
+        _escrow.settle(jobId);
+    }
+
+    function _isOverdue(uint256 jobId, Job storage job) private view returns (bool) {
+        uint256 requested = closesAt(jobId);
+        return _now() >= job.deadline || (requested != 0 && _now() >= requested);
+    }
+
+    function _requireCaller(address allowed) private view {
+        if (msg.sender != allowed) revert WrongCaller(allowed, msg.sender);
     }
 
     /// @dev Whether an assignment keeps others off its slot. One that has left does so until somebody claims the slot.
@@ -515,54 +477,13 @@ contract JobMarket is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClo
         own.state = SlotState.Evicted;
         own.exitAt = uint40(_now());
         uint64 releasableAt = own.dutyEnd(job, _evidenceTail(job));
-        _vault.scheduleRelease(own.lockId, releasableAt);
         emit SlotEvicted(jobId, slot, own.account, nonce, releasableAt);
     }
 
-    /// @param since when the accused took up what it is accused in
-    function _addCase(uint256 jobId, Job storage job, address account, uint40 since) private {
-        job.openCases += 1;
-        JobLib.Member storage member = _members[jobId][account];
-        if (member.openCases == 0 || since < member.accusedSince) member.accusedSince = since;
-        member.openCases += 1;
-    }
-
-    function _dropCase(uint256 jobId, address account) private {
-        _jobs[jobId].openCases -= 1;
-        _members[jobId][account].openCases -= 1;
-    }
-
-    /// @dev Ends the assignment, unless a case did before.
-    function _terminate(uint256 jobId, uint32 slot, uint32 nonce, address account, uint64 minEpoch) private {
-        JobLib.Member storage member = _members[jobId][account];
-        if (minEpoch > member.minEpoch) member.minEpoch = uint48(minEpoch); // the escrow keeps epochs as small
-        Slot storage own = _assignments[jobId][slot][nonce];
-        if (own.state == SlotState.Terminated) return;
-        if (_occupies(jobId, slot, nonce, own)) _vacate(jobId, _jobs[jobId], slot, own);
-        own.state = SlotState.Terminated;
-        emit SlotTerminated(jobId, slot, account, nonce);
-    }
-
-    /// @dev Frees the lock of an ended assignment, unless another case holds it.
-    function _letGo(uint256 lockId) private {
-        if (_vault.unhold(lockId) == 0) _vault.releaseNow(lockId);
-        else _orphans[lockId] = true;
-    }
-
-    /// @dev Active, or Closing within the evidence tail: seats still answer for the job and sign its last roots.
-    function _requireServed(uint256 jobId, Job storage job) private view {
-        if (job.state == JobState.Closing) {
-            uint256 until = job.closingAt + _evidenceTail(job);
-            if (_now() >= until) revert TooLate(until, _now());
-        } else if (job.state != JobState.Active) {
-            revert WrongJobState(jobId, job.state);
-        }
-        _requireSeats(jobId, job);
-    }
-
-    /// @dev Reverts while seats decide nothing yet. The clock is asked only where one is missing.
-    function _requireSeats(uint256 jobId, Job storage job) private view {
-        if (job.seatsTaken < job.numSeats && job.isGathering(_now())) {
+    /// @dev Reverts unless the job is active or closing, and has its seats. The clock is asked only where one is missing.
+    function _requireStaffed(uint256 jobId, Job storage job) private view {
+        if (job.state != JobState.Active && job.state != JobState.Closing) revert WrongJobState(jobId, job.state);
+        if (job.seatsTaken < job.numSeats && (job.seatsTaken < job.quorum || job.isGathering(_now()))) {
             revert SeatsMissing(jobId, job.seatsTaken, job.numSeats);
         }
     }

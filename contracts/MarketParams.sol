@@ -2,7 +2,6 @@
 pragma solidity ^0.8.28;
 
 import {AccessManaged} from "@openzeppelin/contracts/access/manager/AccessManaged.sol";
-import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {JobTerms} from "./interfaces/IJobMarket.sol";
 import {CaseTerms, DisputeTerms, IMarketParams, Params, SeatTerms, SplitTerms} from "./interfaces/IMarketParams.sol";
 import {TermsLib} from "./libraries/TermsLib.sol";
@@ -60,6 +59,11 @@ contract MarketParams is AccessManaged, IMarketParams {
     }
 
     /// @inheritdoc IMarketParams
+    function standstillWindow(uint32 version) external view returns (uint32) {
+        return _set(version).standstill;
+    }
+
+    /// @inheritdoc IMarketParams
     function activationWindow(uint32 version) external view returns (uint32) {
         return _set(version).activation;
     }
@@ -73,18 +77,7 @@ contract MarketParams is AccessManaged, IMarketParams {
     /// @inheritdoc IMarketParams
     function caseTerms(uint32 version) external view returns (CaseTerms memory) {
         Params storage p = _set(version);
-        return
-            CaseTerms(
-                p.collect,
-                p.appeal,
-                p.slashBadComputeBps,
-                p.slashEquivocationBps,
-                p.slashBadAggregateBps,
-                p.slashVerifierEquivocationBps,
-                p.gammaBps,
-                p.quorumStakeBps,
-                p.minBond
-            );
+        return CaseTerms(p.appeal, p.slashBadComputeBps, p.slashBadAggregateBps, p.gammaBps, p.minBond);
     }
 
     /// @inheritdoc IMarketParams
@@ -96,7 +89,7 @@ contract MarketParams is AccessManaged, IMarketParams {
     /// @inheritdoc IMarketParams
     function splitTerms(uint32 version) external view returns (SplitTerms memory) {
         Params storage p = _set(version);
-        return SplitTerms(p.verifierShareBps, p.submitterShareBps, p.spamFeeBps, p.treasury);
+        return SplitTerms(p.verifierShareBps, p.submitterShareBps, p.treasury);
     }
 
     /// @inheritdoc IMarketParams
@@ -112,14 +105,14 @@ contract MarketParams is AccessManaged, IMarketParams {
 
     function _checkTimes(Params calldata p) private view {
         _bound("evidenceTail", p.evidenceTail, 1, 365 days);
-        _bound("collect", p.collect, 1, 365 days);
+        _bound("standstill", p.standstill, 1, 365 days);
         _bound("appeal", p.appeal, 1, 365 days);
         _bound("arbitration", p.arbitration, 1, 365 days);
         _bound("margin", p.margin, minMargin, 365 days);
         _bound("objectionWindow", p.objectionWindow, 1, 365 days);
         _bound("exitNotice", p.exitNotice, 0, 365 days);
         _bound("activation", p.activation, 1, 365 days);
-        uint256 needed = uint256(p.evidenceTail) + p.collect + p.appeal + p.arbitration + p.margin;
+        uint256 needed = uint256(p.evidenceTail) + p.appeal + p.arbitration + p.margin;
         if (p.unbonding < needed) revert UnbondingTooShort(needed, p.unbonding);
         _bound("unbonding", p.unbonding, needed, maxUnbonding);
         // What was there that long ago cannot have left the vault since.
@@ -135,24 +128,13 @@ contract MarketParams is AccessManaged, IMarketParams {
         uint256 left = 10_000 - p.treasuryFloorBps;
         _bound("verifierShareBps", p.verifierShareBps, 0, left);
         _bound("verifierShareBps + submitterShareBps", uint256(p.verifierShareBps) + p.submitterShareBps, 0, left);
-        _bound("quorumStakeBps", p.quorumStakeBps, 1, 10_000);
         _bound("gammaBps", p.gammaBps, 10_000, 50_000);
-        _bound("spamFeeBps", p.spamFeeBps, 1, 5_000);
         _bound("kappaBps", p.kappaBps, 0, 50_000);
         _bound("appealShareBps", p.appealShareBps, 1, 10_000);
-        _checkSlashes(p);
-    }
-
-    function _checkSlashes(Params calldata p) private pure {
         // What can be appealed leaves room in the lock for the share that an appeal risks.
         uint256 high = (10_000 * 10_000 - 1) / (10_000 + uint256(p.appealShareBps));
         _bound("slashBadComputeBps", p.slashBadComputeBps, 1, high);
         _bound("slashBadAggregateBps", p.slashBadAggregateBps, 1, high);
-        _bound("slashFalseRootBps", p.slashFalseRootBps, 1, 10_000);
-        // Objective kinds convict at once and free the rest of the lock. If they cost less, an offender would confess to one.
-        _bound("slashEquivocationBps", p.slashEquivocationBps, p.slashBadComputeBps, 10_000);
-        uint256 worst = Math.max(p.slashBadAggregateBps, p.slashFalseRootBps);
-        _bound("slashVerifierEquivocationBps", p.slashVerifierEquivocationBps, worst, 10_000);
     }
 
     function _bound(string memory name, uint256 had, uint256 low, uint256 high) private pure {

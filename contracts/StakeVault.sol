@@ -12,9 +12,8 @@ import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/Reentrancy
 import {Checkpoints} from "@openzeppelin/contracts/utils/structs/Checkpoints.sol";
 import {ActiveClock} from "./ActiveClock.sol";
 import {IMarketParams} from "./interfaces/IMarketParams.sol";
-import {IStakeVault, Lock} from "./interfaces/IStakeVault.sol";
+import {Credit, Debit, IStakeVault, Lock, LockState} from "./interfaces/IStakeVault.sol";
 import {STAKE_AREA} from "./interfaces/IMarketClock.sol";
-import {LockLib} from "./libraries/LockLib.sol";
 import {SlashRate} from "./libraries/SlashRate.sol";
 
 /// @title StakeVault
@@ -22,13 +21,17 @@ import {SlashRate} from "./libraries/SlashRate.sol";
 contract StakeVault is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveClock, IStakeVault {
     using SafeERC20 for IERC20;
     using SafeCast for uint256;
-    using LockLib for Lock;
     using Checkpoints for Checkpoints.Trace208;
 
     struct Account {
         uint112 bonded;
         uint112 locked;
         bool banned;
+    }
+
+    struct Limits {
+        uint128 perJob;
+        uint128 total;
     }
 
     struct Unbond {
@@ -40,7 +43,7 @@ contract StakeVault is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveCl
     struct Totals {
         uint128 bonded;
         uint48 lockCount;
-        uint8 controllerCount;
+        bool wired;
         uint40 slashClearAt;
         uint128 held;
         uint128 unbonding;
@@ -72,7 +75,14 @@ contract StakeVault is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveCl
     /// @inheritdoc IStakeVault
     mapping(address account => uint256) public signerNonce;
     /// @inheritdoc IStakeVault
-    mapping(address controller => uint8) public controllerId;
+    mapping(address account => Limits) public limitsOf;
+    /// @inheritdoc IStakeVault
+    mapping(address who => bool) public isController;
+
+    modifier onlyController() {
+        if (!isController[msg.sender]) revert NotController(msg.sender);
+        _;
+    }
 
     constructor(
         address access,
@@ -180,92 +190,93 @@ contract StakeVault is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveCl
         emit SignerRevoked(msg.sender, signer);
     }
 
+    /// @inheritdoc IStakeVault
+    function setLimits(uint128 perJob, uint128 total) external {
+        limitsOf[msg.sender] = Limits(perJob, total);
+        emit LimitsSet(msg.sender, perJob, total);
+    }
+
     // --- controllers
 
     /// @inheritdoc IStakeVault
-    function lock(address account, uint256 amount) external returns (uint256 lockId) {
+    function lock(address account, uint256 amount, uint256 inJob) external onlyController returns (uint256 lockId) {
         _whileOpen(STAKE_AREA);
-        uint8 controller = _requireController();
-        if (amount == 0) revert ZeroAmount();
         Account storage stored = _accounts[account];
         if (stored.banned) revert Banned(account);
         _requireFree(account, stored, amount);
         stored.locked += uint112(amount);
+        if (hotKeyOf[account] != address(0)) {
+            Limits memory limits = limitsOf[account];
+            if (inJob > limits.perJob) revert JobLimitExceeded(account, inJob, limits.perJob);
+            if (stored.locked > limits.total) revert TotalLimitExceeded(account, stored.locked, limits.total);
+        }
         lockId = ++_totals.lockCount;
-        _locks[lockId].open(account, controller, uint128(amount));
-        emit LockCreated(lockId, account, msg.sender, amount);
+        _locks[lockId] = Lock(account, 0, LockState.Live, uint128(amount), 0);
+        emit LockCreated(lockId, account, amount);
     }
 
     /// @inheritdoc IStakeVault
-    function scheduleRelease(uint256 lockId, uint64 releasableAt) external {
-        Lock storage own = _own(lockId);
-        own.releasableAt = uint256(releasableAt).toUint40();
-        emit LockScheduled(lockId, releasableAt);
+    function pledge(uint256 lockId, uint256 amount, uint256 untouched) external onlyController returns (bool) {
+        Lock storage own = _live(lockId);
+        if (own.pledged + amount + untouched > own.amount) return false;
+        own.pledged += uint128(amount);
+        return true;
     }
 
     /// @inheritdoc IStakeVault
-    function hold(uint256 lockId) external {
-        Lock storage own = _own(lockId);
-        own.holds += 1;
-        emit LockHeld(lockId, own.holds);
+    function unpledge(uint256 lockId, uint256 amount) external onlyController {
+        _live(lockId).pledged -= amount.toUint128();
     }
 
     /// @inheritdoc IStakeVault
-    function unhold(uint256 lockId) external returns (uint256 holds) {
-        holds = _own(lockId).unhold(lockId);
+    function hold(uint256 lockId) external onlyController {
+        emit LockHeld(lockId, ++_live(lockId).holds);
+    }
+
+    /// @inheritdoc IStakeVault
+    function unhold(uint256 lockId) external onlyController returns (uint256 holds) {
+        Lock storage own = _live(lockId);
+        if (own.holds == 0) revert NoHold(lockId);
+        holds = --own.holds;
         emit LockHeld(lockId, holds);
     }
 
     /// @inheritdoc IStakeVault
-    function release(uint256 lockId) external returns (uint256 amount) {
-        Lock storage own = _own(lockId);
-        own.requireDue(lockId, _whileOpen(STAKE_AREA));
-        return _close(lockId, own);
-    }
-
-    /// @inheritdoc IStakeVault
-    function releaseNow(uint256 lockId) external returns (uint256 amount) {
+    function release(uint256 lockId) external onlyController returns (uint256 amount) {
         _whileOpen(STAKE_AREA);
-        return _close(lockId, _own(lockId));
+        Lock storage own = _live(lockId);
+        if (own.holds != 0) revert LockOnHold(lockId, own.holds);
+        if (own.pledged != 0) revert LockPledged(lockId, own.pledged);
+        amount = own.amount;
+        (own.amount, own.state) = (0, LockState.Released);
+        _accounts[own.account].locked -= uint112(amount);
+        emit LockReleased(lockId, own.account, amount);
     }
 
     /// @inheritdoc IStakeVault
-    function slash(uint256 lockId, address[] calldata recipients, uint256[] calldata amounts) external {
+    function slash(Debit[] calldata debits, Credit[] calldata credits, address treasury) external onlyController {
         uint64 nowAt = _whileOpen(STAKE_AREA);
-        if (recipients.length != amounts.length) revert LengthMismatch(recipients.length, amounts.length);
-        Lock storage own = _own(lockId);
-        uint256 total = 0;
-        // As many as the waterfall of a slash has parts (three), never one a user.
-        for (uint256 i = 0; i < recipients.length; ++i) {
-            if (amounts[i] == 0) continue;
-            total += amounts[i];
-            _credits[recipients[i]] += amounts[i];
-            emit CreditAdded(recipients[i], msg.sender, amounts[i]);
-        }
-        own.slash(lockId, total);
+        uint256 left = 0;
+        // At most the seats of one job and one bond.
+        for (uint256 i = 0; i < debits.length; ++i) left += _debit(debits[i].lockId, debits[i].amount);
         Totals storage sums = _totals;
-        sums.slashClearAt = SlashRate.take(sums.slashClearAt, nowAt, total, sums.bonded, slashShareBps, slashWindow);
-        sums.bonded -= uint128(total);
-        Account storage account = _accounts[own.account];
-        account.bonded -= uint112(total);
-        account.locked -= uint112(total);
-        emit Slashed(lockId, own.account, msg.sender, total);
+        sums.slashClearAt = SlashRate.take(sums.slashClearAt, nowAt, left, sums.bonded, slashShareBps, slashWindow);
+        sums.bonded -= uint128(left);
+        for (uint256 i = 0; i < credits.length; ++i) left -= _credit(credits[i].account, credits[i].amount);
+        _credit(treasury, left);
     }
 
     /// @inheritdoc IStakeVault
-    function ban(address account) external {
-        _requireController();
+    function ban(address account) external onlyController {
         if (_accounts[account].banned) return;
         _accounts[account].banned = true;
-        emit AccountBanned(account, msg.sender);
+        emit AccountBanned(account);
     }
 
     /// @inheritdoc IStakeVault
-    function addController(address controller) external restricted {
-        if (controllerId[controller] != 0) revert ControllerKnown(controller);
-        uint8 id = ++_totals.controllerCount;
-        controllerId[controller] = id;
-        emit ControllerAdded(controller, id);
+    function wire(address market, address court) external restricted {
+        if (_totals.wired) revert AlreadyWired();
+        (_totals.wired, isController[market], isController[court]) = (true, true, true);
     }
 
     // --- views
@@ -366,10 +377,28 @@ contract StakeVault is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveCl
         _totals.unbonding -= uint128(amount);
     }
 
-    function _close(uint256 lockId, Lock storage own) private returns (uint256 amount) {
-        amount = own.close(lockId);
-        _accounts[own.account].locked -= uint112(amount);
-        emit LockReleased(lockId, own.account, amount);
+    function _debit(uint256 lockId, uint256 amount) private returns (uint256) {
+        if (amount == 0) return 0;
+        Lock storage own = _live(lockId);
+        if (amount > own.amount - own.pledged) revert SlashExceedsLock(lockId, amount, own.amount - own.pledged);
+        own.amount -= uint128(amount);
+        Account storage account = _accounts[own.account];
+        account.bonded -= uint112(amount);
+        account.locked -= uint112(amount);
+        if (!account.banned) {
+            // Else a stolen hot key could lose one bond after the other. A banned account locks nothing any more.
+            Limits storage limits = limitsOf[own.account];
+            limits.total = uint128(Math.saturatingSub(limits.total, amount));
+        }
+        emit Slashed(lockId, own.account, amount);
+        return amount;
+    }
+
+    function _credit(address account, uint256 amount) private returns (uint256) {
+        if (amount == 0) return 0;
+        _credits[account] += amount;
+        emit CreditAdded(account, msg.sender, amount);
+        return amount;
     }
 
     function _requireFree(address owner, Account storage account, uint256 amount) private view {
@@ -377,13 +406,8 @@ contract StakeVault is AccessManaged, EIP712, ReentrancyGuardTransient, ActiveCl
         if (free < amount) revert InsufficientFreeStake(owner, amount, free);
     }
 
-    function _requireController() private view returns (uint8 id) {
-        id = controllerId[msg.sender];
-        if (id == 0) revert NotController(msg.sender);
-    }
-
-    function _own(uint256 lockId) private view returns (Lock storage own) {
+    function _live(uint256 lockId) private view returns (Lock storage own) {
         own = _locks[lockId];
-        own.requireOwn(lockId, _requireController());
+        if (own.state != LockState.Live) revert LockNotLive(lockId);
     }
 }

@@ -3,12 +3,11 @@ pragma solidity ^0.8.28;
 
 import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
 import {EIP712} from "@openzeppelin/contracts/utils/cryptography/EIP712.sol";
-import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {SafeCast} from "@openzeppelin/contracts/utils/math/SafeCast.sol";
 import {ActiveClock} from "./ActiveClock.sol";
-import {IJobEscrow} from "./interfaces/IJobEscrow.sol";
 import {IArbitrable, IArbitrator, Ruling} from "./interfaces/IArbitrator.sol";
-import {CaseSubject, IJobMarket} from "./interfaces/IJobMarket.sol";
+import {IJobEscrow} from "./interfaces/IJobEscrow.sol";
+import {IJobMarket, Job, Member} from "./interfaces/IJobMarket.sol";
 import {CaseTerms, DisputeTerms, IMarketParams} from "./interfaces/IMarketParams.sol";
 import {ISeatRegistry, Seat, SeatState} from "./interfaces/ISeatRegistry.sol";
 import {IStakeVault} from "./interfaces/IStakeVault.sol";
@@ -17,13 +16,16 @@ import {
     Arbitration,
     Case,
     CaseState,
+    FIRST_SEAT_ID,
     IViolationCourt,
+    SIGNERS_ID,
     ViolationKind,
     Vote
 } from "./interfaces/IViolationCourt.sol";
 import {CaseEnds, CourtPeers} from "./libraries/CaseEnds.sol";
 import {CaseLib} from "./libraries/CaseLib.sol";
 import {PayMath} from "./libraries/PayMath.sol";
+import {TermsLib} from "./libraries/TermsLib.sol";
 
 /// @title ViolationCourt
 /// @notice See IViolationCourt.
@@ -33,11 +35,9 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
     using CaseLib for ViolationKind;
     using SafeCast for uint256;
 
-    /// @dev EIP-712 type of a report.
+    /// @dev EIP-712 type of a vote.
     bytes32 private constant REPORT_TYPEHASH =
-        keccak256(
-            "ViolationReport(bytes32 caseId,address verifier,uint8 kind,bytes32 commitmentHash,bytes32 evidenceHash,uint64 deadline)"
-        );
+        keccak256("ViolationReport(bytes32 caseId,address verifier,uint128 keep,bytes32 evidenceHash,uint64 deadline)");
     /// @dev EIP-712 type of what a member of an arbitrator signs.
     bytes32 private constant VERDICT_TYPEHASH =
         keccak256(
@@ -49,16 +49,15 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
     ISeatRegistry private immutable _seats;
     IJobEscrow private immutable _escrow;
     IMarketParams private immutable _params;
-    /// @dev who may file cases of objective kinds
+    /// @dev who may file equivocations
     address private immutable _desk;
 
     mapping(bytes32 caseId => Case) private _cases;
     mapping(bytes32 caseId => Arbitration) private _arbitrations;
-    mapping(bytes32 caseId => mapping(uint8 seat => uint256)) private _bonds;
-    /// @dev seats that have a case without a quorum on a slot or another seat, a bit each
-    mapping(uint256 jobId => mapping(uint256 target => uint256)) private _openSeats;
-    /// @inheritdoc IViolationCourt
-    mapping(uint256 lockId => uint256) public pledgedOf;
+    /// @dev The newest case about a worker's lock, and under 0 that about any of the job's seats.
+    mapping(uint256 jobId => mapping(uint256 lockId => bytes32 caseId)) private _newest;
+    /// @dev Offences that a complaint has slashed.
+    mapping(bytes32 offenceId => bool) private _slashed;
 
     constructor(
         IStakeVault vault,
@@ -76,132 +75,112 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
         _desk = desk;
     }
 
+    // --- how a case begins
+
     /// @inheritdoc IViolationCourt
-    function report(Accusation calldata accusation, Vote calldata vote) external returns (bytes32 caseId) {
-        CaseTerms memory terms;
-        (caseId, terms) = _join(accusation);
-        uint32 before = _cases[caseId].voted;
-        if (!_vote(caseId, accusation, vote)) revert NoNewVote(caseId);
-        _count(caseId, terms, before);
+    function report(Accusation calldata a, uint96 keep, Vote[] calldata votes) external returns (bytes32 caseId) {
+        if (a.kind != ViolationKind.BadCompute && a.kind != ViolationKind.BadAggregate) revert KindNotSupported(a.kind);
+        caseId = caseIdOf(a);
+        CaseState state = _stateOf(caseId);
+        if (state > CaseState.Arbitrating) revert WrongCaseState(caseId, state);
+        if (state == CaseState.None) {
+            Case storage own = _open(caseId, a, CaseState.Appealable);
+            own.appealUntil = uint40(_now() + _params.caseTerms(own.paramsVersion).appeal);
+            _escrow.capPay(a.jobId, own.accused, keep);
+            emit CaseQuorum(caseId, a.jobId, own.accused, keep, own.appealUntil);
+        }
+        uint256 counted = 0;
+        for (uint256 i = 0; i < votes.length; ++i) if (_vote(caseId, keep, votes[i])) ++counted;
+        uint256 needed = state == CaseState.None ? _market.quorumOf(a.jobId) : 1;
+        if (counted < needed) revert VotesMissing(needed, counted);
     }
 
     /// @inheritdoc IViolationCourt
-    function reportBatch(Accusation calldata accusation, Vote[] calldata votes) external returns (bytes32 caseId) {
-        CaseTerms memory terms;
-        (caseId, terms) = _join(accusation);
-        uint32 before = _cases[caseId].voted;
-        // At most as many as the job has seats: a seat that has voted is passed over.
-        for (uint256 i = 0; i < votes.length; ++i) _vote(caseId, accusation, votes[i]);
-        if (_cases[caseId].voted == before) revert NoNewVote(caseId);
-        _count(caseId, terms, before);
+    function complain(Accusation calldata a, bytes32 evidenceHash) external returns (bytes32 caseId) {
+        if (a.kind.isObjective()) revert KindNotSupported(a.kind);
+        address party = _caller();
+        caseId = complaintIdOf(a, party);
+        uint256 seatLockId = _requireConcerned(_open(caseId, a, CaseState.Arbitrating), party);
+        emit ReportFiled(caseId, a.jobId, party, evidenceHash);
+        _arbitrations[caseId].offenceId = caseIdOf(a);
+        (uint256 bond, uint256 fee) = quoteComplaint(a.jobId, a.kind);
+        _pledge(caseId, party, bond, seatLockId, _seatStake(a.jobId));
+        _arbitrate(caseId, fee);
     }
 
     /// @inheritdoc IViolationCourt
-    function reportObjective(Accusation calldata accusation, Vote calldata vote) external returns (bytes32 caseId) {
+    function reportObjective(Accusation calldata a, Vote calldata vote) external returns (bytes32 caseId) {
         if (msg.sender != _desk) revert NotEvidenceDesk(msg.sender);
-        caseId = caseIdOf(accusation);
-        Case storage own = _cases[caseId];
-        if (own.state != CaseState.None) revert WrongCaseState(caseId, own.state);
-        _open(caseId, accusation);
-        _vote(caseId, accusation, vote);
-        _mark(own);
-        _enter(caseId, own, CaseState.Upheld);
+        caseId = caseIdOf(a);
+        _open(caseId, a, CaseState.Upheld);
+        if (!_vote(caseId, 0, vote)) revert VotesMissing(1, 0);
     }
 
     // --- arbitration
 
     /// @inheritdoc IViolationCourt
     function appeal(bytes32 caseId) external {
-        Case storage own = _case(caseId);
-        if (own.state != CaseState.Appealable) revert WrongCaseState(caseId, _stateOf(caseId));
-        if (_now() >= own.appealUntil) revert TooLate(own.appealUntil, _now());
+        Case storage own = _caseIn(caseId, CaseState.Appealable);
+        own.state = CaseState.Arbitrating;
         address party = _caller();
-        (DisputeTerms memory terms, uint256 fee) = _disputeTerms(own);
-        uint256 bond = PayMath.appealBond(own.slashAsk, terms.appealShareBps, fee);
-        _arbitrate(caseId, own, terms, fee, party, bond, _pledge(own, party, bond), false);
-    }
-
-    /// @inheritdoc IViolationCourt
-    function escalate(bytes32 caseId) external {
-        Case storage own = _case(caseId);
-        _requireCollecting(caseId, own);
-        address party = _caller();
-        (, , , uint8 seatPlusOne) = _market.accountInJob(own.jobId, party);
-        if (seatPlusOne == 0 || own.voted & (uint32(1) << (seatPlusOne - 1)) == 0) revert NotReporter(caseId, party);
-        (DisputeTerms memory terms, uint256 fee) = _disputeTerms(own);
-        uint256 bond = PayMath.escalationBond(own.slashAsk, own.bond, fee);
-        _arbitrate(caseId, own, terms, fee, party, bond, _vault.lock(party, bond), true);
+        (uint256 bond, uint256 fee) = _appealBond(own.paramsVersion, own.slashAsk);
+        // A seat's whole stake stands behind the records that it signed, so it pledges from its reserve only.
+        uint256 untouched = own.kind.ofSeat() ? _seatStake(own.jobId) : own.slashAsk;
+        _pledge(caseId, party, bond, party == own.accused ? own.lockId : 0, untouched);
+        _arbitrate(caseId, fee);
     }
 
     /// @inheritdoc IArbitrable
     function rule(bytes32 caseId, Ruling ruling, uint8 signers) external {
-        Case storage own = _case(caseId);
+        Case storage own = _caseIn(caseId, CaseState.Arbitrating);
         Arbitration storage dispute = _arbitrations[caseId];
-        if (own.state != CaseState.Arbitrating) revert WrongCaseState(caseId, _stateOf(caseId));
         if (msg.sender != dispute.arbitrator) revert NotArbitrator(caseId, msg.sender);
-        if (_now() >= dispute.until) revert TooLate(dispute.until, _now());
         if (ruling == Ruling.None || signers == 0) revert NoRuling(caseId);
         if (ruling == Ruling.Unserved && _now() < dispute.serveUntil()) revert TooEarly(dispute.serveUntil(), _now());
         own.ruling = ruling;
+        own.state = ruling == Ruling.Upheld ? CaseState.Upheld : CaseState.Overturned;
         dispute.signers = signers;
         emit CaseRuled(caseId, own.jobId, ruling, signers);
-        _enter(caseId, own, ruling == Ruling.Upheld ? CaseState.Upheld : CaseState.Overturned);
     }
 
-    /// @inheritdoc IViolationCourt
-    function timeOut(bytes32 caseId) external {
-        Case storage own = _case(caseId);
-        if (own.state != CaseState.Arbitrating) revert WrongCaseState(caseId, _stateOf(caseId));
-        uint40 until = _arbitrations[caseId].until;
-        if (_now() < until) revert TooEarly(until, _now());
-        _enter(caseId, own, CaseState.Inconclusive);
-    }
-
-    // --- ends
+    // --- how a case ends
 
     /// @inheritdoc IViolationCourt
     function execute(bytes32 caseId) external {
         Case storage own = _case(caseId);
         CaseState outcome = _stateOf(caseId);
         if (outcome == CaseState.Appealable) revert TooEarly(own.appealUntil, _now());
-        if (outcome < CaseState.Upheld || outcome > CaseState.Inconclusive) revert WrongCaseState(caseId, outcome);
-        if (own.state != outcome) _enter(caseId, own, outcome); // by time alone
-        own.state = CaseState.Executed;
-        own.outcome = outcome;
+        if (outcome == CaseState.Arbitrating || outcome == CaseState.Executed) revert WrongCaseState(caseId, outcome);
+        if (own.previous != 0 && _cases[own.previous].state != CaseState.Executed) revert EarlierCaseOpen(own.previous);
+        (own.state, own.outcome) = (CaseState.Executed, outcome);
         Arbitration storage dispute = _arbitrations[caseId];
-        // One that had a quorum forgot them then, and was not escalated.
-        if (own.appealUntil == 0 && dispute.escalated) _forgetSeats(own);
-        CaseEnds.execute(_peers(), caseId, own, dispute, pledgedOf);
-    }
-
-    /// @inheritdoc IViolationCourt
-    function expire(bytes32 caseId) external {
-        Case storage own = _case(caseId);
-        if (own.state != CaseState.Collecting) revert WrongCaseState(caseId, _stateOf(caseId));
-        if (_now() < own.collectUntil) revert TooEarly(own.collectUntil, _now());
-        own.state = CaseState.Expired;
-        _forgetSeats(own);
-        emit CaseExpired(caseId, own.jobId, own.accused);
-        CaseEnds.close(_peers(), own);
+        bool feeOnly = false;
+        if (own.isComplaint() && outcome == CaseState.Upheld) {
+            bytes32 offenceId = dispute.offenceId;
+            feeOnly = _slashed[offenceId] || _cases[offenceId].isReport();
+            _slashed[offenceId] = true;
+        }
+        CaseEnds.execute(_peers(), caseId, own, dispute, feeOnly);
     }
 
     /// @inheritdoc IViolationCourt
     function settleBond(bytes32 caseId, uint8 seat) external {
-        Case storage own = _case(caseId);
-        CaseState state = own.state;
-        if (state != CaseState.Expired && state != CaseState.Executed) revert WrongCaseState(caseId, _stateOf(caseId));
-        uint256 lockId = _bonds[caseId][seat];
-        if (lockId == 0) revert NoBond(caseId, seat);
-        _bonds[caseId][seat] = 0;
-        address verifier = _seats.getSeat(own.jobId, seat).account;
-        CaseEnds.settleBond(_peers(), caseId, own, _arbitrations[caseId], verifier, lockId);
+        Case storage own = _caseIn(caseId, CaseState.Executed);
+        if (!CaseLib.has(own.unsettled, seat)) revert NoBond(caseId, seat);
+        own.unsettled ^= uint32(1) << seat;
+        CaseEnds.settleBond(_peers(), caseId, own, _arbitrations[caseId], seat);
     }
 
     // --- views
 
     /// @inheritdoc IViolationCourt
     function caseIdOf(Accusation calldata a) public view returns (bytes32) {
-        return keccak256(abi.encode(block.chainid, address(this), a.jobId, a.slot, a.nonce, a.kind, a.commitmentHash));
+        return keccak256(abi.encode(block.chainid, address(this), a));
+    }
+
+    /// @inheritdoc IViolationCourt
+    function complaintIdOf(Accusation calldata a, address party) public view returns (bytes32) {
+        return a.kind == ViolationKind.FalseRecord ? caseIdOf(a) : keccak256(abi.encode(caseIdOf(a), party));
     }
 
     /// @inheritdoc IViolationCourt
@@ -216,29 +195,37 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
     }
 
     /// @inheritdoc IViolationCourt
-    function bondOf(bytes32 caseId, uint8 seat) external view returns (uint256 lockId) {
-        return _bonds[caseId][seat];
-    }
-
-    /// @inheritdoc IViolationCourt
-    function quoteBond(uint256 jobId, ViolationKind kind) external view returns (uint256 slashAsk, uint256 bond) {
+    function quoteBond(uint256 jobId, ViolationKind kind) public view returns (uint256 slashAsk, uint256 bond) {
+        if (kind == ViolationKind.None) revert KindNotSupported(kind);
         (uint128 slotStake, uint128 seatStake, uint8 quorum, uint32 paramsVersion) = _market.bondBasis(jobId);
-        return _quote(kind.ofSeat() ? seatStake : slotStake, quorum, _params.caseTerms(paramsVersion), kind);
+        uint256 stake = kind.ofSeat() ? seatStake : slotStake;
+        if (kind.isObjective() || kind == ViolationKind.FalseRecord) return (stake, 0);
+        CaseTerms memory terms = _params.caseTerms(paramsVersion);
+        slashAsk = PayMath.slashAsk(stake, kind.ofSeat() ? terms.slashBadAggregateBps : terms.slashBadComputeBps);
+        bond = PayMath.bondOf(slashAsk, terms.gammaBps, quorum, terms.minBond);
     }
 
     /// @inheritdoc IViolationCourt
-    function quoteAppeal(bytes32 caseId) external view returns (uint256 bond, uint256 fee, uint256 inLock) {
-        Case storage own = _case(caseId);
-        DisputeTerms memory terms;
-        (terms, fee) = _disputeTerms(own);
-        return (PayMath.appealBond(own.slashAsk, terms.appealShareBps, fee), fee, _beyondSlash(own));
+    function quoteAppeal(uint256 jobId, ViolationKind kind) public view returns (uint256 bond, uint256 fee) {
+        (uint256 ask, ) = quoteBond(jobId, kind);
+        return _appealBond(_paramsVersion(jobId), ask);
     }
 
     /// @inheritdoc IViolationCourt
-    function quoteEscalation(bytes32 caseId) external view returns (uint256 bond, uint256 fee) {
-        Case storage own = _case(caseId);
-        (, fee) = _disputeTerms(own);
-        return (PayMath.escalationBond(own.slashAsk, own.bond, fee), fee);
+    function quoteComplaint(uint256 jobId, ViolationKind kind) public view returns (uint256 bond, uint256 fee) {
+        if (kind == ViolationKind.FalseRecord) return quoteAppeal(jobId, ViolationKind.BadCompute);
+        (uint256 ask, ) = quoteBond(jobId, kind);
+        fee = _params.disputeTerms(_paramsVersion(jobId)).arbitrationFee;
+        return (ask + fee, fee);
+    }
+
+    /// @inheritdoc IViolationCourt
+    function seatReserve(uint256 jobId) external view returns (uint256) {
+        Job memory job = _market.getJob(jobId);
+        (, uint256 againstSlot) = quoteBond(jobId, ViolationKind.BadCompute);
+        (uint256 ask, uint256 againstSeat) = quoteBond(jobId, ViolationKind.BadAggregate);
+        (uint256 ownAppeal, ) = _appealBond(job.paramsVersion, ask);
+        return againstSlot * job.stages * job.replicas + againstSeat + ownAppeal;
     }
 
     /// @inheritdoc IArbitrable
@@ -256,17 +243,11 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
     function reportDigest(
         bytes32 caseId,
         address verifier,
-        ViolationKind kind,
-        bytes32 commitmentHash,
+        uint128 keep,
         bytes32 evidenceHash,
         uint64 deadline
     ) public view returns (bytes32) {
-        return
-            _hashTypedDataV4(
-                keccak256(
-                    abi.encode(REPORT_TYPEHASH, caseId, verifier, kind, commitmentHash, evidenceHash, deadline)
-                )
-            );
+        return _hashTypedDataV4(keccak256(abi.encode(REPORT_TYPEHASH, caseId, verifier, keep, evidenceHash, deadline)));
     }
 
     /// @inheritdoc IArbitrable
@@ -281,207 +262,114 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
             _hashTypedDataV4(keccak256(abi.encode(VERDICT_TYPEHASH, caseId, round, ruling, transcriptHash, deadline)));
     }
 
-    // --- inside: reports
+    // --- inside
 
-    /// @dev The case of an accusation, opened when it is new.
-    function _join(Accusation calldata a) private returns (bytes32 caseId, CaseTerms memory terms) {
-        caseId = caseIdOf(a);
-        Case storage own = _cases[caseId];
-        if (own.state != CaseState.None) {
-            _requireCollecting(caseId, own);
-            return (caseId, _params.caseTerms(own.paramsVersion));
+    function _open(bytes32 caseId, Accusation calldata a, CaseState state) private returns (Case storage own) {
+        own = _cases[caseId];
+        if (own.state != CaseState.None) revert WrongCaseState(caseId, _stateOf(caseId));
+        _market.openCase(a.jobId);
+        _holdAccused(own, a);
+        (own.jobId, own.accusedId, own.kind) = (uint48(a.jobId), a.accusedId, a.kind); // the market knows the job, so its id is small
+        (own.nonce, own.state, own.paramsVersion) = (a.nonce, state, _paramsVersion(a.jobId));
+        (uint256 ask, uint256 bond) = quoteBond(a.jobId, a.kind);
+        (own.slashAsk, own.bond, own.openedAt) = (ask.toUint96(), bond.toUint96(), uint40(_now()));
+        _enqueue(caseId, own);
+        _announce(caseId, own, a.commitmentHash);
+    }
+
+    function _enqueue(bytes32 caseId, Case storage own) private {
+        uint256 lockId = own.kind.ofSeat() ? 0 : own.lockId;
+        own.previous = _newest[own.jobId][lockId];
+        _newest[own.jobId][lockId] = caseId;
+    }
+
+    function _announce(bytes32 caseId, Case storage own, bytes32 commitmentHash) private {
+        emit CaseOpened(caseId, own.jobId, own.accused, own.accusedId, own.nonce, own.kind, commitmentHash, own.slashAsk);
+    }
+
+    /// @dev The locks of seats need no hold: they are released after the job has settled, which waits for all its cases.
+    function _holdAccused(Case storage own, Accusation calldata a) private {
+        if (!a.kind.ofSeat()) {
+            (own.accused, own.lockId) = _market.holdSlot(a.jobId, a.accusedId, a.nonce);
+            return;
         }
-        if (a.kind.isObjective()) revert KindNotSupported(a.kind);
-        terms = _open(caseId, a);
-        own.state = CaseState.Collecting;
-    }
-
-    /// @dev All of a new case but its state.
-    function _open(bytes32 caseId, Accusation calldata a) private returns (CaseTerms memory terms) {
-        CaseSubject memory subject = _subject(a);
-        terms = _params.caseTerms(subject.paramsVersion);
-        (uint256 ask, uint256 bond) = _quote(subject.stake, subject.quorum, terms, a.kind);
-        Case storage own = _cases[caseId];
-        own.accused = subject.account;
-        own.jobId = uint48(a.jobId); // the market knows it, so it is small
-        own.slot = a.slot;
-        own.nonce = a.nonce;
-        own.kind = a.kind;
-        own.openedAt = uint40(_now());
-        own.collectUntil = uint40(_now() + terms.collect);
-        own.quorum = a.kind.heads(subject.quorum);
-        own.numSeats = a.kind.ofSeat() ? subject.seatsTaken - 1 : subject.seatsTaken;
-        own.paramsVersion = subject.paramsVersion;
-        own.slashAsk = ask.toUint96();
-        own.bond = bond.toUint96();
-        own.lockId = subject.lockId;
-        emit CaseOpened(caseId, a.jobId, subject.account, ask, bond, own.collectUntil);
-    }
-
-    /// @dev Opens the case with whoever keeps the accused.
-    function _subject(Accusation calldata a) private returns (CaseSubject memory) {
-        if (!a.kind.ofSeat()) return _market.openCase(a.jobId, a.slot, a.nonce);
-        if (a.slot > type(uint8).max || a.nonce != 0) revert NotASeat(a.slot, a.nonce);
-        return _seats.openSeatCase(a.jobId, uint8(a.slot));
-    }
-
-    /// @dev One seat's vote. Returns false, and changes nothing, when it has voted already.
-    function _vote(bytes32 caseId, Accusation calldata a, Vote calldata vote) private returns (bool) {
-        Case storage own = _cases[caseId];
-        Seat memory seat = _seats.getSeat(a.jobId, vote.seat);
-        if (seat.state != SeatState.Seated || seat.account == own.accused) {
-            revert SeatCannotVote(vote.seat, seat.account);
+        if (a.kind == ViolationKind.FalseRecord) {
+            if (a.accusedId != SIGNERS_ID || a.nonce != 0) revert WrongAccused(a.kind, a.accusedId, a.nonce);
+            own.accusedSeats = _escrow.holdRecords(a.jobId, a.commitmentHash);
+            return;
         }
-        uint32 bit = uint32(1) << vote.seat;
-        if (own.voted & bit != 0) return false;
-        _checkSignature(caseId, a, vote, seat);
-        own.voted |= bit;
+        _market.requireServed(a.jobId);
+        uint8 index = uint8(a.accusedId % TermsLib.MAX_SEATS);
+        Seat memory seat = _seats.getSeat(a.jobId, index);
+        if (a.accusedId != FIRST_SEAT_ID + index || a.nonce != 0 || seat.state != SeatState.Seated) {
+            revert WrongAccused(a.kind, a.accusedId, a.nonce);
+        }
+        (own.accused, own.lockId, own.accusedSeats) = (seat.account, seat.lockId, uint32(1) << index);
+    }
+
+    /// @dev Returns the lock of the party's seat; 0 when it has none.
+    function _requireConcerned(Case storage own, address party) private view returns (uint256 seatLockId) {
+        Member memory member = _market.memberOf(own.jobId, party);
+        bool concerned;
+        if (member.seatPlusOne == 0) {
+            concerned = member.worked || party == _market.getJob(own.jobId).submitter;
+        } else {
+            concerned = !CaseLib.has(own.accusedSeats, member.seatPlusOne - 1);
+            seatLockId = _seats.getSeat(own.jobId, member.seatPlusOne - 1).lockId;
+        }
+        if (!concerned || party == own.accused) revert NotConcerned(own.jobId, party);
+    }
+
+    /// @dev Counts one vote. Returns false, and changes nothing, for what its seat can cause after it has signed.
+    function _vote(bytes32 caseId, uint96 keep, Vote calldata vote) private returns (bool) {
+        Case storage own = _cases[caseId];
+        Seat memory seat = _seats.getSeat(own.jobId, vote.seat);
+        if (seat.state != SeatState.Seated || seat.account == own.accused || CaseLib.has(own.voted, vote.seat)) return false;
+        if (_now() >= vote.deadline) revert ReportExpired(vote.deadline, _now());
+        bytes32 digest = reportDigest(caseId, seat.account, keep, vote.evidenceHash, vote.deadline);
+        address recovered = ECDSA.recover(digest, vote.signature);
+        if (recovered != seat.hotKey) revert BadReportSignature(vote.seat, seat.hotKey, recovered);
+        if (!_vault.pledge(seat.lockId, own.bond, _seatStake(own.jobId))) return false;
+        own.voted |= uint32(1) << vote.seat;
+        own.unsettled = own.voted;
         own.reporters += 1;
-        uint256 bondLockId = _vault.lock(seat.account, own.bond);
-        _bonds[caseId][vote.seat] = bondLockId;
-        emit ReportFiled(
-            caseId,
-            a.jobId,
-            seat.account,
-            own.accused,
-            a.slot,
-            a.nonce,
-            a.kind,
-            a.commitmentHash,
-            vote.evidenceHash,
-            bondLockId
-        );
+        emit ReportFiled(caseId, own.jobId, seat.account, vote.evidenceHash);
         return true;
     }
 
-    function _checkSignature(bytes32 caseId, Accusation calldata a, Vote calldata vote, Seat memory seat) private view {
-        if (_now() >= vote.deadline) revert ReportExpired(vote.deadline, _now());
-        bytes32 digest = reportDigest(
-            caseId,
-            seat.account,
-            a.kind,
-            a.commitmentHash,
-            vote.evidenceHash,
-            vote.deadline
-        );
-        address recovered = ECDSA.recover(digest, vote.signature);
-        if (recovered != seat.hotKey) revert BadReportSignature(vote.seat, seat.hotKey, recovered);
+    /// @dev Pledges the party's bond on its lock `lockId` (0: none) if `untouched` stays unpledged there, else on a new lock.
+    function _pledge(bytes32 caseId, address party, uint256 bond, uint256 lockId, uint256 untouched) private {
+        Arbitration storage dispute = _arbitrations[caseId];
+        if (lockId == 0 || !_vault.pledge(lockId, bond, untouched)) {
+            lockId = _market.lockStake(_cases[caseId].jobId, party, bond);
+            dispute.bondOnly = true;
+        }
+        (dispute.party, dispute.bondLockId, dispute.bond) = (party, uint48(lockId), bond.toUint96());
     }
 
-    /// @dev Collecting -> Appealable when the votes are a quorum; it counts whatever else its seats have open, or
-    /// whoever holds a single signed report could keep its seat from all others. `before`: who had voted already.
-    function _count(bytes32 caseId, CaseTerms memory terms, uint32 before) private {
+    function _arbitrate(bytes32 caseId, uint256 fee) private {
         Case storage own = _cases[caseId];
-        mapping(uint256 => uint256) storage openSeats = _openSeats[own.jobId];
-        uint256 target = own.kind.target(own.slot);
-        if (!own.hasQuorum(terms.quorumStakeBps)) {
-            uint256 twice = openSeats[target] & (own.voted ^ before);
-            if (twice != 0) revert OpenCaseOfSeat(uint8(Math.log2(twice)), own.jobId, own.slot);
-            openSeats[target] |= own.voted;
-            return;
-        }
-        openSeats[target] &= ~uint256(before);
-        own.state = CaseState.Appealable;
-        own.appealUntil = uint40(_now() + terms.appeal);
-        _mark(own);
-        emit CaseQuorum(caseId, own.jobId, own.accused, own.reporters, own.appealUntil);
+        Arbitration storage dispute = _arbitrations[caseId];
+        DisputeTerms memory terms = _params.disputeTerms(own.paramsVersion);
+        (dispute.arbitrator, dispute.fee) = (terms.arbitrator, uint96(fee)); // a part of the bond
+        dispute.since = uint40(_now());
+        dispute.until = dispute.since + terms.arbitration;
+        emit CaseArbitrating(caseId, own.jobId, dispute.party, own.isComplaint(), dispute.bond, terms.arbitrator, dispute.until);
+        IArbitrator(terms.arbitrator).createDispute(caseId, own.jobId);
     }
 
-    /// @dev Roots up to now are dead for an accused worker, unless the case is overturned. A seat keeps what they say.
-    function _mark(Case storage own) private {
-        if (!own.kind.ofSeat()) own.minEpoch = uint48(_escrow.lastEpoch(own.jobId) + 1);
+    function _appealBond(uint32 paramsVersion, uint256 ask) private view returns (uint256 bond, uint256 fee) {
+        DisputeTerms memory terms = _params.disputeTerms(paramsVersion);
+        return (PayMath.appealBond(ask, terms.appealShareBps, terms.arbitrationFee), terms.arbitrationFee);
     }
 
-    /// @dev Half-open window [openedAt, collectUntil).
-    function _requireCollecting(bytes32 caseId, Case storage own) private view {
-        if (own.state != CaseState.Collecting) revert WrongCaseState(caseId, _stateOf(caseId));
-        if (_now() >= own.collectUntil) revert TooLate(own.collectUntil, _now());
+    function _seatStake(uint256 jobId) private view returns (uint128 stake) {
+        (, stake, , ) = _market.bondBasis(jobId);
     }
 
-    /// @dev The seats of this case may report this slot again.
-    function _forgetSeats(Case storage own) private {
-        _openSeats[own.jobId][own.kind.target(own.slot)] &= ~uint256(own.voted);
+    function _paramsVersion(uint256 jobId) private view returns (uint32 version) {
+        (, , , version) = _market.bondBasis(jobId);
     }
-
-    /// @dev Nobody can lose the bond of a report that speaks for itself, so it is the least.
-    function _quote(
-        uint256 stake,
-        uint256 quorum,
-        CaseTerms memory terms,
-        ViolationKind kind
-    ) private pure returns (uint256 ask, uint256 bond) {
-        ask = PayMath.slashAsk(stake, CaseLib.severity(terms, kind));
-        bond = kind.isObjective() ? terms.minBond : PayMath.bondOf(ask, terms.gammaBps, quorum, terms.minBond);
-    }
-
-    // --- inside: arbitration
-
-    /// @dev -> Arbitrating.
-    function _arbitrate(
-        bytes32 caseId,
-        Case storage own,
-        DisputeTerms memory terms,
-        uint256 fee,
-        address party,
-        uint256 bond,
-        uint256 bondLockId,
-        bool escalated
-    ) private {
-        own.state = CaseState.Arbitrating;
-        uint40 until = uint40(_now() + terms.arbitration);
-        _arbitrations[caseId] = Arbitration({
-            party: party,
-            bondLockId: uint48(bondLockId),
-            escalated: escalated,
-            signers: 0,
-            arbitrator: terms.arbitrator,
-            since: uint40(_now()),
-            until: until,
-            bond: bond.toUint96(),
-            fee: fee.toUint96(),
-            paid: 0
-        });
-        emit CaseArbitrating(caseId, own.jobId, party, escalated, bond, bondLockId, terms.arbitrator, until);
-        IArbitrator(terms.arbitrator).createDispute(caseId);
-    }
-
-    /// @dev -> Upheld, Overturned or Inconclusive.
-    function _enter(bytes32 caseId, Case storage own, CaseState outcome) private {
-        own.state = outcome;
-        (uint256 jobId, address accused) = (own.jobId, own.accused);
-        if (outcome == CaseState.Upheld) emit CaseUpheld(caseId, jobId, accused);
-        else if (outcome == CaseState.Overturned) emit CaseOverturned(caseId, jobId, accused);
-        else emit CaseInconclusive(caseId, jobId, accused);
-    }
-
-    /// @dev Locks the bond of an appeal; returns 0 when it is pledged from the lock of the accused.
-    function _pledge(Case storage own, address party, uint256 bond) private returns (uint256) {
-        if (party == own.accused) {
-            (, , uint256 free, , , bool banned) = _vault.stakeOf(party);
-            if (banned || free < bond) {
-                uint256 inLock = _beyondSlash(own);
-                if (inLock < bond) revert AppealBondMissing(party, bond, free, inLock);
-                pledgedOf[own.lockId] += bond;
-                return 0;
-            }
-        }
-        return _vault.lock(party, bond);
-    }
-
-    /// @dev What the slash of this case and the bonds pledged so far leave of the lock. Other cases do not count: else
-    /// anyone could take the means to appeal away by opening one.
-    function _beyondSlash(Case storage own) private view returns (uint256) {
-        uint256 amount = _vault.getLock(own.lockId).amount;
-        uint256 taken = own.slashAsk + pledgedOf[own.lockId];
-        return amount > taken ? amount - taken : 0;
-    }
-
-    function _disputeTerms(Case storage own) private view returns (DisputeTerms memory terms, uint256 fee) {
-        terms = _params.disputeTerms(own.paramsVersion);
-        fee = IArbitrator(terms.arbitrator).arbitrationCost(own.paramsVersion);
-    }
-
-    // --- inside: reading
 
     function _peers() private view returns (CourtPeers memory) {
         return CourtPeers(_vault, _market, _seats, _escrow, _params);
@@ -500,5 +388,11 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
     function _case(bytes32 caseId) private view returns (Case storage own) {
         own = _cases[caseId];
         if (own.state == CaseState.None) revert UnknownCase(caseId);
+    }
+
+    function _caseIn(bytes32 caseId, CaseState needed) private view returns (Case storage own) {
+        own = _case(caseId);
+        CaseState state = _stateOf(caseId);
+        if (state != needed) revert WrongCaseState(caseId, state);
     }
 }

@@ -16,8 +16,6 @@ const names = [
   "JobEscrow",
   "EvidenceDesk",
   "CaseEnds",
-  "ReceiptDesk",
-  "RootCourt",
   "ViolationCourt",
   "CommitteeArbitrator",
 ];

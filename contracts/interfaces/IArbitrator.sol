@@ -10,14 +10,12 @@ enum Ruling {
 }
 
 /// @title Arbitrator
-/// @notice Decides the disputes of a court, in the manner of ERC-792: the court creates a dispute and knows its price, the
+/// @notice Decides the disputes of a court, in the manner of ERC-792: the court creates a dispute, the
 /// arbitrator answers by calling `rule` before the court's time is over. The court ends a dispute without an answer by
 /// itself, so a silent or broken arbitrator cannot keep a case open.
 interface IArbitrator {
-    /// @notice The price of a dispute under a parameter set, in base units of the vault's token.
-    function arbitrationCost(uint32 paramsVersion) external view returns (uint256);
-    /// @notice Takes a dispute on. Courts only. The price arrives later, as a credit in the vault.
-    function createDispute(bytes32 caseId) external;
+    /// @notice Takes on a dispute in a job. Court only. The fee arrives later, as a credit in the vault.
+    function createDispute(bytes32 caseId, uint256 jobId) external;
 }
 
 /// @title Arbitrable

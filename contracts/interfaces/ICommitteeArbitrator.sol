@@ -24,7 +24,7 @@ struct Dispute {
 /// @notice m of n members recompute and sign; m signatures of one ruling decide, whoever carries them. A member's address is
 /// both its key and where its fee goes.
 interface ICommitteeArbitrator is IArbitrator {
-    /// @notice Member list `setVersion` decides the disputes that open from now on.
+    /// @notice Member list `setVersion` decides the disputes of jobs that are posted from now on.
     event SetAdded(uint32 indexed setVersion, address[] members, uint8 threshold);
     /// @notice A court asks.
     event DisputeCreated(bytes32 indexed caseId, address indexed court, uint32 setVersion);
@@ -41,12 +41,10 @@ interface ICommitteeArbitrator is IArbitrator {
     error BadThreshold(uint256 low, uint256 high, uint256 had);
     /// @notice The addresses of a list ascend, so that nobody is on it twice.
     error MembersNotAscending(address previous, address next);
-    /// @notice There is no member list yet.
+    /// @notice There was no member list when the job was posted.
     error NoCommittee();
-    /// @notice The caller is no court: no controller of the vault.
+    /// @notice Only the court may.
     error NotCourt(address caller);
-    /// @notice The dispute exists already.
-    error DisputeKnown(bytes32 caseId);
     /// @notice No such dispute.
     error UnknownDispute(bytes32 caseId);
     /// @notice The dispute is decided.
@@ -73,7 +71,7 @@ interface ICommitteeArbitrator is IArbitrator {
     /// @notice Nothing (more) is due to this member.
     error NoFeeDue(bytes32 caseId, uint8 member);
 
-    /// @notice Adds a member list, of which `threshold` decide. Disputes keep the list that was the newest when they opened.
+    /// @notice Adds a member list, of which `threshold` decide. A job keeps the list that was the newest when it was posted.
     /// Governor only.
     function addSet(address[] calldata members, uint8 threshold) external returns (uint32 setVersion);
     /// @notice Decides a dispute: signatures of at least `threshold` members, ascending, none of them a party. Anyone may.
@@ -87,6 +85,8 @@ interface ICommitteeArbitrator is IArbitrator {
     function ROUND() external view returns (uint8);
     /// @notice The newest member list; 0 while there is none.
     function latestSet() external view returns (uint32);
+    /// @notice The member list that decides the disputes of a job; 0 when there is none.
+    function setOfJob(uint256 jobId) external view returns (uint32);
     /// @notice A member list.
     function getSet(uint32 setVersion) external view returns (address[] memory members, uint8 threshold);
     /// @notice A dispute.

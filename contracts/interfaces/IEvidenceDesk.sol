@@ -32,7 +32,7 @@ struct SeatNumber {
 
 /// @notice What a seat signed under a number.
 struct SeatStatement {
-    bytes32[] rest; // the other members, a word each: previous to checkpoint of a StepRecord (7), root, leaves and
+    bytes32[] rest; // the other members, a word each: payRoot, total, last and rest of a StepRecord; root, leaves and
     // nextSecretHash of a DriverRoot
     bytes signature;
 }

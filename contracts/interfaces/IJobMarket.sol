@@ -34,10 +34,8 @@ struct JobTerms {
     uint128 seatStake;
     uint128 budget; // pulled into the escrow: approve the escrow first
     uint32 plannedSeconds; // three times as long after the claim deadline anyone may close the job
-    uint32 epochs; // planned number of settlement roots; informative
     uint64 claimDeadline; // seats may be taken until then; without a quorum the job is cancelled after it
     uint32 paramsVersion; // of MarketParams
-    bytes32 payRoot; // root over what a pass costs at each stage (IReceiptDesk.stageLeaf): what receipts are paid by
 }
 
 /// @notice A job as stored.
@@ -60,10 +58,15 @@ struct Job {
     uint40 activeAt;
     uint40 closingAt;
     uint40 endedAt;
-    uint32 epochs;
     uint32 slotsClaimed; // held right now
     uint16 openCases;
     bytes32 specDigest;
+}
+
+/// @notice The last request to close a job that stands still.
+struct CloseRequest {
+    uint40 until; // 0: there was none
+    uint40 stepsPosted; // at the request
 }
 
 /// @notice A slot under one nonce: an assignment. The number of a slot is stage * replicas + replica.
@@ -77,24 +80,13 @@ struct Slot {
     uint40 exitAt; // of who leaves or was evicted: when the duty ends and the evidence tail starts
 }
 
-/// @notice What a judge learns when it opens a case.
-struct CaseSubject {
-    address account; // the accused
-    uint48 lockId; // the lock that answers
-    uint8 quorum;
-    uint8 seatsTaken;
-    uint32 paramsVersion;
-    uint128 stake; // what the lock was made with
-}
-
-/// @notice How a slash is divided.
-struct SlashSplit {
-    uint256 toReporters; // credited to the judge, who hands it to the reporters
-    uint256 toSubmitter;
-    uint256 toArbitrator;
-    uint256 toTreasury;
-    address arbitrator;
-    address treasury;
+/// @notice What is known about an account in a job, in one word.
+struct Member {
+    uint128 stageMask; // stages of which it holds a slot
+    uint8 seatPlusOne; // 0: no seat
+    bool worked; // it has or had a slot
+    bool expelled; // a case ended one of its slots
+    uint104 locked; // what it has locked or lost in this job
 }
 
 /// @title Job market
@@ -111,6 +103,8 @@ interface IJobMarket {
     );
     /// @notice The job entered `state`.
     event JobStateChanged(uint256 indexed jobId, JobState state, uint64 timestamp);
+    /// @notice A seat says that the job stands still. It can be closed from `until` on, unless a newer record is posted.
+    event CloseRequested(uint256 indexed jobId, uint8 seat, uint64 until);
     /// @notice `account` holds the slot under `nonce`, with `hotKey` as the signer of its frames.
     event SlotClaimed(
         uint256 indexed jobId,
@@ -160,7 +154,7 @@ interface IJobMarket {
     error StageHeld(uint256 jobId, uint16 stage, address account);
     /// @notice The account holds a seat of this job already.
     error SeatHeld(uint256 jobId, address account);
-    /// @notice The account works in this job and cannot judge it.
+    /// @notice The account works or worked in this job and cannot judge it.
     error WorkerOfJob(uint256 jobId, address account);
     /// @notice All seats are taken.
     error NoSeatLeft(uint256 jobId, uint256 numSeats);
@@ -180,12 +174,12 @@ interface IJobMarket {
     error TooEarly(uint256 from, uint256 nowAt);
     /// @notice Cases are still open.
     error CasesOpen(uint256 jobId, uint256 openCases);
-    /// @notice The last settlement root has another epoch.
-    error WrongEpoch(uint256 expected, uint256 had);
-    /// @notice Only the court may.
-    error NotCourt(address caller);
-    /// @notice Only the seat registry may.
-    error NotSeatRegistry(address caller);
+    /// @notice A case ended a slot of this account: it cannot work in this job again.
+    error Expelled(uint256 jobId, address account);
+    /// @notice A request to close the job is open already.
+    error CloseRequestOpen(uint256 jobId, uint256 until);
+    /// @notice Only the contract `allowed` may.
+    error WrongCaller(address allowed, address caller);
     /// @notice Wired already.
     error AlreadyWired();
     /// @notice Nothing is due on this job now.
@@ -196,21 +190,16 @@ interface IJobMarket {
     function postJob(JobTerms calldata terms, string calldata uri) external returns (uint256 jobId);
     /// @notice Cancels a job of which no slot was claimed; full refund. Submitter only.
     function cancelJob(uint256 jobId) external;
-    /// @notice Stops an active job early: no new claims, last roots within the evidence tail. Submitter only.
+    /// @notice Stops an active job early: no new claims, the pace cap stops rising, records can be posted within the evidence tail.
+    /// Submitter only.
     function closeJob(uint256 jobId) external;
-    /// @notice Closes a finished job: `quorum` seats sign JobFinish(jobId, epoch, stepRecordHash) and the root of `epoch` is
-    /// the last one in the escrow. `seats` ascend.
-    function finishJob(
-        uint256 jobId,
-        uint64 epoch,
-        bytes32 stepRecordHash,
-        uint8[] calldata seats,
-        bytes[] calldata signatures
-    ) external;
-    /// @notice Settles a closing job when its evidence tail is over and no case is open; credits refund and fee.
+    /// @notice Says, after the claim deadline, that an active job stands still. Unless anybody posts a newer record within the standstill
+    /// window, `pushTimeout` closes it. By `seat` (its hot key or account).
+    function requestClose(uint256 jobId, uint8 seat) external;
+    /// @notice Settles a closing job when its evidence tail and its records' windows are over and no case is open; credits refund and fee.
     function settleJob(uint256 jobId) external;
     /// @notice Pushes what time has decided: no claim or no quorum of seats by the claim deadline -> Cancelled; past the
-    /// deadline -> Closing; evidence tail over -> Settled.
+    /// deadline, or a request to close that has stood -> Closing; evidence tail over -> Settled.
     function pushTimeout(uint256 jobId) external;
 
     // --- slots
@@ -230,8 +219,7 @@ interface IJobMarket {
         uint8[] calldata seats,
         bytes[] calldata signatures
     ) external;
-    /// @notice Leaves a slot after the notice, or at once when no new root has paid for two planned epochs. It is vacant again
-    /// then; the lock is free after the evidence tail.
+    /// @notice Leaves a slot after the notice. It is vacant again then; the lock is free after the evidence tail.
     function exitSlot(uint256 jobId, uint32 slot) external;
     /// @notice Gives the lock of an assignment back when its time is over. Anyone may.
     function releaseSlot(uint256 jobId, uint32 slot, uint32 nonce) external;
@@ -242,37 +230,26 @@ interface IJobMarket {
     /// @notice Notes that `account` leaves its seat: before the claim deadline, and while another seat is free. Later the seats decide
     /// together, and are bound until the job is over.
     function dropSeat(uint256 jobId, address account) external;
-    /// @notice A case against a seat opens: the job does not settle, the account's claims on it are frozen.
-    function openCaseOfSeat(uint256 jobId, address account) external;
-    /// @notice A case against a seat ended.
-    function closeCaseOfSeat(uint256 jobId, address account) external;
+
+    // --- escrow only
+    /// @notice Closes the job if it is active: its last record was posted, or a quorum of its seats was slashed.
+    function finishJob(uint256 jobId) external;
+
+    // --- court and seat registry only
+    /// @notice Locks free stake of `account`, and counts it against the account's limit for one job.
+    function lockStake(uint256 jobId, address account, uint256 amount) external returns (uint256 lockId);
+    /// @notice Releases such a lock.
+    function releaseStake(uint256 jobId, address account, uint256 lockId) external;
 
     // --- court only
-    /// @notice A case opens against an assignment, present or past, that still answers: holds its lock, freezes the account's
-    /// claims on that job.
-    function openCase(uint256 jobId, uint32 slot, uint32 nonce) external returns (CaseSubject memory subject);
-    /// @notice A case ended in favour of the accused: all is as before.
-    function closeCase(uint256 jobId, address account, uint256 lockId) external;
-    /// @notice A case was upheld: slashes, bans, terminates the slot if the nonce is still current. Roots before `minEpoch` are
-    /// dead for the account.
-    function convict(
-        uint256 jobId,
-        uint32 slot,
-        uint32 nonce,
-        address account,
-        uint256 lockId,
-        uint64 minEpoch,
-        SlashSplit calldata split
-    ) external;
-    /// @notice A case that a quorum made ended open: like `convict`, without slash and ban.
-    function discharge(
-        uint256 jobId,
-        uint32 slot,
-        uint32 nonce,
-        address account,
-        uint256 lockId,
-        uint64 minEpoch
-    ) external;
+    /// @notice A case opens: the job does not settle before it has ended.
+    function openCase(uint256 jobId) external;
+    /// @notice A case has ended.
+    function closeCase(uint256 jobId) external;
+    /// @notice Holds the lock of an accused assignment, present or past, that still answers.
+    function holdSlot(uint256 jobId, uint32 slot, uint32 nonce) external returns (address account, uint48 lockId);
+    /// @notice Takes that hold off, and may end the assignment. The lock of an ended one is free when no case holds it.
+    function unholdSlot(uint256 jobId, uint32 slot, uint32 nonce, bool terminate) external;
 
     /// @notice Names escrow, court and seat registry, once. Governor only.
     function wire(address escrow, address court, address seats) external;
@@ -302,30 +279,20 @@ interface IJobMarket {
     function getAssignment(uint256 jobId, uint32 slot, uint32 nonce) external view returns (Slot memory);
     /// @notice All slots of a job; for reading off chain.
     function getSlots(uint256 jobId) external view returns (Slot[] memory);
-    /// @notice What is known about an account in a job: stages it holds (bit mask), open cases, the least epoch whose root
-    /// it may claim from, its seat + 1 (0: none).
-    function accountInJob(
-        uint256 jobId,
-        address account
-    ) external view returns (uint128 stageMask, uint32 openCases, uint64 minEpoch, uint8 seatPlusOne);
-    /// @notice Which roots an account may claim from: those from `minEpoch` on; while cases are open, only those submitted before
-    /// `accusedSince`, when it took up the oldest of the slots that they are about (0 for a seat). What it earned before is out of their reach.
-    function claimTerms(
-        uint256 jobId,
-        address account
-    ) external view returns (uint32 openCases, uint40 accusedSince, uint64 minEpoch);
+    /// @notice What is known about an account in a job.
+    function memberOf(uint256 jobId, address account) external view returns (Member memory);
+    /// @notice From when on a request closes the job; 0 when there is none, or a newer record was posted since.
+    function closesAt(uint256 jobId) external view returns (uint64);
+    /// @notice Seconds from the first claim of a slot until now, or until the job was closed.
+    function secondsActive(uint256 jobId) external view returns (uint256);
     /// @notice From when on the lock of an assignment can be released; type(uint64).max while the duty goes on.
     function slotDutyEnd(uint256 jobId, uint32 slot, uint32 nonce) external view returns (uint64);
     /// @notice Until when a seat must have seen the worker on a claimed slot at work, so that it keeps it.
     function activationDeadline(uint256 jobId, uint32 slot) external view returns (uint64);
     /// @notice Reverts unless seats decide in the job now: Active and not waiting for seats, or Closing within the evidence tail.
-    /// @return activeAt when the first slot was claimed
-    /// @return quorum how many seats must sign
-    function requireServed(uint256 jobId) external view returns (uint64 activeAt, uint8 quorum);
+    function requireServed(uint256 jobId) external view;
     /// @notice EIP-712 digest of SlotEviction.
     function evictionDigest(uint256 jobId, uint32 slot, uint32 nonce, uint64 deadline) external view returns (bytes32);
-    /// @notice EIP-712 digest of JobFinish.
-    function finishDigest(uint256 jobId, uint64 epoch, bytes32 stepRecordHash) external view returns (bytes32);
     /// @notice EIP-712 domain separator: the domain of the off-chain messages too.
     function domainSeparator() external view returns (bytes32);
 }

@@ -7,42 +7,32 @@ import {JobTerms} from "./IJobMarket.sol";
 struct Params {
     // --- time
     uint32 evidenceTail; // after duty ends, how long a lock still answers for it
-    uint32 collect; // from the first report, how long a quorum may form
+    uint32 standstill; // from a request to close a job that stands still, how long a newer record may be posted
     uint32 appeal; // from the quorum, how long before the verdict can be executed
-    uint32 arbitration; // from an appeal or an escalation, how long the arbitrator may rule
+    uint32 arbitration; // from an appeal or a complaint, how long the arbitrator may rule
     uint32 margin; // slack of the time inequality, at least the deployment's minimum
-    uint32 unbonding; // >= evidenceTail + collect + appeal + arbitration + margin
-    uint32 objectionWindow; // from submission to activity of a settlement root
+    uint32 unbonding; // >= evidenceTail + appeal + arbitration + margin
+    uint32 objectionWindow; // from posting a record until it pays, at least
     uint32 exitNotice; // from exitSlot, how long a worker still serves; its evidence tail starts then
     uint32 activation; // from a claim (not before the job's claim deadline), how long until a seat must have seen the worker at work
     // --- shares
     uint16 feeBps; // of what is paid, to the treasury
-    uint16 slashEquivocationBps; // of the lock
-    uint16 slashBadComputeBps;
+    uint16 slashBadComputeBps; // of the stake; equivocation and a false record cost all of it
     uint16 slashBadAggregateBps;
-    uint16 slashVerifierEquivocationBps;
-    uint16 slashFalseRootBps;
     uint16 treasuryFloorBps; // of a slash, at least
-    uint16 quorumStakeBps; // stake weight of the reporting seats, of all seats of the job
     uint16 gammaBps; // capital parity: q bonds >= gamma x the slash asked for; at least 10000
     uint16 kappaBps; // slot stake >= kappa x what one slot can be paid in an evidence tail
     // --- who gets what: in one word each what the end of a case needs, and an appeal
     address treasury;
     uint16 verifierShareBps; // of a slash, to the reporters
     uint16 submitterShareBps; // of a slash, at most, and at most what the accused was paid on that job
-    uint16 spamFeeBps; // of an expired report's bond, to the accused
-    address arbitrator; // rules on the appeals and escalations of jobs that name this set
+    address arbitrator; // rules on the appeals and complaints of jobs that name this set
     uint16 appealShareBps; // of the slash asked for: what an appeal risks besides the arbitration fee
     // --- amounts
     uint128 minBond;
     uint128 minSlotStake;
     uint128 minSeatStake;
     uint128 arbitrationFee; // of one dispute, for the arbitrator
-    // --- gas repaid to seats, a transaction of that kind (paid as seat pay in the settlement root)
-    uint96 gasSettlement;
-    uint96 gasReport;
-    uint96 gasExecute;
-    uint96 gasSettleBond;
     // --- seats
     uint32 stakeAge; // how long the stake of a candidate must have been in the vault; at most as long as unbonding takes
     uint32 candidacy; // from the first candidate on, how long others may come
@@ -58,14 +48,10 @@ struct SeatTerms {
 
 /// @notice The part of a set that a case needs.
 struct CaseTerms {
-    uint32 collect;
     uint32 appeal;
     uint16 slashBadComputeBps;
-    uint16 slashEquivocationBps;
     uint16 slashBadAggregateBps;
-    uint16 slashVerifierEquivocationBps;
     uint16 gammaBps;
-    uint16 quorumStakeBps;
     uint128 minBond;
 }
 
@@ -81,7 +67,6 @@ struct DisputeTerms {
 struct SplitTerms {
     uint16 verifierShareBps;
     uint16 submitterShareBps;
-    uint16 spamFeeBps;
     address treasury;
 }
 
@@ -113,6 +98,8 @@ interface IMarketParams {
 
     /// @notice Two times of a set that are read often.
     function exitWindows(uint32 version) external view returns (uint32 exitNotice, uint32 evidenceTail);
+    /// @notice The standstill window of a set.
+    function standstillWindow(uint32 version) external view returns (uint32);
     /// @notice The activation window of a set.
     function activationWindow(uint32 version) external view returns (uint32);
 

@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {CaseSubject, SlashSplit} from "./IJobMarket.sol";
-
 /// @notice States of a verifier seat.
 enum SeatState {
     None,
@@ -65,7 +63,7 @@ interface ISeatRegistry {
     event SeatLeft(uint256 indexed jobId, uint8 indexed seat, address indexed account);
     /// @notice The seat's lock was given back.
     event SeatReleased(uint256 indexed jobId, uint8 indexed seat, address indexed account);
-    /// @notice A case ended the seat: its signatures no longer count.
+    /// @notice A case ended the seat: it votes no more. The rest of its lock stays until the job is over, for the records that it signed.
     event SeatTerminated(uint256 indexed jobId, uint8 indexed seat, address indexed account);
 
     /// @notice The seat's state does not allow this.
@@ -95,10 +93,8 @@ interface ISeatRegistry {
     error BadSeatSignature(uint8 seat, address expected, address recovered);
     /// @notice The caller has no such seat of this job.
     error NotSeat(uint256 jobId, uint8 seat, address caller);
-    /// @notice Only a judge may.
-    error NotJudge(address caller);
-    /// @notice The judges are named already.
-    error JudgesNamed();
+    /// @notice Only the court may.
+    error NotCourt(address caller);
 
     // --- seats
     /// @notice Makes the caller's account a candidate for a free seat (caller: its hot key or the account itself). Its stake must be old
@@ -109,31 +105,19 @@ interface ISeatRegistry {
     function drawSeats(uint256 jobId) external;
     /// @notice Shows the rank of the caller's account, hash(seed, job, account), and takes a place for it from a higher one if need be.
     function rankSeat(uint256 jobId) external;
-    /// @notice Takes a seat and locks its stake: for a candidate that was drawn, or any where all find room.
+    /// @notice Takes a seat and locks `seatLock`: for a candidate that was drawn, or any where all find room.
     function takeSeat(uint256 jobId) external returns (uint8 seat);
     /// @notice Leaves a seat before it can decide anything (IJobMarket.dropSeat): its stake is free at once, and so is the seat.
     function leaveSeat(uint256 jobId, uint8 seat) external;
     /// @notice Gives the lock of a seat back when the job is over. Anyone may.
     function releaseSeat(uint256 jobId, uint8 seat) external;
 
-    // --- judges only
-    /// @notice A case against a seat opens: holds its lock, keeps the job from settling, freezes the account's claims on it.
-    function openSeatCase(uint256 jobId, uint8 seat) external returns (CaseSubject memory subject);
-    /// @notice A case against a seat ended in its favour: all is as before.
-    function closeSeatCase(uint256 jobId, uint8 seat) external;
-    /// @notice A case against a seat was upheld: slashes, bans, ends the seat. The rest of the lock is free when no other case
-    /// holds it.
-    function convictSeat(uint256 jobId, uint8 seat, SlashSplit calldata split) external;
-    /// @notice The same without a case, for what is decided already: as long as the seat's stake is locked, so after the evidence
-    /// tail too.
-    function punishSeat(uint256 jobId, uint8 seat, SlashSplit calldata split) external;
-
-    /// @notice Names the contracts that judge seats, once. Governor only.
-    function wire(address[] calldata judges) external;
+    /// @notice Ends a seat that was convicted. Court only.
+    function terminateSeat(uint256 jobId, uint8 seat) external;
 
     // --- views
-    /// @notice Whether the contract judges seats.
-    function isJudge(address judge) external view returns (bool);
+    /// @notice What a seat of this job locks: the seat stake, and the reserve for its bonds.
+    function seatLock(uint256 jobId) external view returns (uint256);
     /// @notice One seat.
     function getSeat(uint256 jobId, uint8 seat) external view returns (Seat memory);
     /// @notice The last draw of a job, and its phase now.
@@ -142,23 +126,14 @@ interface ISeatRegistry {
     function candidacyOf(uint256 jobId, address account) external view returns (bool applied, bool drawn);
     /// @notice All seats of a job by number, those that are free too; for reading off chain.
     function getSeats(uint256 jobId) external view returns (Seat[] memory);
-    /// @notice The free stake (beyond the seat's lock) that a seat of this job must have for its bonds.
-    function seatBondReserve(uint256 jobId) external view returns (uint256);
     /// @notice Reverts unless `who` is the hot key or the account of a seat that is held.
     function requireSeat(uint256 jobId, uint8 seat, address who) external view;
-    /// @notice Reverts unless `signatures` are of a quorum of distinct seats of the job over `digest`. `seats` ascend.
-    function requireQuorum(
+    /// @notice Reverts unless `signatures` are of a quorum of distinct seats of the job over `digest`. `seats` ascend. Slashed seats
+    /// count: else one of them could make a record worthless that it signed earlier. Returns the seats, a bit each.
+    function requireSigners(
         uint256 jobId,
         bytes32 digest,
         uint8[] calldata seats,
         bytes[] calldata signatures
-    ) external view;
-    /// @notice The same, and that the job takes settlement roots now: Active, or Closing within the evidence tail.
-    /// @return activeAt when the first slot was claimed
-    function requireRoot(
-        uint256 jobId,
-        bytes32 digest,
-        uint8[] calldata seats,
-        bytes[] calldata signatures
-    ) external view returns (uint64 activeAt);
+    ) external view returns (uint32 signers);
 }

@@ -8,20 +8,30 @@ enum LockState {
     Released
 }
 
-/// @notice Stake of one account set aside for one duty. slashed + amount + released = original.
+/// @notice Stake of one account set aside for one duty.
 struct Lock {
     address account;
-    uint40 releasableAt; // half-open: releasable from this second on, when there is no hold
-    uint16 holds; // open cases on it
-    uint8 controller; // number of the contract that made it; nobody else can change it
+    uint16 holds; // open cases against it
     LockState state;
-    uint128 original;
     uint128 amount; // 0 once released
+    uint128 pledged; // the part of the amount that stands as bonds in cases; no other slash takes it
+}
+
+/// @notice What one lock loses in a slash.
+struct Debit {
+    uint256 lockId;
+    uint256 amount;
+}
+
+/// @notice What one account gets of a slash.
+struct Credit {
+    address account;
+    uint256 amount;
 }
 
 /// @title Stake vault
 /// @notice Holds stakes and bonds in one ERC-20. Slashes only what is locked for a duty; what is locked cannot be unbonded;
-/// each lock belongs to the controller that made it. Pull payments only.
+/// only the market and the court (the controllers) can change a lock. Pull payments only.
 interface IStakeVault {
     /// @notice `amount` was added to the free stake of `account`.
     event Deposited(address indexed account, uint256 amount);
@@ -39,20 +49,18 @@ interface IStakeVault {
     event SignerGranted(address indexed account, address indexed signer, uint256 nonce);
     /// @notice `account` has no hot key any more.
     event SignerRevoked(address indexed account, address indexed signer);
-    /// @notice `controller` locked `amount` of `account`.
-    event LockCreated(uint256 indexed lockId, address indexed account, address indexed controller, uint256 amount);
-    /// @notice The lock may be released from `releasableAt` on.
-    event LockScheduled(uint256 indexed lockId, uint64 releasableAt);
+    /// @notice `account` says how much of its stake may be locked.
+    event LimitsSet(address indexed account, uint256 perJob, uint256 total);
+    /// @notice `amount` of the stake of `account` was locked.
+    event LockCreated(uint256 indexed lockId, address indexed account, uint256 amount);
     /// @notice The number of holds of a lock changed.
     event LockHeld(uint256 indexed lockId, uint256 holds);
     /// @notice The rest of a lock returned to free stake.
     event LockReleased(uint256 indexed lockId, address indexed account, uint256 amount);
     /// @notice `amount` was slashed from a lock.
-    event Slashed(uint256 indexed lockId, address indexed account, address indexed controller, uint256 amount);
+    event Slashed(uint256 indexed lockId, address indexed account, uint256 amount);
     /// @notice The account can no longer lock, claim, report or register keys.
-    event AccountBanned(address indexed account, address indexed controller);
-    /// @notice `controller` may make locks from now on, under number `id`.
-    event ControllerAdded(address indexed controller, uint8 id);
+    event AccountBanned(address indexed account);
 
     /// @notice An amount of zero makes no sense here.
     error ZeroAmount();
@@ -74,20 +82,22 @@ interface IStakeVault {
     error Banned(address account);
     /// @notice The caller is no controller of this vault.
     error NotController(address caller);
-    /// @notice The lock belongs to another controller.
-    error NotLockController(uint256 lockId, address caller);
+    /// @notice The controllers are named already.
+    error AlreadyWired();
+    /// @notice The account would have `needed` locked in one job, and allows `limit`.
+    error JobLimitExceeded(address account, uint256 needed, uint256 limit);
+    /// @notice The account would have `needed` locked in all, and allows `limit`.
+    error TotalLimitExceeded(address account, uint256 needed, uint256 limit);
+    /// @notice Bonds are pledged on the lock: settle them first, anyone may.
+    error LockPledged(uint256 lockId, uint256 pledged);
     /// @notice The lock is not live.
     error LockNotLive(uint256 lockId);
     /// @notice Open cases hold the lock.
     error LockOnHold(uint256 lockId, uint256 holds);
-    /// @notice The lock is releasable later.
-    error LockNotReleasable(uint256 lockId, uint256 releasableAt, uint256 nowAt);
     /// @notice There is no hold to take off.
     error NoHold(uint256 lockId);
-    /// @notice More would be slashed than is locked.
+    /// @notice More would be slashed than is locked and not pledged.
     error SlashExceedsLock(uint256 lockId, uint256 asked, uint256 had);
-    /// @notice Recipients and amounts differ in number.
-    error LengthMismatch(uint256 left, uint256 right);
     /// @notice The account has no hot key registered.
     error NoHotKey(address account);
     /// @notice The key belongs (or belonged) to another account.
@@ -98,8 +108,6 @@ interface IStakeVault {
     error GrantExpired(uint256 deadline, uint256 nowAt);
     /// @notice The grant was signed by somebody else.
     error BadGrantSignature(address expected, address recovered);
-    /// @notice The controller is known already.
-    error ControllerKnown(address controller);
 
     // --- stake
     /// @notice Adds `amount` of the token to the caller's free stake. Approve the vault first.
@@ -121,28 +129,35 @@ interface IStakeVault {
     function registerSigner(address signer, uint64 deadline, bytes calldata signature) external;
     /// @notice Takes the caller's hot key off.
     function revokeSigner() external;
+    /// @notice Sets how much of the caller's stake may be locked while it has a hot key: in one job, and in all. Both begin at 0. What
+    /// the account loses lowers `total`. So whoever steals the hot key can lose no more than `total`, or what was locked already.
+    function setLimits(uint128 perJob, uint128 total) external;
 
     // --- controllers
-    /// @notice Locks `amount` of free stake of `account` under the calling controller.
-    function lock(address account, uint256 amount) external returns (uint256 lockId);
-    /// @notice Sets from when on a lock may be released.
-    function scheduleRelease(uint256 lockId, uint64 releasableAt) external;
+    /// @notice Locks `amount` of free stake of `account`, within its limits. `inJob`: all that it then has locked in this job.
+    function lock(address account, uint256 amount, uint256 inJob) external returns (uint256 lockId);
+    /// @notice Pledges `amount` of a lock as a bond, if `untouched` stays unpledged. Returns whether it did.
+    function pledge(uint256 lockId, uint256 amount, uint256 untouched) external returns (bool);
+    /// @notice Ends a pledge.
+    function unpledge(uint256 lockId, uint256 amount) external;
     /// @notice Adds a hold (a case opened).
     function hold(uint256 lockId) external;
     /// @notice Takes a hold off (a case ended); returns how many are left.
     function unhold(uint256 lockId) external returns (uint256 holds);
-    /// @notice Returns the rest of a lock to free stake; needs its time to be over and no hold.
+    /// @notice Returns the rest of a lock to free stake; needs no hold and no pledge on it.
     function release(uint256 lockId) external returns (uint256 amount);
-    /// @notice The same at once, whatever time was set: for what a case or a dispute has ended. Needs no hold.
-    function releaseNow(uint256 lockId) external returns (uint256 amount);
-    /// @notice Slashes the sum of `amounts` from a lock and credits the recipients.
-    function slash(uint256 lockId, address[] calldata recipients, uint256[] calldata amounts) external;
+    /// @notice Takes `debits` from their locks, gives `credits`, and the rest to `treasury`. It counts as one slash for the slash rate.
+    function slash(Debit[] calldata debits, Credit[] calldata credits, address treasury) external;
     /// @notice Bans an account.
     function ban(address account) external;
-    /// @notice Admits a controller. Governor only.
-    function addController(address controller) external;
+    /// @notice Names the two controllers, once, at set-up. Nobody can add one later.
+    function wire(address market, address court) external;
 
     // --- views
+    /// @notice Whether the contract is the market or the court.
+    function isController(address who) external view returns (bool);
+    /// @notice See setLimits.
+    function limitsOf(address account) external view returns (uint128 perJob, uint128 total);
     /// @notice The one token of this vault.
     function token() external view returns (address);
     /// @notice Everything about an account's money: bonded = locked + free.
@@ -187,6 +202,4 @@ interface IStakeVault {
     function slashShareBps() external view returns (uint16);
     /// @notice See slashShareBps.
     function slashWindow() external view returns (uint32);
-    /// @notice The number of a controller; 0 when it is none.
-    function controllerId(address controller) external view returns (uint8);
 }

@@ -3,41 +3,44 @@ pragma solidity ^0.8.28;
 
 import {IArbitrable, Ruling} from "./IArbitrator.sol";
 
-/// @notice Kinds of violations: two of workers, then those of seats. FalseRoot is judged elsewhere, by an objection to the root.
+// Ids of the accused in a job. Slots have their own numbers, which are all lower. Seat i is FIRST_SEAT_ID + i.
+uint32 constant FIRST_SEAT_ID = 1 << 16;
+// All signers of a record.
+uint32 constant SIGNERS_ID = 1 << 17;
+
+/// @notice Kinds of violations: two of a worker, two of a seat, one of the signers of a record.
 enum ViolationKind {
     None,
     Equivocation,
     BadCompute,
     BadAggregate,
     VerifierEquivocation,
-    FalseRoot
+    FalseRecord
 }
 
 /// @notice States of a case. The outcome of an Executed one is in Case.outcome.
 enum CaseState {
     None,
-    Collecting,
     Appealable,
     Arbitrating,
     Upheld,
     Overturned,
     Inconclusive,
-    Executed,
-    Expired
+    Executed
 }
 
-/// @notice Who is accused of what: together with chain and court it makes the case id. The reporter is not part of it.
+/// @notice Who is accused of what.
 struct Accusation {
     uint256 jobId;
-    uint32 slot; // for kinds of seats, the number of the seat
-    uint32 nonce; // for kinds of seats, 0
+    uint32 accusedId; // a slot, FIRST_SEAT_ID + seat, or SIGNERS_ID
+    uint32 nonce; // of the slot; else 0
     ViolationKind kind;
     // EIP-712 digest of what the accused signed: FrameCommitment or StageGradient of a worker, AggregateCommitment of a seat.
-    // Of two statements, for both kinds of equivocation: keccak256(abi.encode(lower, higher)).
+    // Equivocation: keccak256(abi.encode(lower, higher)) of both digests. FalseRecord: the record's id in the escrow.
     bytes32 commitmentHash;
 }
 
-/// @notice A seat's signed ViolationReport(caseId, verifier, kind, commitmentHash, evidenceHash, deadline).
+/// @notice A seat's signed ViolationReport(caseId, verifier, keep, evidenceHash, deadline).
 struct Vote {
     uint8 seat;
     bytes32 evidenceHash;
@@ -47,145 +50,113 @@ struct Vote {
 
 /// @notice A case as stored.
 struct Case {
-    address accused;
+    address accused; // zero for a false record
     uint48 jobId;
-    uint32 slot;
-    uint8 quorum; // heads needed
-    uint8 numSeats; // taken when the case opened, without an accused one: the weight to compare with
-    uint32 nonce; // from here on one word, which votes, ruling and execution change
+    uint32 accusedId;
     ViolationKind kind;
+    uint32 nonce;
     CaseState state;
-    uint40 openedAt;
-    uint40 collectUntil;
-    uint40 appealUntil; // 0 without a quorum, and for objective kinds
-    uint8 reporters;
-    uint32 paramsVersion;
-    uint32 voted; // bit mask of seats
-    Ruling ruling; // the arbitrator's, if there was one
     CaseState outcome; // Upheld, Overturned or Inconclusive, set at execution
-    uint96 slashAsk;
-    uint96 bond; // of each reporter
-    uint48 lockId; // of the accused
+    Ruling ruling; // the arbitrator's, if there was one
+    uint40 appealUntil; // 0 unless a quorum reported
+    uint32 paramsVersion;
+    uint32 accusedSeats; // a bit each; 0 when a worker is accused
+    uint32 voted; // seats, a bit each
+    uint32 unsettled; // those of them whose bond and reward are not settled
+    uint8 reporters; // how many voted; 0 in a complaint
+    uint96 slashAsk; // from each accused
+    uint96 bond; // of each vote
+    uint48 lockId; // of the accused; 0 for a false record
     uint104 slashed; // set at execution; without an appeal bond
     uint104 rewardEach; // set at execution
-    uint48 minEpoch; // set with the quorum: roots before it are dead for the accused unless the case is overturned
+    uint40 openedAt;
+    bytes32 previous; // the case that must be executed first; 0: none
 }
 
 /// @notice The arbitration of a case as stored.
 struct Arbitration {
-    address party; // who appealed, or the reporter who escalated
-    uint48 bondLockId; // 0: the appeal bond is pledged from the accused's own lock
-    bool escalated;
-    uint8 signers; // who share the fee; set by the ruling
-    address arbitrator; // snapshot
+    address party; // who appealed or complained
+    uint48 bondLockId; // the lock on which its bond is pledged
+    bool bondOnly; // that lock was made for this bond, and is released with it
+    uint8 signers; // arbitrators who share the fee; set by the ruling
+    address arbitrator;
     uint40 since;
     uint40 until; // no ruling before it: Inconclusive
-    uint96 bond; // of the appeal, or what the escalation added to the reporter's bond; the fee included
+    uint96 bond; // the fee included
     uint96 fee;
     uint96 paid; // credited to the arbitrator so far
+    bytes32 offenceId; // of a complaint: caseIdOf its accusation
 }
 
 /// @title Violation court
-/// @notice The first report freezes, a quorum of bonded seats convicts, an appeal suspends, arbitration decides, anyone
-/// executes. Objective evidence convicts at once.
+/// @notice Hears every kind of case. A case begins in one of three ways:
+/// a report (a quorum of seats convicts, and anyone may appeal to the committee);
+/// a complaint (one party of the job accuses, and the committee decides);
+/// or two signatures that contradict each other, which convict at once.
+/// A complaint has an id of its own, so it never stands in the way of a report or of another complaint.
 interface IViolationCourt is IArbitrable {
-    /// @notice A seat reported; the first report opens the case.
-    event ReportFiled(
-        bytes32 indexed caseId,
-        uint256 indexed jobId,
-        address indexed verifier,
-        address accused,
-        uint32 slot,
-        uint32 nonce,
-        ViolationKind kind,
-        bytes32 commitmentHash,
-        bytes32 evidenceHash,
-        uint256 bondLockId
-    );
-    /// @notice A case opened; a quorum may form before `collectUntil`.
+    /// @notice A case opened. `accused` is zero for a false record.
     event CaseOpened(
         bytes32 indexed caseId,
         uint256 indexed jobId,
         address indexed accused,
-        uint256 slashAsk,
-        uint256 bond,
-        uint64 collectUntil
+        uint32 accusedId,
+        uint32 nonce,
+        ViolationKind kind,
+        bytes32 commitmentHash,
+        uint256 slashAsk
     );
-    /// @notice The quorum stands; without an appeal the verdict can be executed from `appealUntil` on.
-    event CaseQuorum(bytes32 indexed caseId, uint256 indexed jobId, address indexed accused, uint8 reporters, uint64 appealUntil);
-    /// @notice The accused is guilty: no appeal came, the arbitrator says so, or the evidence is objective.
-    event CaseUpheld(bytes32 indexed caseId, uint256 indexed jobId, address indexed accused);
-    /// @notice A case goes to arbitration: by an appeal, whose bond is pledged from the accused's own lock when `bondLockId` is
-    /// 0; or escalated by a reporter, who adds `bond` to its own.
+    /// @notice A seat voted, or a party complained, and named its evidence.
+    event ReportFiled(bytes32 indexed caseId, uint256 indexed jobId, address indexed reporter, bytes32 evidenceHash);
+    /// @notice A quorum has convicted. The accused can draw no more than `keep`. Without an appeal the verdict stands at `appealUntil`.
+    event CaseQuorum(bytes32 indexed caseId, uint256 indexed jobId, address indexed accused, uint256 keep, uint64 appealUntil);
+    /// @notice A case goes to the committee, by a complaint or an appeal of `party`.
     event CaseArbitrating(
         bytes32 indexed caseId,
         uint256 indexed jobId,
         address indexed party,
-        bool escalated,
+        bool complaint,
         uint256 bond,
-        uint256 bondLockId,
         address arbitrator,
         uint64 until
     );
     /// @notice The arbitrator decided.
     event CaseRuled(bytes32 indexed caseId, uint256 indexed jobId, Ruling ruling, uint8 signers);
-    /// @notice The accused is not guilty.
-    event CaseOverturned(bytes32 indexed caseId, uint256 indexed jobId, address indexed accused);
-    /// @notice The arbitrator did not decide in time.
-    event CaseInconclusive(bytes32 indexed caseId, uint256 indexed jobId, address indexed accused);
-    /// @notice The bond of an appeal or of an escalation found its end.
-    event ArbitrationBondSettled(
-        bytes32 indexed caseId,
-        address indexed party,
-        uint256 returned,
-        uint256 toReporters,
-        uint256 toAccused
-    );
-    /// @notice The arbitrator was credited `amount`, whatever it came from.
-    event ArbitrationFeePaid(bytes32 indexed caseId, address indexed arbitrator, uint256 amount);
-    /// @notice The outcome was executed. What the slash has more than the three parts is the arbitration fee.
+    /// @notice The outcome was executed. `slashed` came from the accused, `bondLost` from the party that appealed or complained.
+    /// The vault's CreditAdded events say who got them.
     event CaseExecuted(
         bytes32 indexed caseId,
         uint256 indexed jobId,
         address indexed accused,
+        CaseState outcome,
         uint256 slashed,
-        uint256 toReporters,
-        uint256 toSubmitter,
-        uint256 toTreasury
+        uint256 bondLost
     );
-    /// @notice No quorum in time: the accused is free.
-    event CaseExpired(bytes32 indexed caseId, uint256 indexed jobId, address indexed accused);
-    /// @notice A reporter got its bond back, with `reward`, or less `fee`: the spam fee, or all of it.
-    event BondSettled(bytes32 indexed caseId, address indexed verifier, uint256 returned, uint256 reward, uint256 fee);
+    /// @notice A vote was settled: the seat got `reward`, or `lost` its bond.
+    event BondSettled(bytes32 indexed caseId, address indexed verifier, uint256 reward, uint256 lost);
 
-    /// @notice This kind is not reported here, or not without its proof.
+    /// @notice A case of this kind does not begin in this way.
     error KindNotSupported(ViolationKind kind);
-    /// @notice A seat is accused by its number, with nonce 0.
-    error NotASeat(uint32 slot, uint32 nonce);
+    /// @notice This id and nonce name nobody who can be accused of this kind.
+    error WrongAccused(ViolationKind kind, uint32 accusedId, uint32 nonce);
     /// @notice No such case.
     error UnknownCase(bytes32 caseId);
     /// @notice The case's state does not allow this.
     error WrongCaseState(bytes32 caseId, CaseState had);
-    /// @notice Every seat given has voted already.
-    error NoNewVote(bytes32 caseId);
-    /// @notice The seat has another case without a quorum on this slot.
-    error OpenCaseOfSeat(uint8 seat, uint256 jobId, uint32 slot);
+    /// @notice Too few votes count. Left out are seats that have voted already, are accused or slashed, or cannot pledge the bond.
+    error VotesMissing(uint256 needed, uint256 had);
     /// @notice The report is past its own deadline.
     error ReportExpired(uint256 deadline, uint256 nowAt);
     /// @notice Not the signature of the seat's snapshotted hot key.
     error BadReportSignature(uint8 seat, address expected, address recovered);
-    /// @notice The seat cannot vote: it is the accused's own, released, or banned.
-    error SeatCannotVote(uint8 seat, address account);
-    /// @notice The window is over.
-    error TooLate(uint256 until, uint256 nowAt);
+    /// @notice Only the submitter, a worker or a seat of the job may complain, and not of itself.
+    error NotConcerned(uint256 jobId, address account);
     /// @notice Possible only from `from` on.
     error TooEarly(uint256 from, uint256 nowAt);
-    /// @notice This seat has no bond in this case (any more).
+    /// @notice An earlier case holds the same stake: execute that one first.
+    error EarlierCaseOpen(bytes32 earlier);
+    /// @notice This seat has nothing (more) to settle in this case.
     error NoBond(bytes32 caseId, uint8 seat);
-    /// @notice The accused has neither the free stake for an appeal nor enough of its lock beyond the slash asked for.
-    error AppealBondMissing(address account, uint256 needed, uint256 free, uint256 inLock);
-    /// @notice Only a seat that reported in this case may escalate it.
-    error NotReporter(bytes32 caseId, address account);
     /// @notice Only the arbitrator of this case may.
     error NotArbitrator(bytes32 caseId, address caller);
     /// @notice A ruling says something, and somebody signed it.
@@ -193,54 +164,52 @@ interface IViolationCourt is IArbitrable {
     /// @notice Only the evidence desk may.
     error NotEvidenceDesk(address caller);
 
-    /// @notice Files one seat's report: opens the case or joins it. Anyone may carry the signature.
-    function report(Accusation calldata accusation, Vote calldata vote) external returns (bytes32 caseId);
-    /// @notice Files several seats' reports in one transaction. Seats that have voted already are passed over.
-    function reportBatch(Accusation calldata accusation, Vote[] calldata votes) external returns (bytes32 caseId);
-    /// @notice Files a case that the evidence desk has checked: upheld at once, with one seat's report. Desk only.
+    /// @notice Opens a case of BadCompute or BadAggregate with the votes of a quorum, or adds votes and their evidence until it is
+    /// decided. Anyone may carry them. Each vote pledges a bond from the reserve in its seat's lock.
+    /// @param keep what the accused had earned before the offence; that of the first quorum counts
+    function report(Accusation calldata accusation, uint96 keep, Vote[] calldata votes) external returns (bytes32 caseId);
+    /// @notice Asks the committee to decide on BadCompute, BadAggregate or FalseRecord, for the caller's account (caller: its hot key or
+    /// the account itself). Pledges the bond of `quoteComplaint`. A complaint caps nobody's pay. An offence is slashed once: where it has
+    /// a report, or an upheld complaint, one more complaint takes only the committee's fee from the accused.
+    function complain(Accusation calldata accusation, bytes32 evidenceHash) external returns (bytes32 caseId);
+    /// @notice Files an equivocation that the evidence desk has checked: upheld at once. The vote names who gets the reward. It needs no
+    /// bond, and its `keep` is 0 and not used. Desk only.
     function reportObjective(Accusation calldata accusation, Vote calldata vote) external returns (bytes32 caseId);
-    /// @notice Appeals a verdict within [quorum, appealUntil), for the caller's account (caller: its hot key or the account
-    /// itself). Locks the bond of `quoteAppeal`; the accused without free stake pledges it from its own slot lock, of
-    /// which it takes the part that the slash cannot reach.
+    /// @notice Appeals a quorum's verdict before `appealUntil`, for the caller's account. Anyone may. Pledges the bond of `quoteAppeal`:
+    /// the accused from its own lock, if that has room beside the slash; else from free stake.
     function appeal(bytes32 caseId) external;
-    /// @notice Goes to arbitration without a quorum, within [openedAt, collectUntil). For the caller's account, which must
-    /// have reported in this case. Locks the bond of `quoteEscalation`.
-    function escalate(bytes32 caseId) external;
-    /// @notice Ends an arbitration without a ruling: Inconclusive. Anyone may; `execute` does it by itself too.
-    function timeOut(bytes32 caseId) external;
-    /// @notice Executes an outcome. Upheld: slash, split, ban, slot or seat terminated. Overturned: the slot thaws.
-    /// Inconclusive: nobody loses stake; the slot is terminated after a quorum, thaws after an escalation; a seat stays. Anyone
-    /// may.
+    /// @notice Executes an outcome. Upheld: slash, ban, slot or seat ended. Overturned: all is as before. Inconclusive: nobody loses
+    /// stake; after a report the cap on pay stays and a worker loses its slot. Cases about one slot, and cases about the seats of one
+    /// job, are executed in the order in which they opened. Anyone may.
     function execute(bytes32 caseId) external;
-    /// @notice Ends a case that found no quorum in time. Anyone may.
-    function expire(bytes32 caseId) external;
-    /// @notice Settles a seat's bond after the end of a case: back with its reward (Upheld), as it is (Inconclusive), less the
-    /// spam fee (Expired), or lost to accused, arbitrator and treasury (Overturned). Anyone may.
+    /// @notice Settles a vote after execution: the bond is free, with a reward if Upheld. If Overturned it is lost to the accused, the
+    /// arbitrator and the treasury. Anyone may.
     function settleBond(bytes32 caseId, uint8 seat) external;
 
     // --- views
-    /// @notice Case id = keccak256(abi.encode(chainid, court, jobId, slot, nonce, kind, commitmentHash)).
+    /// @notice Id of a report, an equivocation or a false record: keccak256(abi.encode(chainid, court, accusation)).
     function caseIdOf(Accusation calldata accusation) external view returns (bytes32);
+    /// @notice Id of a complaint: keccak256(abi.encode(caseIdOf, party)). A false record has one case, whoever complains: its evidence
+    /// is on chain, so nobody can lose it on purpose.
+    function complaintIdOf(Accusation calldata accusation, address party) external view returns (bytes32);
     /// @notice A case, with the state that holds now (by time, Appealable turns into Upheld, Arbitrating into Inconclusive).
     function getCase(bytes32 caseId) external view returns (Case memory);
     /// @notice The arbitration of a case; all zero when there was none.
     function getArbitration(bytes32 caseId) external view returns (Arbitration memory);
-    /// @notice What an appeal must bring, the fee in it, and how much of the accused's lock it could be pledged from.
-    function quoteAppeal(bytes32 caseId) external view returns (uint256 bond, uint256 fee, uint256 inLock);
-    /// @notice What a reporter must add to its bond to escalate, and the fee in it.
-    function quoteEscalation(bytes32 caseId) external view returns (uint256 bond, uint256 fee);
-    /// @notice The sum of appeal bonds pledged from a slot lock. A slash leaves them.
-    function pledgedOf(uint256 lockId) external view returns (uint256);
-    /// @notice The bond lock of a seat in a case; 0 when there is none (any more).
-    function bondOf(bytes32 caseId, uint8 seat) external view returns (uint256 lockId);
-    /// @notice Slash asked for and bond a reporter, for a kind on a job, before any case is open.
+    /// @notice The slash that a kind costs each accused in a job, and the bond of one vote.
     function quoteBond(uint256 jobId, ViolationKind kind) external view returns (uint256 slashAsk, uint256 bond);
+    /// @notice The bond of an appeal, and the fee in it.
+    function quoteAppeal(uint256 jobId, ViolationKind kind) external view returns (uint256 bond, uint256 fee);
+    /// @notice The bond of a complaint, and the fee in it: the slash asked for and the fee. For a false record, which every worker must
+    /// be able to afford, the bond of a worker's appeal.
+    function quoteComplaint(uint256 jobId, ViolationKind kind) external view returns (uint256 bond, uint256 fee);
+    /// @notice What a seat locks beside its stake: the bonds of a vote against every slot and one seat, and of its own appeal.
+    function seatReserve(uint256 jobId) external view returns (uint256);
     /// @notice EIP-712 digest of a ViolationReport.
     function reportDigest(
         bytes32 caseId,
         address verifier,
-        ViolationKind kind,
-        bytes32 commitmentHash,
+        uint128 keep,
         bytes32 evidenceHash,
         uint64 deadline
     ) external view returns (bytes32);

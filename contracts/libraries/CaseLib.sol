@@ -1,14 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {Arbitration, Case, CaseState, IViolationCourt, ViolationKind} from "../interfaces/IViolationCourt.sol";
-import {CaseTerms} from "../interfaces/IMarketParams.sol";
-import {PayMath} from "./PayMath.sol";
+import {Arbitration, Case, CaseState, ViolationKind} from "../interfaces/IViolationCourt.sol";
 
 /// @title CaseLib
-/// @notice The state machine of a case: None -> Collecting -> Appealable (quorum) or Arbitrating (escalated) or Expired;
+/// @notice The state machine of a case: None -> Appealable (a report), Arbitrating (a complaint) or Upheld (an equivocation);
 /// Appealable -> Arbitrating (appealed) or Upheld (by time); Arbitrating -> Upheld, Overturned or Inconclusive (by time);
-/// these three -> Executed. None -> Upheld at once for objective kinds.
+/// these three -> Executed.
 library CaseLib {
     /// @notice The state that holds now: when its window is over, Appealable has turned into Upheld and Arbitrating into
     /// Inconclusive.
@@ -23,24 +21,22 @@ library CaseLib {
         return state;
     }
 
-    /// @notice Whether the votes are a quorum: heads, and weight. All seats of a job lock the same stake, so the weight of
-    /// votes is their number over the seats taken when the case opened.
-    function hasQuorum(Case storage self, uint256 quorumStakeBps) internal view returns (bool) {
-        return
-            self.reporters >= self.quorum &&
-            uint256(self.reporters) * PayMath.BPS >= uint256(self.numSeats) * quorumStakeBps;
+    /// @notice Whether a quorum opened the case.
+    function isReport(Case storage self) internal view returns (bool) {
+        return self.appealUntil != 0;
     }
 
-    /// @notice The share of a lock that a kind of violation costs.
-    function severity(CaseTerms memory terms, ViolationKind kind) internal pure returns (uint256) {
-        if (kind == ViolationKind.BadCompute) return terms.slashBadComputeBps;
-        if (kind == ViolationKind.Equivocation) return terms.slashEquivocationBps;
-        if (kind == ViolationKind.BadAggregate) return terms.slashBadAggregateBps;
-        if (kind == ViolationKind.VerifierEquivocation) return terms.slashVerifierEquivocationBps;
-        revert IViolationCourt.KindNotSupported(kind);
+    /// @notice Whether one party opened the case, before the committee.
+    function isComplaint(Case storage self) internal view returns (bool) {
+        return self.reporters == 0;
     }
 
-    /// @notice Whether the accused is a verifier's seat, else a worker's slot.
+    /// @notice Whether a bit mask of seats has this one.
+    function has(uint32 seats, uint8 seat) internal pure returns (bool) {
+        return (seats >> seat) & 1 == 1;
+    }
+
+    /// @notice Whether the accused are seats, else a worker's slot.
     function ofSeat(ViolationKind kind) internal pure returns (bool) {
         return kind >= ViolationKind.BadAggregate;
     }
@@ -48,16 +44,6 @@ library CaseLib {
     /// @notice Whether the evidence speaks for itself: one report is enough, and nothing is left to appeal.
     function isObjective(ViolationKind kind) internal pure returns (bool) {
         return kind == ViolationKind.Equivocation || kind == ViolationKind.VerifierEquivocation;
-    }
-
-    /// @notice How many heads a report of this kind needs.
-    function heads(ViolationKind kind, uint8 quorum) internal pure returns (uint8) {
-        return isObjective(kind) ? 1 : quorum;
-    }
-
-    /// @notice The accused of a job by number: slots, then seats.
-    function target(ViolationKind kind, uint32 slot) internal pure returns (uint256) {
-        return ofSeat(kind) ? (uint256(1) << 32) | slot : slot;
     }
 
     /// @notice From when on it can be said that the reporters did not serve their evidence: a quarter of the window.

@@ -17,16 +17,14 @@ library EvidenceLib {
             "StageGradient(uint256 jobId,uint32 slot,uint32 nonce,address verifier,uint64 session,uint64 sequence,uint64 step,bytes32 acceptedSet,uint32 count,bytes32 gradientHash,bytes32 weightsHash)"
         );
     bytes32 internal constant RECORD_TYPEHASH =
-        keccak256(
-            "StepRecord(uint256 jobId,uint64 step,uint32 view,bytes32 previous,bytes32 liveSeats,bytes32 driverRoots,bytes32 multisets,bytes32 aggregates,bytes32 quarantines,bytes32 checkpoint)"
-        );
+        keccak256("StepRecord(uint256 jobId,uint64 step,uint32 view,bytes32 payRoot,uint128 total,bool last,bytes32 rest)");
     bytes32 internal constant ROOT_TYPEHASH =
         keccak256(
             "DriverRoot(uint256 jobId,uint64 step,uint32 round,address verifier,bytes32 root,uint32 leaves,bytes32 nextSecretHash)"
         );
     uint256 internal constant FRAME_REST = 5; // microbatch, direction, inputHash, outputHash, weightsHash
     uint256 internal constant GRADIENT_REST = 4; // acceptedSet, count, gradientHash, weightsHash
-    uint256 internal constant RECORD_REST = 7; // previous to checkpoint
+    uint256 internal constant RECORD_REST = 4; // payRoot, total, last, rest
     uint256 internal constant ROOT_REST = 3; // root, leaves, nextSecretHash
 
     /// @notice EIP-712 digest of what a worker signed under a number. Every member of both types is one word, and the

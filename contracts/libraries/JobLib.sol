@@ -10,15 +10,6 @@ import {IJobMarket, Job, JobState, Slot, SlotState} from "../interfaces/IJobMark
 /// Assignment: Vacant -> Claimed -> Active -> Exiting -> Cooling -> Released; Claimed, Active -> Evicted -> Released; any but
 /// Vacant and Released -> Terminated. While the job runs, a slot whose assignment has ended is Vacant under the next nonce.
 library JobLib {
-    /// @notice What is known about an account in a job, in one word.
-    struct Member {
-        uint128 stageMask;
-        uint24 openCases;
-        uint48 minEpoch;
-        uint8 seatPlusOne;
-        uint40 accusedSince; // while cases are open
-    }
-
     // --- job
 
     /// @notice Moves a job, and notes when.

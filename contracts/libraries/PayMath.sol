@@ -38,13 +38,8 @@ library PayMath {
         return fee + Math.mulDiv(ask, shareBps, BPS, Math.Rounding.Ceil);
     }
 
-    /// @notice What a reporter adds to its bond to escalate alone: up to the slash asked for, and the arbitration fee.
-    function escalationBond(uint256 ask, uint256 bond, uint256 fee) internal pure returns (uint256) {
-        return (ask > bond ? ask - bond : 0) + fee;
-    }
-
     /// @notice The least stake about which a case can be fair: beside the slash it holds the bond of an appeal, so that
-    /// whoever is framed can appeal; and the slash pays the arbitrator, so that a lone reporter who is right loses nothing.
+    /// whoever is framed can appeal; and the slash pays the arbitrator, so that a complaint that is right loses nothing.
     /// Needs severityBps x (BPS + shareBps) below BPS^2.
     function disputeStake(
         uint256 severityBps,
@@ -58,9 +53,9 @@ library PayMath {
         return Math.mulDiv(fee + 3, BPS * BPS, Math.min(kept, won), Math.Rounding.Ceil);
     }
 
-    /// @notice The part of a fee that its signers can share evenly; the rest goes to the treasury.
-    function evenPart(uint256 fee, uint256 signers) internal pure returns (uint256) {
-        return fee - fee % signers;
+    /// @notice The part of an amount that `heads` can share evenly; the rest goes to the treasury.
+    function evenPart(uint256 amount, uint256 heads) internal pure returns (uint256) {
+        return amount - amount % heads;
     }
 
     /// @notice Divides a bond that is lost because the case was overturned: the fee first, then half of the bond to the
@@ -69,23 +64,20 @@ library PayMath {
         uint256 amount,
         uint256 feeShare,
         uint256 signers
-    ) internal pure returns (uint256 toAccused, uint256 toArbitrator, uint256 toTreasury) {
+    ) internal pure returns (uint256 toAccused, uint256 toArbitrator) {
         toArbitrator = evenPart(Math.min(amount, feeShare), signers);
         toAccused = Math.min(amount / 2, amount - toArbitrator);
-        toTreasury = amount - toArbitrator - toAccused;
     }
 
-    /// @notice Divides a slash; the three parts add up to it exactly, the rest of every division goes to the treasury.
+    /// @notice The parts of a slash that its reporters and the submitter get. The rest goes to the treasury.
     function split(
         uint256 amount,
         uint256 reporters,
         uint256 verifierShareBps,
         uint256 submitterShareBps,
         uint256 submitterCap
-    ) internal pure returns (uint256 rewardEach, uint256 toReporters, uint256 toSubmitter, uint256 toTreasury) {
-        rewardEach = Math.mulDiv(amount, verifierShareBps, BPS) / reporters;
-        toReporters = rewardEach * reporters;
+    ) internal pure returns (uint256 toReporters, uint256 toSubmitter) {
+        toReporters = evenPart(Math.mulDiv(amount, verifierShareBps, BPS), reporters);
         toSubmitter = Math.min(Math.mulDiv(amount, submitterShareBps, BPS), submitterCap);
-        toTreasury = amount - toReporters - toSubmitter;
     }
 }

@@ -9,7 +9,7 @@ import {PayMath} from "./PayMath.sol";
 /// @title TermsLib
 /// @notice The bounds of a job's terms under a parameter set.
 library TermsLib {
-    uint256 internal constant MAX_STAGES = 128; // a bit each in JobLib.Member.stageMask
+    uint256 internal constant MAX_STAGES = 128; // a bit each in Member.stageMask
     uint256 internal constant MAX_REPLICAS = 256;
     uint256 internal constant MAX_SEATS = 32; // a bit each in Case.voted
     uint256 internal constant MAX_STREAMS = 4_096; // each worker keeps one to each seat
@@ -22,14 +22,13 @@ library TermsLib {
         _bound("numSeats", t.numSeats, 1, MAX_SEATS);
         uint256 most = MAX_STREAMS / (uint256(t.stages) * t.numSeats);
         _bound("replicas", t.replicas, 1, Math.min(MAX_REPLICAS, most));
-        // A majority, so that two quorums always share a seat.
-        _bound("quorum", t.quorum, uint256(t.numSeats) / 2 + 1, t.numSeats);
+        // More than two thirds: two quorums then share an honest seat, as long as fewer than a third lie.
+        _bound("quorum", t.quorum, (2 * uint256(t.numSeats)) / 3 + 1, t.numSeats);
         _bound("budget", t.budget, 1, type(uint96).max);
         _bound("plannedSeconds", t.plannedSeconds, 1, MAX_PLANNED_TIME);
         // A draw has to fit in, or nobody could take a seat.
         uint256 drawn = nowAt + p.candidacy + 2 * uint256(p.drawWindow);
         _bound("claimDeadline", t.claimDeadline, drawn, nowAt + MAX_CLAIM_TIME);
-        _bound("payRoot", uint256(t.payRoot), 1, type(uint256).max);
         uint256 least = Math.max(p.minSlotStake, disputeStake(p, p.slashBadComputeBps));
         _bound("slotStake", t.slotStake, Math.max(least, minSlotStake(t, p)), type(uint96).max);
         least = Math.max(p.minSeatStake, disputeStake(p, p.slashBadAggregateBps));
@@ -43,9 +42,10 @@ library TermsLib {
         return Math.mulDiv(reach, p.kappaBps, PayMath.BPS * slots, Math.Rounding.Ceil);
     }
 
-    /// @notice The locks of a quorum cover what it can promise within one objection window.
+    /// @notice The locks of a quorum cover what it can promise within two objection windows: one until a record is posted, one
+    /// until it is active.
     function minSeatStake(JobTerms calldata t, Params memory p) internal pure returns (uint256) {
-        uint256 reach = Math.min(t.budget, PayMath.paceLimit(t.budget, p.objectionWindow, t.plannedSeconds));
+        uint256 reach = Math.min(t.budget, PayMath.paceLimit(t.budget, 2 * uint256(p.objectionWindow), t.plannedSeconds));
         return Math.ceilDiv(reach, t.quorum);
     }
 

@@ -123,8 +123,8 @@ class ParallelismSection:
 class SeatsSection:
     """The verifiers of the job."""
 
-    num: int = integer("verifier seats", 1, 32, 3)
-    quorum: int = integer("seats that must sign a record, a report or a root; more than half", 1, 32, 2)
+    num: int = integer("verifier seats", 1, 32, 4)
+    quorum: int = integer("seats that must sign a record or a report; more than two thirds", 1, 32, 3)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -90,7 +90,7 @@ def proof(leaves: Sequence[bytes], index: int, hash_: Hash) -> tuple[bytes, ...]
 
 @dataclass(frozen=True, slots=True)
 class PayLeaf:
-    """One account's line under a settlement root; amounts in base units."""
+    """One account's line under a pay root; amounts in base units."""
 
     account: str
     cumulative: int
@@ -99,7 +99,7 @@ class PayLeaf:
 
 @dataclass(frozen=True, slots=True)
 class PayTree:
-    """A settlement root with a proof for each account. Build with ``pay_tree``."""
+    """A pay root with a proof for each account. Build with ``pay_tree``."""
 
     job_id: int
     root: bytes
@@ -117,17 +117,15 @@ class PayTree:
 
 
 def pay_tree(job_id: int, amounts: Mapping[str, int], hash_: Hash) -> PayTree:
-    """The tree over (job id, account, cumulative); the order of ``amounts`` does not matter.
+    """The tree over (job id, account, cumulative), as ``JobEscrow`` builds it: accounts ascend.
 
     ``ValueError`` when an account is named twice in different spelling: one of the two could never claim.
     """
     accounts = sorted(amounts, key=address_bytes)
     if len({address_bytes(account) for account in accounts}) != len(accounts):
         raise ValueError("an account is named twice, in different spelling")
-    hashed = sorted((pay_leaf(job_id, account, amounts[account], hash_), account) for account in accounts)
-    if not hashed:
+    if not accounts:
         return PayTree(job_id, EMPTY_ROOT, ())
-    tree = _tree([node for node, _ in hashed], hash_)
-    position = {account: len(tree) - 1 - index for index, (_, account) in enumerate(hashed)}
-    lines = (PayLeaf(account, amounts[account], _path(tree, position[account])) for account in accounts)
+    tree = _tree([pay_leaf(job_id, account, amounts[account], hash_) for account in accounts], hash_)
+    lines = (PayLeaf(who, amounts[who], _path(tree, len(tree) - 1 - index)) for index, who in enumerate(accounts))
     return PayTree(job_id, tree[0], tuple(lines))

@@ -145,32 +145,20 @@ class AggregateCommitment(Typed):
 
 @dataclass(frozen=True, slots=True)
 class StepRecord(Typed):
-    """What a step was: final when q seats signed it. Each bytes32 digests a list kept beside the record. Two of them
-    for one (job, step, view) are equivocation of whoever signed both."""
+    """What a step was, and the cheque for all work so far: final when a quorum of seats has signed it.
+
+    ``pay_root``: Merkle root of what each account has earned; ``total``: the sum of that, in base units. ``last``: the
+    job ends with it. ``rest``: digest of its ``step_record.StepBody``. Two records for one (job, step, view) are
+    equivocation of whoever signed both."""
 
     NUMBER: ClassVar[int] = 3
     job_id: uint256
     step: uint64
     view: uint32
-    previous: bytes32
-    live_seats: bytes32
-    driver_roots: bytes32
-    multisets: bytes32
-    aggregates: bytes32
-    quarantines: bytes32
-    checkpoint: bytes32
-
-
-@dataclass(frozen=True, slots=True)
-class WorkReceipt(Typed):
-    """A driver's cumulative acknowledgement of a worker's units (passes) up to and including ``step``."""
-
-    job_id: uint256
-    slot: uint32
-    nonce: uint32
-    verifier: address
-    step: uint64
-    units: uint64
+    pay_root: bytes32
+    total: uint128
+    last: bool
+    rest: bytes32
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,25 +210,6 @@ class SeatFault(Typed):
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement(Typed):
-    """A seat's answer to an accusation, under seal: ``commitment`` is opened when all seats have answered."""
-
-    job_id: uint256
-    verifier: address
-    evidence_hash: bytes32
-    commitment: bytes32
-
-
-@dataclass(frozen=True, slots=True)
-class JobFinish(Typed):
-    """q seats say that the job is done and ``epoch`` is its last root."""
-
-    job_id: uint256
-    epoch: uint64
-    step_record_hash: bytes32
-
-
-@dataclass(frozen=True, slots=True)
 class SlotEviction(Typed):
     """q seats say that the worker on a slot is gone. Good until ``deadline``, in chain seconds."""
 
@@ -251,26 +220,13 @@ class SlotEviction(Typed):
 
 
 @dataclass(frozen=True, slots=True)
-class Settlement(Typed):
-    """A pay root of one epoch, signed by q seats. ``total_cumulative`` is what all leaves add up to."""
-
-    CONTRACT: ClassVar[str] = "JobEscrow"
-    job_id: uint256
-    epoch: uint64
-    root: bytes32
-    total_cumulative: uint128
-    step_record_hash: bytes32
-
-
-@dataclass(frozen=True, slots=True)
 class ViolationReport(Typed):
-    """A seat's accusation after its own recompute."""
+    """A seat's vote in a case, after its own recompute. ``keep``: what the accused had earned before the offence."""
 
     CONTRACT: ClassVar[str] = "ViolationCourt"
     case_id: bytes32
     verifier: address
-    kind: uint8
-    commitment_hash: bytes32
+    keep: uint128
     evidence_hash: bytes32
     deadline: uint64
 
