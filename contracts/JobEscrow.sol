@@ -200,9 +200,11 @@ contract JobEscrow is ReentrancyGuardTransient, ActiveClock, IJobEscrow {
     }
 
     /// @inheritdoc IJobEscrow
-    function releaseRecords(uint256 jobId) external onlyCourt {
+    function releaseRecords(uint256 jobId, uint40 openedAt) external onlyCourt {
         Money storage money = _money[jobId];
-        if (--money.holds == 0 && money.coveringSeats != 0) money.heldSince = 0;
+        money.holds -= 1;
+        // These cases end in order, so those that are still open were filed at `openedAt` or later.
+        if (money.coveringSeats != 0) money.heldSince = money.holds == 0 ? 0 : openedAt;
     }
 
     /// @inheritdoc IJobEscrow
@@ -326,9 +328,6 @@ contract JobEscrow is ReentrancyGuardTransient, ActiveClock, IJobEscrow {
     function _store(Cheque calldata cheque, bytes32 recordId, uint256 total, uint32 signers) private {
         uint256 nowAt = _whileOpen(PAY_AREA);
         uint256 jobId = cheque.jobId;
-        _market.requireServed(jobId);
-        Money storage money = _money[jobId];
-        if (money.coveringSeats == 0) revert QuorumSlashed(jobId);
         Record storage known = _records[recordId];
         if (known.activeAt != 0) {
             // Whoever posted it first may have left signers out, to hide that they signed two records that contradict each other.
@@ -336,6 +335,9 @@ contract JobEscrow is ReentrancyGuardTransient, ActiveClock, IJobEscrow {
             known.signers |= signers;
             return;
         }
+        _market.requireServed(jobId);
+        Money storage money = _money[jobId];
+        if (money.coveringSeats == 0) revert QuorumSlashed(jobId);
         if (total > allowance(jobId)) revert RateExceeded(allowance(jobId), total);
         money.promised = uint96(Math.max(money.promised, total));
         // A false record can also take what earlier records promised and nobody has drawn. So that counts as new pay, too.

@@ -21,7 +21,7 @@ struct Record {
 }
 
 /// @notice Whether a posted record pays. Waiting: in its window. Held: a case about a false record is open, and this record was not
-/// active when the first such case was filed. Void: a quorum of the seats was slashed before it became active.
+/// active when that case, or the one before it, was filed. Void: a quorum of the seats was slashed before it became active.
 enum RecordState {
     None,
     Waiting,
@@ -91,6 +91,7 @@ interface IJobEscrow {
     // --- pay
     /// @notice Posts a record that a quorum signed; `seats` ascend. Anyone may, until the evidence tail after the close is over.
     /// It waits one objection window for each multiple of `cover` that the job has promised and not paid out.
+    /// Posting it again, at any time, adds signers.
     function postRecord(
         Cheque calldata cheque,
         uint8[] calldata seats,
@@ -118,8 +119,8 @@ interface IJobEscrow {
     /// @notice A waiting record is said to be false. It is held, and so is every other record that is not active yet: else its signers
     /// could post more false records than anybody can put up bonds for. Returns its signers.
     function holdRecords(uint256 jobId, bytes32 recordId) external returns (uint32 signers);
-    /// @notice That case has ended.
-    function releaseRecords(uint256 jobId) external;
+    /// @notice Such a case, filed at `openedAt`, has ended. Records that were active by then are held no more.
+    function releaseRecords(uint256 jobId, uint40 openedAt) external;
     /// @notice One more seat of the job was slashed. With a quorum of them the job closes, and records that are not active are void.
     function seatSlashed(uint256 jobId) external;
 

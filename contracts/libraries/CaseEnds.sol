@@ -155,7 +155,7 @@ library CaseEnds {
     function _close(CourtPeers memory peers, Case storage own) private {
         bool acquitted = own.outcome == CaseState.Overturned;
         if (own.isReport()) peers.escrow.endCap(own.jobId, own.accused, acquitted);
-        if (own.kind == ViolationKind.FalseRecord) peers.escrow.releaseRecords(own.jobId);
+        if (own.kind == ViolationKind.FalseRecord) peers.escrow.releaseRecords(own.jobId, own.openedAt);
         if (!own.kind.ofSeat()) {
             bool terminate = own.outcome == CaseState.Upheld || (own.isReport() && !acquitted);
             peers.market.unholdSlot(own.jobId, own.accusedId, own.nonce, terminate);

@@ -32,7 +32,8 @@ library TermsLib {
         uint256 least = Math.max(p.minSlotStake, disputeStake(p, p.slashBadComputeBps));
         _bound("slotStake", t.slotStake, Math.max(least, minSlotStake(t, p)), type(uint96).max);
         least = Math.max(p.minSeatStake, disputeStake(p, p.slashBadAggregateBps));
-        _bound("seatStake", t.seatStake, Math.max(least, minSeatStake(t, p)), type(uint96).max);
+        // A quorum can sign away the whole budget, so it must have as much to lose.
+        _bound("seatStake", t.seatStake, Math.max(least, Math.ceilDiv(t.budget, t.quorum)), type(uint96).max);
     }
 
     /// @notice kappa x what one slot can be paid within an evidence tail.
@@ -40,13 +41,6 @@ library TermsLib {
         uint256 reach = Math.min(t.budget, PayMath.paceLimit(t.budget, p.evidenceTail, t.plannedSeconds));
         uint256 slots = uint256(t.stages) * t.replicas;
         return Math.mulDiv(reach, p.kappaBps, PayMath.BPS * slots, Math.Rounding.Ceil);
-    }
-
-    /// @notice The locks of a quorum cover what it can promise within two objection windows: one until a record is posted, one
-    /// until it is active.
-    function minSeatStake(JobTerms calldata t, Params memory p) internal pure returns (uint256) {
-        uint256 reach = Math.min(t.budget, PayMath.paceLimit(t.budget, 2 * uint256(p.objectionWindow), t.plannedSeconds));
-        return Math.ceilDiv(reach, t.quorum);
     }
 
     /// @notice What a case about a slot or a seat needs of its stake.
