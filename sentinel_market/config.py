@@ -47,6 +47,12 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         default="from the network file",
         meaning="blocks a transaction must be deep before it counts (0: its own block is enough)",
     ),
+    Setting(
+        name="SENTINEL_COMMITTEES",
+        default="1",
+        meaning="who may rule on the stake of a worker or verifier, separated by commas: numbers of committees (1 is "
+        "that of the deployment), or addresses of other arbitrator contracts",
+    ),
     Setting(name="SENTINEL_DEBUG", default="0", meaning="1 shows the traceback of a user error"),
 )
 
@@ -85,6 +91,8 @@ class Settings:
     rpc: tuple[str, ...] = ()
     coordinator: str | None = None
     confirmations: int | None = None
+    committees: tuple[str, ...] = ("1",)
+    """Numbers, and addresses in lower case."""
     password: PasswordSource = PasswordSource()
     debug: bool = False
     advice: str = ""
@@ -127,6 +135,13 @@ def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
 
     confirmations = _confirmations(env.get("SENTINEL_CONFIRMATIONS", ""), problems)
 
+    committees = tuple(part.strip().lower() for part in (env.get("SENTINEL_COMMITTEES") or "1").split(","))
+    problems += [
+        f"SENTINEL_COMMITTEES: {one!r} is neither the number of a committee nor an address"
+        for one in committees
+        if not re.fullmatch("[1-9][0-9]*|0x[0-9a-f]{40}", one)
+    ]
+
     password_file = env.get("SENTINEL_PASSWORD_FILE") or None
     if password_file is not None and env.get("SENTINEL_PASSWORD") is not None:
         problems.append("SENTINEL_PASSWORD and SENTINEL_PASSWORD_FILE are both set; unset one")
@@ -142,6 +157,7 @@ def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
         rpc=rpc,
         coordinator=coordinator,
         confirmations=confirmations,
+        committees=committees,
         password=PasswordSource(
             value=env.get("SENTINEL_PASSWORD"),
             file=Path(password_file).expanduser().absolute() if password_file else None,

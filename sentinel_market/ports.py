@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
+from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.messages import SeatSigned, Signed, SlotEviction, Work
 from sentinel_market.domain.violations import ViolationKind
 
@@ -137,6 +138,10 @@ class Slots(Protocol):
         """Chain time in seconds."""
         ...
 
+    def assignment(self, job_id: int, slot: int, nonce: int) -> SlotInfo:
+        """Who holds or held a slot under this nonce; zero addresses for nobody."""
+        ...
+
     def activate(self, job_id: int, seat: int, slots: Sequence[int]) -> str:
         """Say as a seat that the workers on these slots work. Returns the hash of the transaction."""
         ...
@@ -148,7 +153,7 @@ class Slots(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class CaseInfo:
-    """A case of the court; ``state`` is its name in lower case (collecting, appealable, upheld, executed, ...)."""
+    """A case of the court; ``state`` is its name in lower case (appealable, arbitrating, upheld, executed, ...)."""
 
     case_id: bytes
     state: str
@@ -161,6 +166,8 @@ class CaseInfo:
     """upheld, overturned or inconclusive once the case is executed."""
     slashed: int = 0
     """Base units taken from the accused."""
+    voted: tuple[int, ...] = ()
+    """Seats whose vote the court has counted."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,9 +198,11 @@ class Court(Protocol):
         nonce: int,
         kind: ViolationKind,
         commitment_hash: bytes,
+        keep: int,
         reports: Sequence[SignedReport],
     ) -> str:
-        """Send all reports in one transaction; returns its hash. Raises Rejected."""
+        """Open a case with the votes of a quorum, or add votes to it. ``keep``: base units, as the votes signed it.
+        Returns the hash of the transaction. Raises Rejected."""
         ...
 
     def report_equivocation(self, first: Signed[Work], second: Signed[Work], report: SignedReport) -> str:
@@ -206,14 +215,17 @@ class Court(Protocol):
         """Convict a seat of two messages under one number; returns the transaction's hash. Raises Rejected."""
         ...
 
-    def escalate(self, case_id: bytes) -> str:
-        """Take a case that found no quorum to the arbitrators; returns the hash. Raises Rejected."""
+    def complain(
+        self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes, evidence_hash: bytes
+    ) -> bytes:
+        """Accuse alone, before the committee. Returns the id of the complaint's case, also when this account has filed
+        it before. Raises Rejected."""
         ...
 
     def case(self, case_id: bytes) -> CaseInfo: ...
 
     def execute(self, case_id: bytes) -> str:
-        """Execute a case whose windows are over: slash, ban, terminate. Returns the hash. Raises Rejected."""
+        """Execute a decided case, after the earlier cases that it waits for. Returns the hash. Raises Rejected."""
         ...
 
     def settle_bond(self, case_id: bytes, seat: int) -> str:
@@ -227,36 +239,26 @@ class Court(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Money:
-    """What settlement needs to know of the escrow."""
+    """What a seat must know to sign and post step records. Amounts in base units."""
 
-    last_epoch: int
-    total: int
-    """``totalCumulative`` of the last root."""
+    steps_posted: int
+    """The step of the newest posted record plus one; 0 while there is none."""
     allowance: int
-    """Highest total that the rate cap admits now."""
+    """The highest total that a record may have now: the pace cap."""
+    closes_at: int
+    """Chain time from which a seat's request closes the job; 0 when no request is open."""
+    closed: bool
+    """The job is closing or over."""
 
 
 class Escrow(Protocol):
-    """Settlement roots and the end of a job. All calls block."""
+    """Where step records are posted. All calls block."""
 
     def money(self, job_id: int) -> Money: ...
 
-    def claimed(self, job_id: int, account: str) -> int: ...
-
-    def submit_root(
-        self,
-        job_id: int,
-        epoch: int,
-        root: bytes,
-        total: int,
-        record_hash: bytes,
-        signatures: Sequence[tuple[int, bytes]],
-    ) -> str:
-        """Signatures as (seat index, 65 bytes), ascending. Returns the transaction hash. Raises Rejected."""
-        ...
-
-    def finish(self, job_id: int, epoch: int, record_hash: bytes, signatures: Sequence[tuple[int, bytes]]) -> str:
-        """Close a finished job."""
+    def post(self, cheque: Cheque) -> str:
+        """Post a record; the ``last`` one closes the job. Returns the hash of the transaction. Raises Rejected: with
+        the name RecordKnown when it is posted already."""
         ...
 
 
@@ -282,8 +284,6 @@ class Events(Protocol):
     def step(self, data: Mapping[str, object]) -> None: ...
 
     def verdict(self, data: Mapping[str, object]) -> None: ...
-
-    def settlement(self, data: Mapping[str, object]) -> None: ...
 
     def seat(self, data: Mapping[str, object]) -> None:
         """A cross-audit, a claim against a seat, a fault that a record names, the public record of all seats."""

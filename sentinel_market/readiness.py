@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from sentinel_market.errors import ConfigError, SentinelError
+from sentinel_market.errors import ConfigError, Rejected, SentinelError
 from sentinel_market.machine import free_memory
 
 if TYPE_CHECKING:
     from sentinel_market.chain.client import ChainClient
     from sentinel_market.chain.job_market import Job
+    from sentinel_market.chain.job_ports import ChainRoster
     from sentinel_market.wire.http_client import CoordinatorClient
 
 MAX_HEAD_AGE: Final = 60.0
@@ -34,15 +35,28 @@ class Check:
 
 
 def require_ready(
-    client: ChainClient, coordinator: CoordinatorClient, job_id: int, memory: int, disk: Mapping[Path, int]
+    roster: ChainRoster,
+    coordinator: CoordinatorClient,
+    job_id: int,
+    memory: int,
+    disk: Mapping[Path, int],
+    *,
+    committees: Sequence[str],
+    seat: bool,
 ) -> None:
-    """Before stake is locked in a job: ConfigError names all that speaks against it. ``memory``, ``disk``: see
-    ``job_checks``."""
-    checks = [coordinator_check(client, lambda: coordinator)]
+    """Before stake is locked in a job, for a ``seat`` or a slot: ConfigError names all that speaks against it.
+    ``memory``, ``disk``: see ``job_checks``. ``committees``: of the settings."""
+    client = roster.client
+    job = client.market.job(job_id)
+    checks = [coordinator_check(client, lambda: coordinator), committee_check(client, job, committees)]
     if not client.network.local:  # the clock of a local chain is one that scenarios turn
         checks += clock_checks(client)
-    checks += job_checks(client.market.job(job_id), client.now(), memory, disk)
+    checks += job_checks(job, client.now(), memory, disk)
     bad = [f"{check.name}: {check.found}; {check.fix}" for check in checks if check.state == "FAIL"]
+    try:
+        roster.require_within_limits(job_id, client.seats.seat_lock(job_id) if seat else job.slot_stake)
+    except Rejected as error:
+        bad.append(str(error))
     if bad:
         raise ConfigError(f"job {job_id} is not joined, and no stake is locked. {'. '.join(bad)}")
 
@@ -76,6 +90,20 @@ def coordinator_check(client: ChainClient, find: Callable[[], CoordinatorClient]
     return judged(
         "coordinator", health.chain_id == network.chain_id, found, "set SENTINEL_COORDINATOR to one of this chain"
     )
+
+
+def committee_check(client: ChainClient, job: Job, accepted: Sequence[str]) -> Check:
+    """Whether the operator has accepted who rules in a job. The governor can name anybody for new jobs."""
+    name, arbitrator = f"committee of job {job.job_id}", client.params.get(job.params_version).arbitrator
+    if arbitrator.lower() != client.network.contracts["CommitteeArbitrator"].lower():
+        value, found = arbitrator.lower(), f"the contract {arbitrator}"
+    elif version := client.arbitrator.set_of_job(job.job_id):
+        members, threshold = client.arbitrator.members(version)
+        value, found = str(version), f"number {version}, any {threshold} of {', '.join(members)}"
+    else:
+        return Check(name, "FAIL", "none", "nobody could hear an appeal: choose another job")
+    setting = f"SENTINEL_COMMITTEES={','.join([*accepted, value])}"
+    return judged(name, value in accepted, found, f"it can slash your stake. If you trust it, set {setting}")
 
 
 def job_checks(job: Job, now: int, memory: int, disk: Mapping[Path, int]) -> Iterator[Check]:

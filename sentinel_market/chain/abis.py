@@ -27,8 +27,6 @@ CONTRACTS: Final = (
     "JobEscrow",
     "EvidenceDesk",
     "CaseEnds",
-    "ReceiptDesk",
-    "RootCourt",
     "ViolationCourt",
     "CommitteeArbitrator",
 )

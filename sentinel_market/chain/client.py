@@ -34,9 +34,7 @@ from sentinel_market.chain.market_access import MarketAccess
 from sentinel_market.chain.market_params import MarketParams
 from sentinel_market.chain.network import Network
 from sentinel_market.chain.plan import Plan, Planned
-from sentinel_market.chain.receipt_desk import ReceiptDesk
 from sentinel_market.chain.reverts import rejected
-from sentinel_market.chain.root_court import RootCourt
 from sentinel_market.chain.rpc import Block, FallbackProvider, RevertError, RpcError
 from sentinel_market.chain.seat_registry import SeatRegistry
 from sentinel_market.chain.signing import HotKey
@@ -87,8 +85,6 @@ class ChainClient:
         self.market = JobMarket(self)
         self.seats = SeatRegistry(self)
         self.escrow = JobEscrow(self)
-        self.receipts = ReceiptDesk(self)
-        self.roots = RootCourt(self)
         self.court = ViolationCourt(self)
         self.desk = EvidenceDesk(self)
         self.arbitrator = CommitteeArbitrator(self)

@@ -1,4 +1,4 @@
-"""CommitteeArbitrator: who rules on appeals, their rulings, their fees."""
+"""CommitteeArbitrator: who rules on appeals and complaints, their rulings, their fees."""
 
 from __future__ import annotations
 
@@ -25,8 +25,6 @@ class MemberVerdict:
 class Dispute:
     """A dispute as the chain has it."""
 
-    court: str
-    """Name of the contract that asked."""
     set_version: int
     signed: tuple[int, ...]
     ruling: str
@@ -45,16 +43,14 @@ class CommitteeArbitrator(Contract):
         members, threshold = self._call("getSet", version)
         return tuple(members), int(threshold)
 
+    def set_of_job(self, job_id: int) -> int:
+        """The version of the member list that decides the cases of a job; 0 when there is none."""
+        return int(self._call("setOfJob", job_id))
+
     def dispute(self, case_id: bytes) -> Dispute:
         """A dispute; set version 0 when there is none."""
         raw = self._call("getDispute", case_id)
-        names = {address.lower(): name for name, address in self._client.network.contracts.items()}
-        return Dispute(
-            court=names.get(raw.court.lower(), ""),
-            set_version=raw.setVersion,
-            signed=bits(raw.signed),
-            ruling=RULINGS[raw.ruling],
-        )
+        return Dispute(set_version=raw.setVersion, signed=bits(raw.signed), ruling=RULINGS[raw.ruling])
 
     def is_party(self, case_id: bytes, account: str) -> bool:
         """Whether an account, or the owner of this hot key, may not judge a case."""
@@ -65,7 +61,7 @@ class CommitteeArbitrator(Contract):
         dispute = self.dispute(case_id)
         if member not in dispute.signed:
             return 0
-        paid = int(self._client.call(dispute.court, "arbitratorPaid", case_id))
+        paid = int(self._client.call("ViolationCourt", "arbitratorPaid", case_id))
         drawn = int(self._call("feeDrawn", case_id, member))
         return paid // len(dispute.signed) - drawn
 

@@ -23,24 +23,15 @@ from sentinel_market.chain.plan import Planned
 from sentinel_market.chain.reverts import rejected
 from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.chain.transaction import Receipt
-from sentinel_market.domain.amounts import TOKEN_DECIMALS, format_amount, parse_amount
+from sentinel_market.domain.amounts import TOKEN_DECIMALS
 from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError
 
 _ANYWHERE: Final = "0x" + "ff" * 20
 """Stands for an address that is not known yet."""
 _CANCUN: Final = "0x5f5f5d5f5f5f5e00"
 """TSTORE and MCOPY: what our contracts need and older chains do not have."""
-_AMOUNTS: Final = (
-    "minBond",
-    "minSlotStake",
-    "minSeatStake",
-    "arbitrationFee",
-    "gasSettlement",
-    "gasReport",
-    "gasExecute",
-    "gasSettleBond",
-)
-"""Parameters that are base units; those that we ship are written for a token with 18 decimals."""
+_AMOUNTS: Final = ("minBond", "minSlotStake", "minSeatStake", "arbitrationFee")
+"""Parameters that are base units; those that we ship are whole tokens, written for 18 decimals."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +90,7 @@ def read_settings(
         raise ConfigError(f"no such parameters: {', '.join(unknown)}; known: {', '.join([*base, *base['params']])}")
     for key in _AMOUNTS:
         if key not in params:
-            base["params"][key] = _in_units(key, int(base["params"][key]), decimals)
+            base["params"][key] = str(int(base["params"][key]) * 10**decimals // 10**TOKEN_DECIMALS)
     settings = {**base, **changes, "params": {**base["params"], **params}}
     for key, value in [*settings.items(), *settings["params"].items()]:
         whole = isinstance(value, int) and not isinstance(value, bool) and value >= 0
@@ -107,13 +98,6 @@ def read_settings(
         if not whole and not told and key != "params":
             raise ConfigError(f"{key} must be a whole number (of base units, seconds or basis points), not {value!r}")
     return settings
-
-
-def _in_units(key: str, amount: int, decimals: int) -> str:
-    try:
-        return str(parse_amount(format_amount(amount, TOKEN_DECIMALS), decimals))
-    except ValueError as exc:
-        raise ConfigError(f"{key} = {exc}; give it in base units in a parameter file (--params)") from None
 
 
 def settings_of_file(path: Path, decimals: int = TOKEN_DECIMALS) -> dict[str, Any]:

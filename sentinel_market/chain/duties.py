@@ -7,13 +7,13 @@ import logging
 from collections.abc import Callable
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.root_court import Objection
+from sentinel_market.chain.seat_registry import TakenSeat
+from sentinel_market.chain.transaction import Receipt
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.errors import Rejected
 
 log = logging.getLogger(__name__)
 DECIDED = frozenset({"upheld", "overturned", "inconclusive"})
-CASE_OVER = frozenset({"executed", "expired"})
 JOB_OVER = frozenset({"settled", "cancelled"})
 
 
@@ -28,42 +28,34 @@ def attempt(send: Callable[..., object], *args: object) -> bool:
 
 
 def end_case(client: ChainClient, case: Case, member: int | None = None) -> tuple[Case, bool]:
-    """Execute a decided case, or end one that found no quorum in time; then settle its bonds, and the fee of one
+    """Execute a decided case, after the earlier ones that it waits for. Then settle its bonds, and the fee of one
     arbitrator. Returns the case as it stands, and whether nothing of that is left."""
-    court, case_id = client.court, case.case_id
-    if case.state == "collecting" and client.now() >= case.collect_until:
-        attempt(court.expire, case_id)
-    elif case.state in DECIDED:
-        attempt(court.execute, case_id)
-    elif case.state not in CASE_OVER:
-        return case, False
-    case = court.case(case_id)
-    if case.state not in CASE_OVER:
-        return case, False
-    for seat in open_bonds(client, case):
-        attempt(court.settle_bond, case_id, seat)
+    if case.state in DECIDED:
+        end_earlier_cases(client, case)
+    case = _execute_and_settle(client, case)
     # In an overturned case the arbitrators are paid from the bonds, so the bonds are settled first.
-    return case, not open_bonds(client, case) and _fee_settled(client, case_id, member)
+    return case, case.state == "executed" and not case.unsettled and _fee_settled(client, case.case_id, member)
 
 
-def end_objection(client: ChainClient, objection: Objection, member: int | None = None) -> tuple[Objection, bool]:
-    """End an objection to a pay root: settle its bond, each seat that signed the root, and one arbitrator's fee."""
-    roots, objection_id = client.roots, objection.case_id
-    if objection.state == "arbitrating":
-        return objection, False
-    if objection.state != "inconclusive":
-        for seat in objection.signers:
-            attempt(roots.settle_signer, objection_id, seat)
-    elif objection.bond_locked:
-        attempt(roots.time_out, objection_id)
-    found = roots.find(objection_id) or objection
-    left = found.bond_locked or (found.signers and found.state != "inconclusive")
-    return found, not left and _fee_settled(client, objection_id, member)
+def end_earlier_cases(client: ChainClient, case: Case) -> None:
+    """End the cases that the court executes before this one, as far as they are decided."""
+    earlier = []
+    while case.previous and (case := client.court.case(case.previous)).state != "executed":
+        earlier.append(case)
+    for one in reversed(earlier):
+        _execute_and_settle(client, one)
 
 
-def open_bonds(client: ChainClient, case: Case) -> list[int]:
-    """Seats whose bond in a case is not settled."""
-    return [seat for seat in case.voted if client.court.bond_of(case.case_id, seat)]
+def _execute_and_settle(client: ChainClient, case: Case) -> Case:
+    court = client.court
+    if case.state in DECIDED:
+        attempt(court.execute, case.case_id)
+        case = court.case(case.case_id)
+    if case.state != "executed" or not case.unsettled:
+        return case
+    for seat in case.unsettled:
+        attempt(court.settle_bond, case.case_id, seat)
+    return court.case(case.case_id)
 
 
 def unpaid_members(client: ChainClient, case_id: bytes) -> list[int]:
@@ -79,33 +71,63 @@ def _fee_settled(client: ChainClient, case_id: bytes, member: int | None) -> boo
 
 
 def settle_job(client: ChainClient, job_id: int) -> bool:
-    """Settle a closing job. Before the rest is refunded, settle the seats that signed a false root and the receipts of
-    workers that are gone. Returns whether the job is over."""
-    if client.market.job(job_id).state == "closing":
-        for objection in client.roots.objections(job_id):
-            end_objection(client, objection)
-        for one in client.receipts.waiting(job_id):
-            attempt(client.receipts.settle, job_id, one.slot, one.nonce, one.seat)
-        attempt(client.market.settle_job, job_id)
-    return client.market.job(job_id).state in JOB_OVER
+    """Bring a job as near to its end as time allows: cancel or close it when that is due, and settle it after its
+    evidence tail. Returns whether the job is over."""
+    market, now = client.market, client.now()
+    job = market.job(job_id)
+    overdue = job.state == "active" and now >= min(job.deadline, market.closes_at(job_id) or job.deadline)
+    if overdue or job.is_understaffed(now):
+        attempt(market.push_timeout, job_id)
+    elif job.state == "closing" and now >= job.closing_at + client.params.get(job.params_version).evidence_tail:
+        prepare_settlement(client, job_id)
+        attempt(market.settle_job, job_id)
+    return market.job(job_id).state in JOB_OVER
+
+
+def prepare_settlement(client: ChainClient, job_id: int) -> None:
+    """End a job's decided cases, and send the claims that change how its money is divided.
+
+    A claim for a convict sends what it may not keep to the refund: before the settlement, no fee is taken on that. And
+    once a quorum is slashed, the job pays only up to the largest record that somebody has claimed from."""
+    escrow = client.escrow
+    accused = {end_case(client, case)[0].accused for case in client.court.cases(job_id)}
+    active = [one for one in escrow.records(job_id) if one.state == "active" and one.amounts] if accused else []
+    if not active:
+        return
+    largest = max(active, key=lambda record: record.total)
+    returned = 0
+    for account in sorted(accused & largest.amounts.keys()):
+        cap = escrow.keep_of(job_id, account)
+        if cap.convicted and largest.amounts[account] > max(cap.keep, escrow.claimed(job_id, account)) + cap.returned:
+            attempt(escrow.claim, largest, account)
+        returned += escrow.keep_of(job_id, account).returned
+    if escrow.money(job_id).paid + returned < largest.total:
+        attempt(escrow.claim, largest, min(largest.amounts))
+
+
+def release_seat(client: ChainClient, job_id: int, seat: int) -> Receipt:
+    """Release the lock of a seat, after settling the bonds that are pledged on it. Raises Rejected."""
+    for case in client.court.cases(job_id):
+        if case.state == "executed" and seat in case.unsettled:
+            attempt(client.court.settle_bond, case.case_id, seat)
+    return client.seats.release(job_id, seat)
+
+
+def locked_seats(client: ChainClient, account: str) -> list[tuple[int, TakenSeat]]:
+    """(job, seat) for each seat of an account whose lock is not released. A terminated seat can be among them."""
+    jobs = {one.args["jobId"] for one in client.all_events("SeatTaken") if one.args["account"] == account}
+    seats = [(job, seat) for job in sorted(jobs) for seat in client.seats.of_job(job) if seat.account == account]
+    return [(job, seat) for job, seat in seats if client.vault.lock(seat.lock_id).live]
 
 
 def release_due(client: ChainClient, account: str) -> list[str]:
-    """Give back every lock of ``account`` whose time is over: slots, seats, bonds. Returns what was done."""
-    done, now, market, court = [], client.now(), client.market, client.court
+    """Release every slot and seat of ``account`` whose time is over. Returns what was released."""
+    done, now, market = [], client.now(), client.market
     for held in market.assignments(account):
         end = market.slot_duty_end(held.job_id, held.slot, held.nonce)
         if end is not None and end <= now and attempt(market.release_slot, held.job_id, held.slot, held.nonce):
             done.append(f"slot {held.slot} of job {held.job_id}")
-    jobs = {one.args["jobId"] for one in client.all_events("SeatTaken") if one.args["account"] == account}
-    cases = [(one.args["jobId"], one.args["caseId"]) for one in client.all_events("CaseOpened")] if jobs else []
-    seats = [(job, seat) for job in sorted(jobs) for seat in client.seats.of_job(job) if seat.account == account]
-    for job_id, seat in seats:
-        for case_id in (case_id for job, case_id in cases if job == job_id):
-            is_due = court.case(case_id).state in CASE_OVER and court.bond_of(case_id, seat.index)
-            if is_due and attempt(court.settle_bond, case_id, seat.index):
-                done.append(f"the bond of seat {seat.index} in case 0x{case_id.hex()[:8]}")
-        is_due = seat.state == "seated" and market.job(job_id).state in JOB_OVER
-        if is_due and attempt(client.seats.release, job_id, seat.index):
+    for job_id, seat in locked_seats(client, account):
+        if settle_job(client, job_id) and attempt(release_seat, client, job_id, seat.index):
             done.append(f"seat {seat.index} of job {job_id}")
     return done

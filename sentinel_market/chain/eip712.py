@@ -2,7 +2,7 @@
 
 ``eth_account`` needs about 3 ms a digest because it walks a JSON description of the types; a relay signs
 or checks hundreds of messages a second. Every message that we sign is a flat struct of static members
-(``uintN``, ``bytes32``, ``address``) and, in one case, a ``string``, so an encoder can be compiled once a
+(``uintN``, ``bool``, ``bytes32``, ``address``) and, in one case, a ``string``, so an encoder can be compiled once a
 class. Equality with ``eth_account`` is pinned by ``tests/vectors/eip712.json``, which we never write here.
 """
 
@@ -88,6 +88,7 @@ def _encoder(solidity_type: str) -> Callable[[Any], bytes]:
     if solidity_type.startswith("uint"):
         return _uint(int(solidity_type[4:]))
     encoders: dict[str, Callable[[Any], bytes]] = {
+        "bool": _uint(1),
         "bytes32": _bytes32,
         "address": _address,
         "string": _string,
@@ -98,7 +99,7 @@ def _encoder(solidity_type: str) -> Callable[[Any], bytes]:
 
 
 def encode_type(cls: type[Typed]) -> str:
-    """``"Settlement(uint256 jobId,...)"``: what the type hash is taken of."""
+    """``"StepRecord(uint256 jobId,...)"``: what the type hash is taken of."""
     return f"{cls.__name__}({','.join(f'{kind} {name}' for kind, name in cls.MEMBERS)})"
 
 

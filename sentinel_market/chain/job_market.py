@@ -9,14 +9,12 @@ from typing import Any
 
 from sentinel_market.chain.abis import bits, filled, struct
 from sentinel_market.chain.contract import Contract
-from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.reverts import JOB_STATES, SLOT_STATES
 from sentinel_market.chain.rpc import Block
 from sentinel_market.chain.transaction import Receipt
 from sentinel_market.domain.amounts import format_amount
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.messages import JobFinish, SlotEviction
-from sentinel_market.domain.pay_terms import pay_terms
+from sentinel_market.domain.messages import SlotEviction
 from sentinel_market.errors import ConfigError
 
 
@@ -33,11 +31,8 @@ class JobTerms:
     seat_stake: int
     budget: int
     planned_seconds: int
-    epochs: int
     claim_deadline: int
     params_version: int
-    pay_root: bytes
-    """Over the prices of the stages (``pay_terms``)."""
 
     @classmethod
     def of(cls, spec: JobSpec, *, now: int, params_version: int) -> JobTerms:
@@ -52,10 +47,8 @@ class JobTerms:
             seat_stake=spec.market.seat_stake,
             budget=spec.market.budget,
             planned_seconds=spec.market.planned_seconds,
-            epochs=-(-spec.training.steps // spec.training.epoch_steps),
             claim_deadline=now + spec.market.claim_deadline_seconds,
             params_version=params_version,
-            pay_root=pay_terms(spec, keccak256).root,
         )
 
 
@@ -106,10 +99,10 @@ class Job:
             return came + f"`sentinel job settle NAME {self.job_id}` by anybody cancels it: budget and stakes are free"
         if self.seats_taken == self.num_seats:
             return ""
-        left = max(0, self.deadline - now)
         return came + (
-            f"`sentinel job close NAME {self.job_id}` by its submitter ends it, or in {left} s `sentinel job settle` "
-            "by anybody: the whole budget comes back, and stakes are free after the evidence tail"
+            f"`sentinel job close NAME {self.job_id}` by its submitter or one of its verifiers ends it, or in "
+            f"{max(0, self.deadline - now)} s `sentinel job settle` by anybody: the whole budget comes back, and "
+            "stakes are free after the evidence tail"
         )
 
 
@@ -135,9 +128,11 @@ class Member:
     """What the market knows about an account in a job."""
 
     stages: tuple[int, ...]
-    open_cases: int
-    min_epoch: int
     seat: int | None
+    worked: bool
+    """It has or had a slot."""
+    locked: int
+    """Base units that it has locked or lost in this job: they count against its limit for one job."""
 
 
 class JobMarket(Contract):
@@ -162,7 +157,7 @@ class JobMarket(Contract):
 
     def require_terms(self, job_id: int, spec: JobSpec) -> None:
         """ConfigError where a job was posted with other terms than its job file: anybody can post any file's digest."""
-        posted = {**asdict(self.job(job_id)), "pay_root": self._client.escrow.pay_root(job_id)}
+        posted = asdict(self.job(job_id))
         named = asdict(JobTerms.of(spec, now=0, params_version=posted["params_version"]))
         wrong = [name for name in named.keys() & posted.keys() - {"claim_deadline"} if named[name] != posted[name]]
         if wrong:
@@ -199,13 +194,8 @@ class JobMarket(Contract):
 
     def member(self, job_id: int, account: str) -> Member:
         """An account's part in a job."""
-        mask, open_cases, min_epoch, seat_plus_one = self._call("accountInJob", job_id, account)
-        return Member(
-            stages=bits(mask),
-            open_cases=open_cases,
-            min_epoch=min_epoch,
-            seat=seat_plus_one - 1 if seat_plus_one else None,
-        )
+        raw = self._call("memberOf", job_id, account)
+        return filled(Member, raw, stages=bits(raw.stageMask), seat=raw.seatPlusOne - 1 if raw.seatPlusOne else None)
 
     def slot_duty_end(self, job_id: int, slot: int, nonce: int) -> int | None:
         """From when on the lock of an assignment can be released; None while the duty goes on."""
@@ -216,9 +206,9 @@ class JobMarket(Contract):
         """Until when a seat must have seen the worker on a claimed slot at work."""
         return int(self._call("activationDeadline", job_id, slot))
 
-    def finish_digest(self, job_id: int, epoch: int, record_hash: bytes) -> bytes:
-        """What a seat signs to finish a job."""
-        return digest(self._client.network.domain(self.NAME), JobFinish(job_id, epoch, record_hash))
+    def closes_at(self, job_id: int) -> int:
+        """Chain time from which a seat's request closes the job; 0 without one, or after a newer record."""
+        return int(self._call("closesAt", job_id))
 
     # --- writing
 
@@ -238,12 +228,9 @@ class JobMarket(Contract):
         """Stop an active job early."""
         return self._send("closeJob", job_id, intent=f"close job {job_id}")
 
-    def finish_job(
-        self, job_id: int, epoch: int, record_hash: bytes, signatures: Sequence[tuple[int, bytes]]
-    ) -> Receipt:
-        """Close a finished job with the seats' [(seat, signature)] under ``finish_digest``."""
-        seats, parts = split_by_seat(signatures)
-        return self._send("finishJob", job_id, epoch, record_hash, seats, parts, intent=f"finish job {job_id}")
+    def request_close(self, job_id: int, seat: int) -> Receipt:
+        """Say as a seat that the job stands still. Unless a newer record is posted, ``push_timeout`` closes it."""
+        return self._send("requestClose", job_id, seat, intent=f"request to close job {job_id}")
 
     def settle_job(self, job_id: int) -> Receipt:
         """Divide the money of a closing job when its evidence tail is over."""

@@ -9,9 +9,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.duties import release_due
-from sentinel_market.chain.transaction import Receipt
-from sentinel_market.domain.messages import SeatSigned, Settlement, Signed, SlotEviction, Work
+from sentinel_market.chain.duties import end_earlier_cases, release_due
+from sentinel_market.chain.reverts import refused
+from sentinel_market.domain.cheque import Cheque
+from sentinel_market.domain.messages import SeatSigned, Signed, SlotEviction, Work
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import ConfigError, Fatal, Rejected
 from sentinel_market.ports import (
@@ -149,12 +150,29 @@ class ChainRoster:
             return self.claim_slot(job_id, idle)
         raise last or Rejected("NoVacantSlot", f"job {job_id} has no vacant slot; wait for one (`sentinel slot list`)")
 
-    def _with_due_stake(self, send: Callable[[], Receipt]) -> Receipt:
-        """Where free stake is missing, first give back what is locked for duties that are over, and try once more."""
+    def require_within_limits(self, job_id: int, amount: int) -> None:
+        """Rejected if the account has ``amount`` base units of free stake, but its limits do not let it lock them in
+        this job. The contracts would say so only after a download, or the draw of seats."""
+        vault, account = self.client.vault, self.account()
+
+        def check() -> None:
+            stake, limits = vault.stake_of(account), vault.limits_of(account)
+            in_job = self.client.market.member(job_id, account).locked
+            for name, locked, limit in (
+                ("JobLimitExceeded", in_job, limits.per_job),
+                ("TotalLimitExceeded", stake.locked, limits.total),
+            ):
+                if amount <= stake.free and locked + amount > limit:
+                    raise refused(name, account=account, needed=locked + amount, limit=limit)
+
+        self._with_due_stake(check)
+
+    def _with_due_stake(self, send: Callable[[], T]) -> T:
+        """Where no more can be locked, first release the locks of duties that are over, and try once more."""
         try:
             return send()
         except Rejected as exc:
-            if exc.name not in ("InsufficientFreeStake", "SeatStakeMissing"):
+            if exc.name not in ("InsufficientFreeStake", "SeatStakeMissing", "JobLimitExceeded", "TotalLimitExceeded"):
                 raise
             if not release_due(self.client, self.account()):
                 raise
@@ -196,6 +214,11 @@ class ChainRoster:
 
     # --- Slots
 
+    def assignment(self, job_id: int, slot: int, nonce: int) -> SlotInfo:
+        """A slot under one nonce, present or past."""
+        found = self.client.market.assignment(job_id, slot, nonce)
+        return _part(SlotInfo, found, state=_SLOT_STATES[found.state])
+
     def activate(self, job_id: int, seat: int, slots: Sequence[int]) -> str:
         """Say as a seat that the workers on these slots work."""
         return self.client.market.activate_slots(job_id, seat, slots).hash
@@ -217,18 +240,26 @@ class ChainRoster:
         nonce: int,
         kind: ViolationKind,
         commitment_hash: bytes,
+        keep: int,
         reports: Sequence[SignedReport],
     ) -> str:
         """Send all reports in one transaction; returns its hash."""
-        return self.client.court.report(job_id, slot, nonce, kind, commitment_hash, reports).hash
+        return self.client.court.report(job_id, slot, nonce, kind, commitment_hash, keep, reports).hash
 
     def report_equivocation(self, first: Signed[Work], second: Signed[Work], report: SignedReport) -> str:
         """Convict by two messages under one number; returns the transaction's hash."""
         return self.client.desk.report_equivocation(first, second, report).hash
 
-    def escalate(self, case_id: bytes) -> str:
-        """Take an own report without a quorum to the arbitrators."""
-        return self.client.court.escalate(case_id).hash
+    def complain(
+        self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes, evidence_hash: bytes
+    ) -> bytes:
+        """Accuse alone, unless this account has done so; returns the id of the case."""
+        court, accusation = self.client.court, (job_id, slot, nonce, kind, commitment_hash)
+        party = self.client.vault.account_of(self.client.address) or self.client.address
+        case_id = court.complaint_id(*accusation, party)
+        if court.case(case_id).state == "none":
+            court.complain(*accusation, evidence_hash)
+        return case_id
 
     def report_seat_equivocation(
         self, job_id: int, seat: int, first: Signed[SeatSigned], second: Signed[SeatSigned], report: SignedReport
@@ -241,7 +272,8 @@ class ChainRoster:
         return _part(CaseInfo, self.client.court.case(case_id))
 
     def execute(self, case_id: bytes) -> str:
-        """Push a case past its window to Executed."""
+        """Execute a decided case, after the earlier cases that it waits for."""
+        end_earlier_cases(self.client, self.client.court.case(case_id))
         return self.client.court.execute(case_id).hash
 
     def settle_bond(self, case_id: bytes, seat: int) -> str:
@@ -255,40 +287,18 @@ class ChainRoster:
     # --- Escrow
 
     def money(self, job_id: int) -> Money:
-        """What the next settlement root must know."""
+        """What a seat must know to sign and post records."""
         escrow = self.client.escrow
         return Money(
-            last_epoch=escrow.last_epoch(job_id),
-            total=escrow.money(job_id).paid,
+            steps_posted=escrow.steps_posted(job_id),
             allowance=escrow.allowance(job_id),
+            closes_at=self.client.market.closes_at(job_id),
+            closed=self.client.market.job(job_id).state not in ("open", "active"),
         )
 
-    def claimed(self, job_id: int, account: str) -> int:
-        """What the chain has paid an account on a job."""
-        return self.client.escrow.claimed(job_id, account)
-
-    def submit_root(
-        self,
-        job_id: int,
-        epoch: int,
-        root: bytes,
-        total: int,
-        record_hash: bytes,
-        signatures: Sequence[tuple[int, bytes]],
-    ) -> str:
-        """Submit a settlement root signed by seats [(seat index, signature)]."""
-        settlement = Settlement(
-            job_id=job_id, epoch=epoch, root=root, total_cumulative=total, step_record_hash=record_hash
-        )
-        return self.client.escrow.submit_settlement(settlement, signatures).hash
-
-    def finish_digest(self, job_id: int, epoch: int, record_hash: bytes) -> bytes:
-        """What each seat signs to finish a job."""
-        return self.client.market.finish_digest(job_id, epoch, record_hash)
-
-    def finish(self, job_id: int, epoch: int, record_hash: bytes, signatures: Sequence[tuple[int, bytes]]) -> str:
-        """Close a finished job with signatures of seats [(seat index, signature)] under ``finish_digest``."""
-        return self.client.market.finish_job(job_id, epoch, record_hash, signatures).hash
+    def post(self, cheque: Cheque) -> str:
+        """Post a record that a quorum signed."""
+        return self.client.escrow.post(cheque).hash
 
 
 def _part(cls: type[T], found: object, **others: Any) -> T:

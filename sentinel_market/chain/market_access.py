@@ -108,7 +108,7 @@ class MarketAccess(Contract):
         return self._schedule("MarketParams", data, f"schedule a parameter set with {shown}")
 
     def propose_committee(self, members: Sequence[str]) -> Receipt:
-        """Schedule another committee of arbitrators, of whom a majority decides. Cases that are open keep theirs."""
+        """Schedule another committee of arbitrators, of whom a majority decides. Posted jobs keep theirs."""
         check_committee(members)
         threshold = len(members) // 2 + 1
         data = function("CommitteeArbitrator", "addSet", 2).encode([sorted(members, key=str.lower), threshold])

@@ -16,7 +16,7 @@ class ParamSet:
 
     version: int
     evidence_tail: int
-    collect: int
+    standstill: int
     appeal: int
     arbitration: int
     unbonding: int
@@ -26,20 +26,18 @@ class ParamSet:
     slash_bad_aggregate_bps: int
     verifier_share_bps: int
     submitter_share_bps: int
+    gamma_bps: int
     kappa_bps: int
     appeal_share_bps: int
     treasury: str
     arbitrator: str
+    min_bond: int
     min_slot_stake: int
     min_seat_stake: int
     arbitration_fee: int
-    gas_settlement: int
-    gas_report: int
-    gas_execute: int
-    gas_settle_bond: int
 
     def quote_params(self) -> QuoteParams:
-        """The part that prices and settlement amounts are made of."""
+        """The part that a quote is made of."""
         return QuoteParams(**{item.name: getattr(self, item.name) for item in fields(QuoteParams)})
 
 

@@ -41,18 +41,8 @@ _DRAWS: Final = {
     DrawPhase.RANKING: "the candidates show their ranks",
     DrawPhase.TAKING: "those who are drawn take their seats",
 }
-CASE_STATES: Final = (
-    "none",
-    "collecting",
-    "appealable",
-    "arbitrating",
-    "upheld",
-    "overturned",
-    "inconclusive",
-    "executed",
-    "expired",
-)
-OBJECTION_STATES: Final = ("none", "arbitrating", "false-root", "true-root", "inconclusive")
+CASE_STATES: Final = ("none", "appealable", "arbitrating", "upheld", "overturned", "inconclusive", "executed")
+RECORD_STATES: Final = ("none", "waiting", "held", "active", "void")
 RULINGS: Final = ("none", "upheld", "overturned", "unserved")
 _PANICS: Final = {
     0x01: "assertion failed",
@@ -87,7 +77,17 @@ def _lacks_stake(v: Values) -> str:
     )
 
 
-TIMES: Final = frozenset({"activeAt", "deadline", "from", "maturesAt", "nowAt", "releasableAt", "until"})
+def _record_state(v: Values) -> str:
+    return {
+        "none": "no such record is posted for this job; `sentinel pay claim` posts the one that you hold",
+        "waiting": f"the record pays from {_at(v['activeAt'])} on; claim then",
+        "held": "a case about a false record holds this record; claim when it has ended (`sentinel case list`)",
+        "active": f"the time to complain about this record ended at {_at(v['activeAt'])}; it pays now",
+        "void": "the record is void, because a quorum of the job's verifiers was slashed; older records still pay",
+    }[RECORD_STATES[v["had"]]]
+
+
+TIMES: Final = frozenset({"activeAt", "deadline", "from", "maturesAt", "nowAt", "until"})
 """Values that are times, on the contracts' clock."""
 CHAIN_TIMES: Final = frozenset({"AreaPaused", "PauseTooSoon"})
 """Errors whose times are the chain's."""
@@ -96,7 +96,7 @@ CHAIN_TIMES: Final = frozenset({"AreaPaused", "PauseTooSoon"})
 SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     # vault
     "InsufficientFreeStake": _lacks_stake,
-    "SeatStakeMissing": lambda v: f"a seat takes its stake and the means for its bonds: {_lacks_stake(v)}",
+    "SeatStakeMissing": lambda v: f"a seat locks its stake and a reserve for its bonds: {_lacks_stake(v)}",
     "StakeTooYoung": (
         "{account} needs {needed:tokens} of old stake, for this seat and for what is locked already, and has "
         "{had:tokens}; all of its stake is old enough from {from:in} on: apply again then"
@@ -110,9 +110,23 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     "SignerIsAccount": "the hot key {signer} must differ from the cold account",
     "GrantExpired": "the grant of the hot key ended at {deadline:at}; sign a new one",
     "BadGrantSignature": "the grant must be signed by {expected}, but {recovered} signed it",
-    "LockNotReleasable": "the stake is locked until {releasableAt:in}",
+    "LockNotLive": "this stake is released already; see `sentinel stake show`",
     "LockOnHold": "{holds} open case(s) hold this stake; it is free when they have ended",
+    "LockPledged": "{pledged:tokens} of this stake are bonds in cases; settle them first (`sentinel case settle`)",
+    "JobLimitExceeded": (
+        "{account} would have {needed:tokens} locked in this job, and its limit for one job is {limit:tokens}: raise "
+        "it with `sentinel stake limit NAME --per-job {needed:amount}`"
+    ),
+    "TotalLimitExceeded": (
+        "{account} would have {needed:tokens} locked in all, and its limit is {limit:tokens}: raise it with "
+        "`sentinel stake limit NAME --total {needed:amount}`"
+    ),
     # market
+    "Expelled": "a case ended a slot of {account} in job {jobId}, so it cannot work there again; choose another job",
+    "CloseRequestOpen": (
+        "a verifier has requested to close job {jobId} already; run `sentinel job settle NAME {jobId}` from "
+        "{until:at} on"
+    ),
     "BadTerm": "{name} = {had} is out of bounds: {low} to {high} (base units, seconds, bytes)",
     "UnknownJob": "there is no job {jobId}; see `sentinel job list`",
     "WrongJobState": "job {jobId} is {had:job}, which does not allow this",
@@ -123,7 +137,7 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     "SlotTaken": "slot {slot} of job {jobId} is held by {holder}; `sentinel slot list` shows vacant ones",
     "StageHeld": "{account} holds a slot of stage {stage} already; one replica of a stage each",
     "SeatHeld": "{account} has a seat of job {jobId} already",
-    "WorkerOfJob": "{account} works in job {jobId} and cannot judge it; use another identity",
+    "WorkerOfJob": "{account} has worked in job {jobId} and cannot judge it; use another identity",
     "WrongDrawPhase": "the draw of seats of job {jobId}: {had:draw}",
     "IsCandidate": "{account} is a candidate for a seat of job {jobId} already",
     "NotCandidate": "{account} is no candidate for a seat of job {jobId} in this round; apply in the next one",
@@ -133,8 +147,8 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     ),
     "SeedUnknown": "the draw waits for the block after {seedBlock}; draw then",
     "SeatsMissing": (
-        "job {jobId} has {taken} of {numSeats} verifiers: they decide nothing before all are there, or the claim "
-        "deadline is over"
+        "job {jobId} has {taken} of {numSeats} verifiers: they decide nothing before all are there, or a quorum "
+        "is there at the claim deadline"
     ),
     "SeatsBound": (
         "the verifiers of job {jobId} are complete, or its claim deadline is over: nobody can take over a seat now. "
@@ -147,88 +161,55 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     "WrongNonce": "slot {slot} of job {jobId} is under nonce {had}, not {asked}",
     "TooLate": "the time for this ended at {until:at}",
     "TooEarly": "this is possible from {from:in} on",
-    "CasesOpen": "{openCases} case(s) of job {jobId} are still open",
+    "CasesOpen": "{openCases} case(s) of job {jobId} are still open; see `sentinel case list`",
     "QuorumMissing": "{had} signature(s) of seats are not enough, {needed} are needed",
     "BadSeatSignature": "the signature of seat {seat} is of {recovered}, not of its hot key {expected}",
-    "WrongEpoch": "the last settlement root is of epoch {expected}, not {had}",
     "NothingDue": "nothing is due on job {jobId} now",
     # escrow
-    "NotOpen": "job {jobId} takes no settlement roots: it has no money in the escrow, or it is settled",
-    "EpochTooLow": "the next settlement root is of epoch {needed} or later, not {had}",
-    "TotalDecreased": "a total never decreases: it is {needed:tokens}, the new root says {had:tokens}",
-    "BudgetExceeded": "pay and fee of {needed:tokens} exceed the budget of {budget:tokens}",
-    "RateExceeded": "{asked:tokens} are above the {allowed:tokens} that may be promised now; wait, or promise less",
-    "RootPending": "the last root can be objected to until {activeAt:in}; send the next one then",
-    "UnknownRoot": "job {jobId} has no settlement root of epoch {epoch}",
-    "RootNotActive": "the settlement root pays from {activeAt:in} on; claim then",
-    "ClaimFrozen": "{account} has {openCases} open case(s) on job {jobId}; claim when they have ended",
-    "RootTainted": "after the case only roots of epoch {needed} or later pay this account, not {had}",
-    "BadProof": "the settlement root does not promise {cumulative:tokens} to {account} on job {jobId}",
+    "LeavesNotAscending": "a record lists each account once, in ascending order, but {next} follows {previous}",
+    "RateExceeded": (
+        "the record promises {asked:tokens}, and the job may promise {allowed:tokens} by now; post it later, or an "
+        "older record if the job is closed"
+    ),
+    "RecordKnown": "the record {recordId:hex} is posted already; claim from it (`sentinel pay claim`)",
+    "QuorumSlashed": (
+        "a quorum of the verifiers of job {jobId} was slashed, so it takes no more records; those that were active "
+        "before still pay (`sentinel pay claim`)"
+    ),
+    "WrongRecordState": _record_state,
+    "RecordsWaiting": "the job's records wait until {until:in}; settle it then",
     "TotalExceeded": (
-        "the root promised {total:tokens} in all, claims would reach {asked:tokens}; half a year after a job is "
-        "settled, what nobody claimed can be refunded"
+        "the job's records promise {total:tokens} in all, and claims would reach {asked:tokens}; half a year after a "
+        "job is settled, what nobody claimed can be refunded"
     ),
     "NothingToPay": "there is nothing to pay out (any more)",
-    "ReceiptsPending": (
-        "{pending} receipt(s) of workers of job {jobId} are registered and not paid: settle them first (`sentinel pay "
-        "claim`)"
-    ),
-    "BudgetShort": (
-        "the budget has {room:tokens} left and the receipts are worth {needed:tokens} more: claim what roots promise "
-        "first; from {from:at} on the receipts get what there is"
-    ),
-    "RootActive": "the root could be objected to until {activeAt:at}; it pays now",
-    "SignersUnsettled": (
-        "{unsettled} verifier(s) that signed a false root of job {jobId} have their stake still: settle them first "
-        "(`sentinel pay claim`)"
-    ),
-    "ReceiptsTaken": "a pay root was false: workers can show their receipts until {until:in}; settle then",
-    # objections
-    "NotConcerned": (
-        "{account} cannot object to a root of job {jobId}: only the submitter, a worker, or a verifier that did not "
-        "sign it can"
-    ),
-    "UnknownObjection": "there is no objection {objectionId:hex}",
-    "WrongObjectionState": "there is an objection to this root; it is {had:objection}, which does not allow this",
-    "NotSigner": "seat {seat} did not sign this root, or is settled",
-    # receipts
-    "BadStagePay": "job {jobId} was posted with other prices for stage {stage}",
-    "NotTaken": lambda v: (
-        f"receipts of job {v['jobId']} were taken until {_at(v['until'])}"
-        if v["until"]
-        else f"job {v['jobId']} takes no receipts: it does not run"
-    ),
-    "NotHeld": (
-        "nobody holds slot {slot} of job {jobId} under nonce {nonce} any more; its receipts had to be registered "
-        "before the slot was given back"
-    ),
-    "OlderReceipt": "a receipt of step {had} is registered; this one is of step {step} and not worth more as well",
-    "BadReceiptSignature": "the receipt of seat {seat} is signed by {recovered}, not by its hot key {expected}",
-    "UnknownReceipt": "no receipt of seat {seat} for slot {slot} of job {jobId} waits to be paid",
-    "AccountAccused": "{account} has {openCases} open case(s) on job {jobId}: its receipts are paid after them",
-    "NoOffence": "case {caseId:hex} did not end against a worker",
     # court
     "KindNotSupported": (
-        "violations of kind {kind:kind} are not reported like this: equivocation goes through the evidence desk, a "
-        "false root through an objection"
+        "a case of kind {kind:kind} does not begin like this: equivocation goes through the evidence desk, a false "
+        "record through a complaint (`sentinel case complain`)"
     ),
-    "NotASeat": "a seat is accused by its number with nonce 0, not as {slot} with nonce {nonce}",
+    "WrongAccused": (
+        "id {accusedId} with nonce {nonce} names nobody who can be accused of {kind:kind}; the seat may be slashed "
+        "already (`sentinel seat list`)"
+    ),
+    "NotConcerned": (
+        "{account} cannot file this complaint: use the submitter of job {jobId}, or one of its workers or verifiers "
+        "who is not accused"
+    ),
+    "EarlierCaseOpen": "the earlier case {earlier:hex} is about the same stake; try again when it is decided",
     "UnknownCase": "there is no case {caseId:hex}",
     "WrongCaseState": "case {caseId:hex} is {had:case}, which does not allow this",
-    "NoNewVote": "these seats have voted in case {caseId:hex} already",
-    "OpenCaseOfSeat": "seat {seat} has another open case against number {slot} (slot or seat) of job {jobId}",
+    "VotesMissing": (
+        "{had} vote(s) count and {needed} are needed. A seat does not count if it has voted, is accused or slashed, or "
+        "has no reserve left for the bond. Without a quorum, complain (`sentinel case complain`)"
+    ),
     "ReportExpired": "the report was good until {deadline:at}; sign a new one",
     "BadReportSignature": "the report of seat {seat} is signed by {recovered}, not by its hot key {expected}",
-    "SeatCannotVote": "seat {seat} ({account}) cannot vote in this case",
     "NoBond": "seat {seat} has no bond in case {caseId:hex} (any more)",
-    "AppealBondMissing": (
-        "an appeal needs a bond of {needed:tokens}: {account} has {free:tokens} of free stake, and {inLock:tokens} of "
-        "its lock are beyond the slash; deposit more, or let somebody else appeal"
-    ),
-    "NotReporter": "{account} has not reported in case {caseId:hex}: only a reporter can escalate it",
     "NotEquivocal": "both messages are the same one",
     "BadWorkerSignature": "the message is signed by {recovered}, not by the slot's hot key {expected}",
     # arbitrator
+    "NoCommittee": "the job was posted before its arbitrator had a committee, so nobody can hear this case",
     "UnknownDispute": "case {caseId:hex} is not in arbitration",
     "AlreadyRuled": "case {caseId:hex} is ruled already: {ruling:ruling}",
     "TooFewVerdicts": "{had} verdict(s) of members are not enough, {needed} are needed",
@@ -248,9 +229,7 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     "AccessManagerNotReady": "the notice is not over yet; see `sentinel govern show`",
     # params, token
     "UnknownVersion": "there is no parameter set {version}; the newest is {latest}",
-    "UnbondingTooShort": (
-        "unbonding = {had} s is shorter than evidenceTail, collect, appeal, arbitration and margin: {needed}"
-    ),
+    "UnbondingTooShort": ("unbonding = {had} s is shorter than evidenceTail, appeal, arbitration and margin: {needed}"),
     "OutOfBounds": "{name} = {had} is out of bounds: {low} to {high}",
     "FaucetLimit": "the faucet gives at most {limit:tokens} at a time, not {asked:tokens}",
     "ERC20InsufficientBalance": (
@@ -272,6 +251,7 @@ def _hex(value: bytes) -> str:
 _FORMS: Final[dict[str, Callable[[Any], str]]] = {
     "": str,
     "tokens": _t,
+    "amount": format_amount,
     "at": _at,
     "hex": _hex,
     "job": _state(JOB_STATES),
@@ -280,7 +260,6 @@ _FORMS: Final[dict[str, Callable[[Any], str]]] = {
     "draw": _state([_DRAWS[phase] for phase in DrawPhase]),
     "case": _state(CASE_STATES),
     "kind": _state([kind.label for kind in ViolationKind]),
-    "objection": _state(OBJECTION_STATES),
     "ruling": _state(RULINGS),
 }
 """How a sentence shows a value: ``{had:tokens}``. ``{until:in}`` is a time, and how far it is away."""

@@ -61,6 +61,10 @@ class SeatRegistry(Contract):
             if one.state
         )
 
+    def seat_lock(self, job_id: int) -> int:
+        """What a seat of a job locks, in base units: the seat stake and the reserve for its bonds."""
+        return int(self._call("seatLock", job_id))
+
     def draw_of(self, job_id: int) -> DrawRound:
         """The last draw of a job, as it stands."""
         phase, raw = self._call("getDraw", job_id)

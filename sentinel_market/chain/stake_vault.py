@@ -47,11 +47,19 @@ class StakeLock:
     """Stake set aside for one duty."""
 
     account: str
-    releasable_at: int
     holds: int
     live: bool
-    original: int
     amount: int
+    pledged: int
+    """The part of the amount that stands as bonds in cases."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Limits:
+    """How much stake an account with a hot key can have locked, in base units. What it loses lowers ``total``."""
+
+    per_job: int
+    total: int
 
 
 class StakeVault(Contract):
@@ -69,6 +77,10 @@ class StakeVault(Contract):
     def stake_of(self, account: str, block: Block = "latest") -> Stake:
         """Everything about an account's money."""
         return filled(Stake, self._call("stakeOf", account, block=block))
+
+    def limits_of(self, account: str) -> Limits:
+        """The limits of an account; both are 0 until it sets them."""
+        return filled(Limits, self._call("limitsOf", account))
 
     def is_banned(self, account: str) -> bool:
         """Whether the account is banned."""
@@ -126,6 +138,11 @@ class StakeVault(Contract):
             intent=f"register the hot key {hot.address}",
             once=True,
         )
+
+    def set_limits(self, per_job: int, total: int) -> Receipt:
+        """Set how much of the sender's stake can be locked in one job and in all, in base units."""
+        intent = f"limit the hot key to {format_amount(per_job)} tokens a job and {format_amount(total)} in all"
+        return self._send("setLimits", per_job, total, intent=intent)
 
     def revoke_signer(self) -> Receipt:
         """Take the sender's hot key off."""

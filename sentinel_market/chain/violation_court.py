@@ -1,4 +1,4 @@
-"""ViolationCourt: reports, cases, appeals, verdicts, bonds."""
+"""ViolationCourt: reports, complaints, appeals, verdicts, bonds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sentinel_market.chain.contract import Contract
 from sentinel_market.chain.eip712 import keccak256
 from sentinel_market.chain.reverts import CASE_STATES, RULINGS
 from sentinel_market.chain.transaction import Receipt
-from sentinel_market.domain.violations import ViolationKind, accused_name
+from sentinel_market.domain.violations import ViolationKind, accused_id, accused_name, accused_number
 from sentinel_market.ports import SignedReport
 
 
@@ -21,17 +21,21 @@ class Case:
     case_id: bytes
     state: str
     accused: str
+    """The zero address for a false record: see ``accused_seats``."""
+    accused_seats: tuple[int, ...]
     job_id: int
     slot: int
     """A seat's number where ``kind.of_seat``."""
     nonce: int
     kind: ViolationKind
     opened_at: int
-    collect_until: int
     appeal_until: int
     reporters: int
-    quorum: int
     voted: tuple[int, ...]
+    unsettled: tuple[int, ...]
+    """Seats that voted, and whose bond and reward are not settled."""
+    previous: bytes | None
+    """The case that must be executed first."""
     slash_ask: int
     bond: int
     slashed: int
@@ -44,6 +48,11 @@ class Case:
     """0 while the case is not in arbitration."""
     serve_until: int = 0
     """End of the time in which reporters must serve their evidence to the arbitrators: the first quarter."""
+
+    @property
+    def is_complaint(self) -> bool:
+        """Whether one party opened it, before the committee."""
+        return self.reporters == 0
 
     @property
     def accused_name(self) -> str:
@@ -60,11 +69,7 @@ class Case:
     @property
     def deadline(self) -> int:
         """End of the present window; 0 where there is none."""
-        return {
-            "collecting": self.collect_until,
-            "appealable": self.appeal_until,
-            "arbitrating": self.arbitrate_until,
-        }.get(self.state, 0)
+        return {"appealable": self.appeal_until, "arbitrating": self.arbitrate_until}.get(self.state, 0)
 
 
 class ViolationCourt(Contract):
@@ -75,11 +80,17 @@ class ViolationCourt(Contract):
     # --- reading
 
     def case_id(self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes) -> bytes:
-        """The case's id, computed here: keccak(abi.encode(chain id, court, job, slot, nonce, kind, commitment)). For
-        the kinds of seats, ``slot`` is a seat's number and ``nonce`` 0."""
+        """The id of a report, an equivocation or a false record. For the kinds of seats, ``slot`` is a seat's number
+        and ``nonce`` 0. For a false record both are 0, and ``commitment_hash`` is the record's id."""
         network = self._client.network
-        numbers = (network.chain_id, int(network.contracts[self.NAME], 16), job_id, slot, nonce, kind)
+        numbers = (network.chain_id, int(network.contracts[self.NAME], 16), job_id, accused_id(kind, slot), nonce, kind)
         return keccak256(b"".join(number.to_bytes(32, "big") for number in numbers) + commitment_hash)
+
+    def complaint_id(
+        self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes, party: str
+    ) -> bytes:
+        """The id of the complaint of the account ``party``. A false record has one case, whoever complains."""
+        return bytes(self._call("complaintIdOf", (job_id, accused_id(kind, slot), nonce, kind, commitment_hash), party))
 
     def case(self, case_id: bytes) -> Case:
         """A case; state "none" when there is no such case."""
@@ -96,30 +107,35 @@ class ViolationCourt(Contract):
             case_id=case_id,
             state=state,
             kind=ViolationKind(raw.kind),
+            slot=accused_number(raw.accusedId),
+            accused_seats=bits(raw.accusedSeats),
             voted=bits(raw.voted),
+            unsettled=bits(raw.unsettled),
+            previous=raw.previous if any(raw.previous) else None,
             ruling=RULINGS[raw.ruling],
             outcome=CASE_STATES[raw.outcome],
             arbitrate_until=until,
             serve_until=serve_until,
         )
 
-    def bond_of(self, case_id: bytes, seat: int) -> int | None:
-        """Lock id of a seat's bond in a case."""
-        return int(self._call("bondOf", case_id, seat)) or None
+    def cases(self, job_id: int | None = None) -> list[Case]:
+        """The cases of a job, or of all jobs, the oldest first. It reads the whole log: do not poll it."""
+        opened = self._client.all_events("CaseOpened")
+        return [self.case(event.args["caseId"]) for event in opened if job_id in (None, event.args["jobId"])]
 
     def quote_bond(self, job_id: int, kind: ViolationKind) -> tuple[int, int]:
         """(slash asked for, bond a reporter) of a kind on a job."""
         ask, bond = self._call("quoteBond", job_id, kind)
         return int(ask), int(bond)
 
-    def quote_appeal(self, case_id: bytes) -> tuple[int, int, int]:
-        """(bond of an appeal, the fee in it, how much of the accused's lock it could be pledged from)."""
-        bond, fee, in_lock = self._call("quoteAppeal", case_id)
-        return int(bond), int(fee), int(in_lock)
+    def quote_appeal(self, job_id: int, kind: ViolationKind) -> tuple[int, int]:
+        """(bond of an appeal, the fee in it)."""
+        bond, fee = self._call("quoteAppeal", job_id, kind)
+        return int(bond), int(fee)
 
-    def quote_escalation(self, case_id: bytes) -> tuple[int, int]:
-        """(what a reporter adds to its bond to escalate, the fee in it)."""
-        bond, fee = self._call("quoteEscalation", case_id)
+    def quote_complaint(self, job_id: int, kind: ViolationKind) -> tuple[int, int]:
+        """(bond of a complaint, the fee in it)."""
+        bond, fee = self._call("quoteComplaint", job_id, kind)
         return int(bond), int(fee)
 
     # --- writing
@@ -131,35 +147,33 @@ class ViolationCourt(Contract):
         nonce: int,
         kind: ViolationKind,
         commitment_hash: bytes,
+        keep: int,
         votes: Sequence[SignedReport],
     ) -> Receipt:
-        """File several seats' reports in one transaction."""
+        """Open a case with the votes of a quorum, or add votes to it. ``keep``: base units, as the votes signed it."""
         return self._send(
-            "reportBatch",
-            (job_id, slot, nonce, kind, commitment_hash),
+            "report",
+            (job_id, accused_id(kind, slot), nonce, kind, commitment_hash),
+            keep,
             sorted(votes, key=lambda vote: vote.seat),
             intent=f"report {accused_name(kind, slot)} of job {job_id}",
         )
 
     def execute(self, case_id: bytes) -> Receipt:
-        """Execute an upheld verdict."""
+        """Execute a decided case. ``duties.end_case`` also ends the earlier cases that it waits for."""
         return self._send("execute", case_id, intent=f"execute case 0x{case_id.hex()}")
 
     def appeal(self, case_id: bytes) -> Receipt:
         """Appeal a verdict; needs the bond of ``quote_appeal`` free, or enough of the accused's own lock."""
         return self._send("appeal", case_id, intent=f"appeal case 0x{case_id.hex()}")
 
-    def escalate(self, case_id: bytes) -> Receipt:
-        """Take a case without a quorum to arbitration; the caller must have reported in it."""
-        return self._send("escalate", case_id, intent=f"escalate case 0x{case_id.hex()}")
-
-    def time_out(self, case_id: bytes) -> Receipt:
-        """End an arbitration without a ruling."""
-        return self._send("timeOut", case_id, intent=f"time out case 0x{case_id.hex()}")
-
-    def expire(self, case_id: bytes) -> Receipt:
-        """End a case without a quorum."""
-        return self._send("expire", case_id, intent=f"expire case 0x{case_id.hex()}")
+    def complain(
+        self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes, evidence_hash: bytes
+    ) -> Receipt:
+        """Accuse alone, before the committee; pledges the bond of ``quote_complaint``. CaseOpened names the case."""
+        accusation = (job_id, accused_id(kind, slot), nonce, kind, commitment_hash)
+        intent = f"complain about {accused_name(kind, slot)} of job {job_id}"
+        return self._send("complain", accusation, evidence_hash, intent=intent)
 
     def settle_bond(self, case_id: bytes, seat: int) -> Receipt:
         """Give a seat its bond back after the end of a case."""

@@ -15,7 +15,7 @@ from sentinel_market.cli.common import App, job_or_fail, table, verb
 from sentinel_market.domain.amounts import format_amount, show_amount
 from sentinel_market.errors import UserError
 from sentinel_market.machine import disk_trouble, why_taken
-from sentinel_market.readiness import Check, clock_checks, coordinator_check, job_checks, judged
+from sentinel_market.readiness import Check, clock_checks, committee_check, coordinator_check, job_checks, judged
 
 if TYPE_CHECKING:
     from sentinel_market.chain.client import ChainClient
@@ -99,6 +99,7 @@ def _job(app: App, client: ChainClient, job_id: int) -> Iterator[Check]:
     from sentinel_market.models.jobs import seat_bytes, worker_bytes
 
     job = job_or_fail(app, job_id)
+    yield committee_check(client, job, app.settings.committees)
     spec = app.coordinator.spec(job.spec_digest)
     for role, (memory, disk) in (("worker", worker_bytes(spec)), ("verifier", seat_bytes(spec))):
         folders = {app.settings.home: disk, store_folder(): disk + missing_base_bytes(spec.model)}
@@ -134,6 +135,11 @@ def _identity(app: App, client: ChainClient, name: str, transactions: int, min_s
     fix = f"`sentinel stake deposit {name} {format_amount(max(0, min_stake - stake.free - stake.locked))}`"
     shown = f"{show_amount(stake.free)} free, {show_amount(stake.locked)} locked, {show_amount(min_stake)} wanted"
     yield judged("stake", enough, shown, fix)
+    if enough:
+        limits, wanted = client.vault.limits_of(identity.account), format_amount(min_stake)
+        shown = f"{show_amount(limits.per_job)} a job, {show_amount(limits.total)} in all"
+        fix = f"`sentinel stake limit {name} --per-job {wanted} --total {wanted}`"
+        yield judged("hot key limits", min(limits.per_job, limits.total) >= min_stake, shown, fix)
     registered = client.vault.hot_key_of(identity.account)
     fix = f"`sentinel stake deposit {name} AMOUNT` registers {identity.hot}"
     if client.vault.had_hot_key(identity.account):

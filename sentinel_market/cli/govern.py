@@ -83,7 +83,7 @@ def _words(app: App, operation: Operation, params: dict[str, Any]) -> str:
     default=("stake", "pay"),
     show_default=True,
     type=click.Choice(("stake", "pay")),
-    help="stake: deposits, locks, releases, slashes. pay: budgets and pay roots. Repeatable.",
+    help="stake: deposits, locks, releases, slashes. pay: budgets and step records. Repeatable.",
 )
 @click.option("--seconds", required=True, type=click.IntRange(1), help="When it ends by itself.")
 def pause(app: App, name: str, areas: tuple[str, ...], seconds: int) -> None:
@@ -120,8 +120,8 @@ def propose(app: App, name: str, file: Path) -> None:
 @click.argument("name")
 @click.argument("members", metavar="ADDRESS...", nargs=-1, required=True)
 def committee(app: App, name: str, members: tuple[str, ...]) -> None:
-    """Schedule another committee of arbitrators, as the governor: all of its members, of whom a majority decides. Cases
-    that are with arbitrators by then keep theirs."""
+    """Schedule another committee of arbitrators, as the governor: all of its members, of whom a majority decides. Jobs
+    that are posted by then keep theirs. Workers and verifiers accept it with SENTINEL_COMMITTEES."""
     chosen = [address(one) for one in members]
     client = app.cold(name)
     _scheduled(app, name, client, client.access.propose_committee(chosen))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -54,7 +53,7 @@ def init(app: App, path: Path, force: bool) -> None:
 def quote_(app: App, path: Path) -> int:
     """Price a job file under the market's parameters: each term, each stake, what a seat must be able to do."""
     from sentinel_market.domain.quote import quote
-    from sentinel_market.domain.verification_cost import worker_needs
+    from sentinel_market.domain.verification_cost import pay_per_cpu_hour, worker_needs
 
     spec = own_job_file(app, path)
     params = app.reader.params.get().quote_params()
@@ -64,7 +63,8 @@ def quote_(app: App, path: Path) -> int:
         spec, _ = completed(spec)
     found = quote(spec, params)
     needs = [worker_needs(spec, tflops) for tflops in (10, 50, 100)]
-    app.emit(_quote_json(found, needs), _quote_text(found, needs))
+    hourly = pay_per_cpu_hour(spec)
+    app.emit(_quote_json(found, needs, hourly), _quote_text(found, needs, hourly))
     return 0 if found.surplus >= 0 and all(check.holds for check in found.checks) else 2
 
 
@@ -82,7 +82,7 @@ def _needs_table(needs: Sequence[WorkerNeeds]) -> str:
     return table(("A WORKER OF", "TOKENS/S", "CORES FOR AUDITS", "CORES FOR SCREENS", "MBIT/S"), rows)
 
 
-def _quote_json(found: Quote, needs: Sequence[WorkerNeeds]) -> dict[str, Any]:
+def _quote_json(found: Quote, needs: Sequence[WorkerNeeds], hourly: tuple[int, int]) -> dict[str, Any]:
     return {
         "lines": [{"name": term.name, "amount": str(term.amount), "formula": term.formula} for term in found.terms()],
         "minimum": str(found.minimum),
@@ -98,11 +98,9 @@ def _quote_json(found: Quote, needs: Sequence[WorkerNeeds]) -> dict[str, Any]:
             }
             for check in found.checks
         ],
-        "expected_recomputes": found.expected_recomputes,
         "train_flops": str(found.train_flops),
-        "seat_flops": str(found.seat_flops),
-        "relay_bytes": str(found.relay_bytes),
-        "roots_needed": found.roots_needed,
+        "seat_lock": str(found.seat_lock),
+        "pay_per_cpu_hour": {"worker": str(hourly[0]), "verifier": str(hourly[1])},
         "a_worker_needs": [
             {
                 "tflops": one.tflops,
@@ -114,7 +112,7 @@ def _quote_json(found: Quote, needs: Sequence[WorkerNeeds]) -> dict[str, Any]:
     }
 
 
-def _quote_text(found: Quote, needs: Sequence[WorkerNeeds]) -> str:
+def _quote_text(found: Quote, needs: Sequence[WorkerNeeds], hourly: tuple[int, int]) -> str:
     lines = [(term.name, tokens(term.amount), term.formula) for term in found.terms()]
     checks = [
         (check.name, tokens(check.had), f"needs {tokens(check.needed)}", "ok" if check.holds else "TOO LOW")
@@ -126,8 +124,10 @@ def _quote_text(found: Quote, needs: Sequence[WorkerNeeds]) -> str:
             "",
             table(("STAKE", "TOKENS", "", ""), checks),
             "",
-            f"workers compute {found.train_flops:.3g} FLOPs in all; a seat adds {found.seat_flops:.3g} for "
-            f"{found.expected_recomputes} expected recomputes and relays {found.relay_bytes / 1e6:.1f} MB",
+            f"a verifier locks {show_amount(found.seat_lock)}: its stake, and a reserve for bonds",
+            f"workers compute {found.train_flops:.3g} FLOPs in all",
+            f"for one CPU hour a worker earns about {show_amount(hourly[0])}, a verifier {show_amount(hourly[1])}"
+            + ("; raise market.relay_price, or verifiers may stay away" if hourly[1] < hourly[0] else ""),
             "",
             _needs_table(needs),
             "at full speed, of all verifiers together, with cores of 50 GFLOP/s that screen 1 GB/s",
@@ -180,12 +180,12 @@ def post(app: App, name: str, path: Path) -> None:
 @verb(job, "show", example="sentinel job show 1")
 @click.argument("job_id", metavar="JOB", type=int)
 def show(app: App, job_id: int) -> None:
-    """Show a job: state, seats, slots, money."""
+    """Show a job: state, seats, slots, money, the newest record and those that do not pay yet."""
     found = job_or_fail(app, job_id)
     client = app.reader
     money = client.escrow.money(job_id)
     held = sum(one.state in ("claimed", "active", "exiting") for one in client.market.slots(job_id))
-    now = client.now()
+    now, seat_lock, records = client.now(), client.seats.seat_lock(job_id), client.escrow.records(job_id)
     left = f"{max(0, found.deadline - now)} s left" if found.state not in OVER else "over"
     lines = [
         f"job        {job_id}  {found.state.upper()}",
@@ -195,15 +195,23 @@ def show(app: App, job_id: int) -> None:
         f"stake {show_amount(found.slot_stake)} each",
         f"seats      {found.seats_taken} of {found.num_seats} taken, quorum {found.quorum}, stake "
         f"{show_amount(found.seat_stake)} each",
+        f"           a seat locks {show_amount(seat_lock)}: its stake, and a reserve for bonds",
         f"deadline   {left}",
         f"money      budget {show_amount(money.budget)}, promised {show_amount(money.paid)}",
         f"           claimed {show_amount(money.claimed)}, fee {show_amount(money.fee)}, "
         f"refunded {show_amount(money.refunded)}",
         f"cases      {found.open_cases} open",
+        *(
+            f"record     0x{one.record_id.hex()[:12]}  step {one.step}, {show_amount(one.total)}, {one.state}"
+            for one in records
+            if one.state == "waiting" or one is records[-1]
+        ),
     ]
+    if found.state == "active" and (closes_at := client.market.closes_at(job_id)):
+        lines.append(f"closing    a verifier requests it: in {max(0, closes_at - now)} s, unless a newer record comes")
     if problem := found.stranded(now):
         lines.append(f"problem    {problem}")
-    data = {**asdict(found), "slots_held": held, "problem": problem}
+    data = {**asdict(found), "slots_held": held, "seat_lock": str(seat_lock), "problem": problem}
     for key in ("budget", "slot_stake", "seat_stake"):
         data[key] = str(data[key])
     data["money"] = {k: v if isinstance(v, bool) else str(v) for k, v in asdict(money).items()}
@@ -280,8 +288,21 @@ def cancel(app: App, name: str, job_id: int) -> None:
 @click.argument("name")
 @click.argument("job_id", metavar="JOB", type=int)
 def close(app: App, name: str, job_id: int) -> None:
-    """Stop a running job early. What is done is paid: the seats sign a last root within the evidence tail, workers and
-    verifiers are free after it, and what nobody earned comes back by `sentinel pay claim`."""
+    """Stop a running job early, as its submitter. What is done is paid: records can be posted within the evidence
+    tail, stakes are free after it, and what nobody earned comes back by `sentinel pay claim`.
+
+    As one of its verifiers: request to close a job that stands still. The request fails if a newer record is posted."""
+    account = app.keystore.get(name).account
+    seat = app.reader.market.member(job_id, account).seat
+    if seat is not None and account != job_or_fail(app, job_id).submitter:
+        receipt = app.cold(name).market.request_close(job_id, seat)
+        until = receipt.event("CloseRequested").args["until"]
+        app.emit(
+            {"job_id": job_id, "state": "active", "tx": receipt.hash, "closes_at": until},
+            f"requested to close job {job_id}. Unless a newer record is posted, `sentinel job settle {name} {job_id}` "
+            f"closes it in {max(0, until - app.reader.now())} s",
+        )
+        return
     found = _own_job(app, name, job_id)
     if found.state == "open":
         raise ConfigError(
@@ -295,7 +316,7 @@ def close(app: App, name: str, job_id: int) -> None:
     app.emit(
         {"job_id": job_id, "state": "closing", "tx": receipt.hash, "evidence_tail": tail, "promised": str(money.paid)},
         f"job {job_id} is closing: {show_amount(money.paid)} of {show_amount(found.budget)} are promised so far; "
-        f"the last root may come within {tail} s, then `sentinel pay claim {name}` refunds the rest",
+        f"the last record may come within {tail} s, then `sentinel pay claim {name}` refunds the rest",
     )
 
 
@@ -303,10 +324,14 @@ def close(app: App, name: str, job_id: int) -> None:
 @click.argument("name")
 @click.argument("job_id", metavar="JOB", type=int)
 def settle(app: App, name: str, job_id: int) -> None:
-    """Push what time has decided on a job: close it past its deadline, divide its money after the evidence tail."""
+    """Push what time has decided on a job: close it past its deadline or after a verifier's request, and divide its
+    money after the evidence tail."""
+    from sentinel_market.chain.duties import prepare_settlement
+
     found = job_or_fail(app, job_id)
     client = app.hot(name)
     if found.state == "closing":
+        prepare_settlement(client, job_id)
         receipt = client.market.settle_job(job_id)
     else:
         receipt = client.market.push_timeout(job_id)
@@ -319,21 +344,22 @@ def settle(app: App, name: str, job_id: int) -> None:
 @click.argument("job_id", metavar="JOB", type=int)
 @click.option("--interval", default=1.0, show_default=True, help="Seconds between two looks.")
 @click.option("--once", is_flag=True, help="Look once and return.")
-@click.option("--object", "name", metavar="NAME", help="Object as this identity to pay roots that are provably false.")
+@click.option("--complain", "name", metavar="NAME", help="Complain as this identity about records that are false.")
 @click.option("--numbers", is_flag=True, help="Also show the measurements behind each verdict.")
 def watch(app: App, job_id: int, interval: float, once: bool, name: str | None, numbers: bool) -> None:
-    """Follow a job until its money is divided: steps, losses, verdicts, and pay roots that are provably false. With
+    """Follow a job until its money is divided: steps, losses, verdicts, and records that are provably false. With
     --json one object a line."""
     import json
 
-    from sentinel_market.chain.root_watch import RootWatch
+    from sentinel_market.court.record_watch import RecordWatch
     from sentinel_market.wire.http_client import Refused
 
     digest = job_or_fail(app, job_id).spec_digest
     since, after, state, told, stranded = 0, 0, "", "", False
     seen: tuple[str, int, int] | None = None
     client = app.reader if name is None else app.hot(name)
-    roots: RootWatch | None = None
+    account = None if name is None else app.account(name)
+    records: RecordWatch | None = None
     status = "running"
 
     def line(kind: str, data: dict[str, Any], text: str) -> None:
@@ -351,17 +377,14 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None, 
             counts = {"slots": found.slots_claimed, "seats": found.seats_taken}
             line("state", {"state": state, **counts}, f"job {job_id} is {state} ({slots})")
         try:
+            records = records or RecordWatch(
+                client, job_id, app.coordinator.spec(digest), account, lambda text: line("record", {"text": text}, text)
+            )
+            records.look()
             view = app.coordinator.job(job_id)
             since = since or max(0, (view.last_step or 0) - PAST_STEPS + 1)
             metrics = app.coordinator.metrics(job_id, since)
             verdicts = app.coordinator.verdicts(job_id, after)
-            roots = roots or RootWatch(
-                client, job_id, app.coordinator.spec(digest), partial(app.coordinator.pay_leaves, job_id)
-            )
-            if (false := roots.look()) is not None:
-                text = f"the pay root of epoch {false.epoch} is false: {'; '.join(false.reasons)}"
-                advice = f". Object to it: `sentinel pay object NAME {job_id} {false.epoch}`"
-                line("false root", {"epoch": false.epoch}, roots.object(false) if name else text + advice)
             told = ""
         except (PeerGone, Refused) as exc:  # Refused: the coordinator has not indexed the job yet
             view, metrics, verdicts = None, None, []

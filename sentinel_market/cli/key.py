@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 LOSSES = (
     "Losing the hot key costs nothing but a new grant; losing the cold key loses the stake and all future pay. "
-    "Back the cold file up, with its password."
+    "Back the cold file up, with its password. `sentinel stake show` says what a stolen hot key can cost."
 )
 
 
@@ -43,7 +43,7 @@ def new(app: App, name: str, strong: bool | None) -> None:
         {"name": name, "account": made.account, "hot": made.hot, "light": light, "files": files},
         f"{name}\n"
         f"  account (cold)  {made.account}  needs the stake in tokens, and gas for deposits and withdrawals\n"
-        f"  hot key         {made.hot}  needs gas for claims and reports; can never move money\n"
+        f"  hot key         {made.hot}  needs gas for claims and reports; can lock stake, not withdraw it\n"
         f"  files           {files[0]}\n                  {files[1]}\n{LOSSES}",
     )
 

@@ -16,7 +16,7 @@ _group = click.Group()
 
 @verb(_group, "ledger", example="sentinel ledger 1\nsentinel ledger 1 --json")
 @click.argument("job_id", metavar="JOB", type=int)
-@click.option("--offline", is_flag=True, help="Replay the chain only; earned and pending need the coordinator.")
+@click.option("--offline", is_flag=True, help="Do not compare with the coordinator.")
 def ledger(app: App, job_id: int, offline: bool) -> int:
     """Who earned, may claim, drew and lost what on a job. Every figure is replayed from the chain's events here and
     compared with the contracts' own, and with the coordinator's; a difference is shown and makes the exit code 1."""
@@ -24,7 +24,7 @@ def ledger(app: App, job_id: int, offline: bool) -> int:
 
     job_or_fail(app, job_id)
     client = app.reader
-    head = client.block_number()
+    head, now = client.block_number(), client.now()
     events = client.fetch_events(client.network.deployed_block, head)
     book = Ledger().replay({"name": event.name, "args": event.args} for event in events)
     money = client.escrow.money(job_id, head)
@@ -42,18 +42,18 @@ def ledger(app: App, job_id: int, offline: bool) -> int:
             same_block = view.block == head
             problems += [f"coordinator: {problem}" for problem in view.problems]
         except SentinelError as exc:
-            app.note(f"earned and pending are not known: {exc}")
+            app.note(f"not compared with the coordinator: {exc}")
     rows = []
     for account, role in accounts.items():
         stake = client.vault.stake_of(account, head)
-        own = book.account(account)
+        own = book.row(job_id, account, now)
         line = remote.get(account.lower())
         row: dict[str, Any] = {
             "account": account,
             "role": role,
-            "earned": line.earned if line else None,
-            "pending": line.pending if line else None,
-            "claimable": line.claimable if line else None,
+            "earned": str(own.earned),
+            "pending": str(own.pending),
+            "claimable": str(own.claimable),
             "claimed": str(client.escrow.claimed(job_id, account, head)),
             "slashed": str(own.slashed),
             "bonded": str(stake.bonded),
@@ -61,12 +61,7 @@ def ledger(app: App, job_id: int, offline: bool) -> int:
             "credits": str(stake.credits),
             "banned": stake.banned,
         }
-        replayed = {
-            "claimed": book.claimed(job_id, account),
-            "bonded": own.bonded,
-            "unbonding": own.unbonding,
-            "credits": own.credits,
-        }
+        replayed = {key: getattr(own, key) for key in ("claimed", "bonded", "unbonding", "credits")}
         problems += [
             f"{account}: {key} is {row[key]} on chain and {value} by its events"
             for key, value in replayed.items()
@@ -110,7 +105,7 @@ def _amounts(app: App, rows: list[dict[str, Any]], title: str, columns: tuple[st
         (
             app.name_of(row["account"]),
             row["role"],
-            *("?" if row[c] is None else tokens(int(row[c])) for c in columns),
+            *(tokens(int(row[c])) for c in columns),
             "BANNED" if row["banned"] else "",
         )
         for row in rows

@@ -47,9 +47,11 @@ def leave(app: App, name: str, job_id: int) -> None:
 @click.argument("name")
 @click.argument("job_id", metavar="JOB", type=int)
 def release(app: App, name: str, job_id: int) -> None:
-    """Get the stake of a seat back when its job is settled or cancelled."""
+    """Free what a seat has locked, when its job is settled or cancelled. Its bonds are settled first."""
+    from sentinel_market.chain.duties import release_seat
+
     index = _own_seat(app, name, job_id)
-    receipt = app.hot(name).seats.release(job_id, index)
+    receipt = release_seat(app.hot(name), job_id, index)
     app.emit(
         {"job_id": job_id, "seat": index, "tx": receipt.hash},
         f"seat {index} of job {job_id} is released; its stake is free",

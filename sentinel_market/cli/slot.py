@@ -50,7 +50,7 @@ def exit_slot(app: App, name: str, job_id: int, number: int | None) -> None:
             what = f"holds slots {', '.join(map(str, held))}: choose one with --slot" if held else "holds no slot"
             raise ConfigError(f"{name} {what} of job {job_id}; see `sentinel slot list {job_id}`")
         number = held[0]
-    client = app.hot(name)
+    client = app.hot(name) if app.reader.vault.hot_key_of(account) else app.cold(name)  # it may be revoked
     receipt = client.market.exit_slot(job_id, number)
     event = receipt.event("SlotExited").args
     now = client.now()

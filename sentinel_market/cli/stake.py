@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import App, verb
+from sentinel_market.cli.common import App, verb, wrapped
 from sentinel_market.domain.amounts import format_amount, show_amount
 from sentinel_market.errors import ConfigError, Rejected
 
 if TYPE_CHECKING:
-    from sentinel_market.chain.stake_vault import Unbond
+    from sentinel_market.chain.stake_vault import Limits, Stake, Unbond
+
+_PER_JOB = click.option("--per-job", metavar="TOKENS", help="The most stake that the hot key can lock in one job.")
+_TOTAL = click.option("--total", metavar="TOKENS", help="The most stake that the hot key can lock in all jobs.")
 
 
 @click.group()
@@ -19,12 +23,21 @@ def stake() -> None:
     """Stake in the vault. What is locked for a duty cannot be unbonded; what is unbonding pays out after a while."""
 
 
-@verb(stake, "deposit", example="sentinel stake deposit alice 100", sends=True)
+@verb(
+    stake,
+    "deposit",
+    example="sentinel stake deposit alice 100\nsentinel stake deposit alice 900 --per-job 150 --total 300",
+    sends=True,
+)
 @click.argument("name")
 @click.argument("tokens_", metavar="TOKENS")
-def deposit(app: App, name: str, tokens_: str) -> None:
-    """Deposit stake, and register the hot key of an account that never had one. Sent by the cold account."""
-    units = app.amount(tokens_)
+@_PER_JOB
+@_TOTAL
+def deposit(app: App, name: str, tokens_: str, per_job: str | None, total: str | None) -> None:
+    """Deposit stake, and register the hot key of an account that never had one. Sent by the cold account.
+
+    Without options the hot key can lock the whole stake. A limit that you have set below your stake stays as it is."""
+    units, chosen = app.amount(tokens_), _chosen_limits(app, per_job, total)
     identity = app.keystore.get(name)
     client = app.cold(name)
     receipt = client.vault.deposit(units)
@@ -34,13 +47,33 @@ def deposit(app: App, name: str, tokens_: str) -> None:
     elif client.vault.hot_key_of(identity.account) != identity.hot:
         # Never again by itself: it may have been revoked because it was stolen.
         told = f"\nthe hot key {identity.hot} acts for {name} no more; `sentinel key rotate {name}` grants a new one"
-    found = client.vault.stake_of(identity.account)
+    found, limits = client.vault.stake_of(identity.account), client.vault.limits_of(identity.account)
+    before = found.bonded if receipt.dry else found.bonded - units
+    raised = {key: max(value, before + units) for key, value in asdict(limits).items() if value >= before}
+    wanted = replace(limits, **raised | chosen)
+    if wanted != limits:
+        client.vault.set_limits(wanted.per_job, wanted.total)
     app.emit(
-        {"account": identity.account, "tx": receipt.hash, "hot": identity.hot, **_stake(found)},
+        {"account": identity.account, "tx": receipt.hash, "hot": identity.hot, **_stake(found), **_limits(wanted)},
         f"deposited {show_amount(units)}; {name} has {show_amount(found.free)} free of "
-        f"{show_amount(found.bonded)} bonded"
-        f"{told}",
+        f"{show_amount(found.bonded)} bonded{told}\n{_limits_text(wanted, found)}",
     )
+
+
+@verb(stake, "limit", example="sentinel stake limit alice --per-job 150 --total 300", sends=True)
+@click.argument("name")
+@_PER_JOB
+@_TOTAL
+def limit(app: App, name: str, per_job: str | None, total: str | None) -> None:
+    """Set how much stake the hot key can lock for slots, seats and bonds. Sent by the cold account. What is locked
+    already stays locked. Each loss lowers the total limit by the same amount."""
+    account, chosen = app.keystore.get(name).account, _chosen_limits(app, per_job, total)
+    if not chosen:
+        raise ConfigError(f"give --per-job or --total; `sentinel stake show {name}` shows the present limits")
+    vault = app.cold(name).vault
+    limits = replace(vault.limits_of(account), **chosen)
+    receipt = vault.set_limits(limits.per_job, limits.total)
+    app.emit({"account": account, "tx": receipt.hash, **_limits(limits)}, _limits_text(limits, vault.stake_of(account)))
 
 
 @verb(stake, "unbond", example="sentinel stake unbond alice 40\nsentinel stake unbond alice --all", sends=True)
@@ -147,12 +180,12 @@ def cancel(app: App, name: str, unbond_id: int | None, everything: bool) -> None
 @verb(stake, "show", example="sentinel stake show alice --json")
 @click.argument("name_or_address", metavar="NAME|ADDRESS")
 def show(app: App, name_or_address: str) -> None:
-    """Show the stake, the unbonding requests and the hot key of an account."""
+    """Show the stake, the unbonding requests, the hot key and its limits."""
     account = app.account(name_or_address)
     client = app.reader
     found = client.vault.stake_of(account)
     unbonds = client.vault.unbonds(account)
-    hot = client.vault.hot_key_of(account)
+    hot, limits = client.vault.hot_key_of(account), client.vault.limits_of(account)
     now = client.now()
     lines = [
         f"account    {account}" + ("  BANNED" if found.banned else ""),
@@ -166,11 +199,13 @@ def show(app: App, name_or_address: str) -> None:
         ),
         f"credits    {show_amount(found.credits)}",
         f"wallet     {show_amount(client.token.balance_of(account))}",
+        _limits_text(limits, found),
     ]
     app.emit(
         {
             "account": account,
             "hot": hot,
+            **_limits(limits),
             **_stake(found),
             "credits": str(found.credits),
             "banned": found.banned,
@@ -185,6 +220,23 @@ def _request(one: Unbond) -> dict[str, Any]:
     return {"id": one.id, "amount": str(one.amount), "matures_at": one.matures_at}
 
 
-def _stake(found: Any) -> dict[str, str]:
+def _chosen_limits(app: App, per_job: str | None, total: str | None) -> dict[str, int]:
+    return {key: app.amount(text) for key, text in (("per_job", per_job), ("total", total)) if text is not None}
+
+
+def _limits(limits: Limits) -> dict[str, str]:
+    return {"limit_per_job": str(limits.per_job), "limit_total": str(limits.total)}
+
+
+def _limits_text(limits: Limits, found: Stake) -> str:
+    at_risk = min(found.bonded, max(limits.total, found.locked))
+    return wrapped(
+        f"The hot key can lock {show_amount(limits.per_job)} in one job and {show_amount(limits.total)} in all "
+        f"(`sentinel stake limit`). A stolen hot key can cost at most {show_amount(at_risk)} of stake, the gas that "
+        "the key holds, and a ban of the account."
+    )
+
+
+def _stake(found: Stake) -> dict[str, str]:
     names = ("bonded", "locked", "free", "unbonding")
     return {name: str(getattr(found, name)) for name in names}

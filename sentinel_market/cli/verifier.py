@@ -41,13 +41,6 @@ sentinel verifier start victor --job 1 --listen 127.0.0.1:7001
 )
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 @click.option(
-    "--escalate/--no-escalate",
-    default=False,
-    show_default=True,
-    help="Take a clear violation that the other seats do not sign to the arbitrators. The bond is all that the worker "
-    "would lose, and their fee; it is lost if they clear the worker.",
-)
-@click.option(
     "--appeal/--no-appeal",
     default=True,
     show_default=True,
@@ -61,7 +54,6 @@ def start(
     listen: str,
     public: str | None,
     device: str,
-    escalate: bool,
     appeal: bool,
 ) -> int:
     """Take a seat of a job (or take up the one that is held) and serve until the job is settled or Ctrl-C."""
@@ -76,7 +68,6 @@ def start(
         listen=listen,
         public=public,
         device=device,
-        escalate=escalate,
         appeal=appeal,
     )
     return main(app.settings, password, options, app.say)
@@ -87,19 +78,15 @@ def start(
 def status(app: App, name: str) -> None:
     """The seats that a verifier holds, what of its stake they lock, and how each accusation against it stands: what its
     program did about it, until when it can be appealed against, for which bond."""
+    from sentinel_market.chain.duties import locked_seats
     from verifier.cases.own_cases import said_in
 
     account, client = app.keystore.get(name).account, app.reader
-    jobs = sorted({event.args["jobId"] for event in client.all_events("SeatTaken")})
-    seats = [(job, seat) for job in jobs for seat in client.seats.of_job(job) if seat.account == account]
-    locks = [(job, seat, client.vault.lock(seat.lock_id)) for job, seat in seats]
     held = [
-        {"job_id": job, "seat": seat.index, "state": seat.state, "locked": str(lock.amount)}
-        for job, seat, lock in locks
-        if lock.live
+        {"job_id": job, "seat": seat.index, "state": seat.state, "locked": str(client.vault.lock(seat.lock_id).amount)}
+        for job, seat in locked_seats(client, account)
     ]
-    against = [event for event in client.all_events("CaseOpened") if event.args["accused"] == account]
-    cases = [one for one in (client.court.case(event.args["caseId"]) for event in against) if one.kind.of_seat]
+    cases = [one for one in client.court.cases() if client.market.member(one.job_id, account).seat in one.accused_seats]
     said, now = said_in(app.settings.home), client.now()
     rows = [(one["job_id"], one["seat"], one["state"], show_amount(int(str(one["locked"])))) for one in held]
     lines = [
@@ -108,9 +95,9 @@ def status(app: App, name: str) -> None:
     for one in cases:
         short = f"0x{one.case_id.hex()[:12]}"
         left = f", {time_left(one, now)} left" if one.deadline else ""
-        lines.append(f"{short}: {one.kind.label} as seat {one.slot} of job {one.job_id}: {one.standing}{left}")
+        lines.append(f"{short}: {one.kind.label} as {one.accused_name} of job {one.job_id}: {one.standing}{left}")
         lines += [f"  said  {text}" for text in said if short in text]
-        lines += [f"  next  {text}" for text in next_steps(client, one, now)]
+        lines += [f"  next  {text}" for text in next_steps(client, one)]
     if not cases:
         lines.append("nobody accuses it")
     app.emit(

@@ -4,8 +4,9 @@ An event is a mapping ``{"name": "Deposited", "args": {"account": "0x...", "amou
 of the contracts; anything else in it is ignored, as are events that move no money. ``Ledger.problems()`` lists
 every identity that does not hold: an empty list means that each base unit is accounted for.
 
-Per job and account: ``earned = claimed + claimable + pending``; what is claimable stands in an active root,
-what is pending is earned from receipts, or stands in a root whose window is not over.
+Per job and account: ``earned = claimed + claimable + pending``. What is claimable stands in an active record. What is
+pending waits for a record's window, or for the end of a case. While a case about a false record is open, all pay that
+is not drawn counts as pending: the events do not say which records that case holds.
 """
 
 from __future__ import annotations
@@ -14,9 +15,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from sentinel_market.domain.cheque import unpack_leaves
 from sentinel_market.domain.merkle import address_bytes
+from sentinel_market.domain.violations import ViolationKind
 
 Event = Mapping[str, Any]
+_OVERTURNED = 4
+"""``CaseState.Overturned`` of the court."""
 
 
 @dataclass(slots=True)
@@ -77,25 +82,26 @@ class JobMoney:
     job_id: int
     budget: int = 0
     promised: int = 0
-    """Total of the newest root, and what receipts added to it."""
+    """The largest total of a record that is not void, less ``returned``."""
+    returned: int = 0
+    """Promised pay that went to the refund."""
     claimed: dict[str, int] = field(default_factory=dict)
     settled: bool = False
     paid: int = 0
     fee: int = 0
     refund: int = 0
     refunded: int = 0
-    epoch: int = 0
-    roots: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Epoch -> (total, second from which it is active)."""
+    records: list[tuple[int, dict[bytes, int]]] = field(default_factory=list)
+    """(end of its window, leaves by address) of each posted record that is not void."""
+    void_since: int | None = None
+    caps: dict[object, tuple[bytes, int]] = field(default_factory=dict)
+    """Case -> (account, what it may keep), unless the case was overturned."""
+    open_cases: dict[object, ViolationKind] = field(default_factory=dict)
 
     @property
     def claimed_total(self) -> int:
         """What all accounts have drawn."""
         return sum(self.claimed.values())
-
-    def active_epoch(self, now: int) -> int:
-        """Newest epoch whose root is active at second ``now``; 0 when there is none."""
-        return max((epoch for epoch, (_, active_at) in self.roots.items() if active_at <= now), default=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,28 +129,18 @@ class Ledger:
         self.locks: dict[int, StakeLock] = {}
         self.fees_withdrawn = 0
         self._broken: list[str] = []
-        self._credits: list[tuple[str, str, int]] = []
+        self._slashed_not_credited = 0
 
     def replay(self, events: Iterable[Event]) -> Ledger:
-        """Apply many events, then see to it that none is half done."""
+        """Apply many events."""
         for event in events:
             self.apply(event)
-        self._flush()
         return self
 
     def apply(self, event: Event) -> None:
         """Apply one event."""
-        name, args = event["name"], event["args"]
-        # ``StakeVault.slash`` credits right before ``Slashed``; other credits are handed over by their source.
-        if name == "CreditAdded":
-            self._credits.append((args["account"], args["source"], int(args["amount"])))
-            return
-        if name == "Slashed":
-            self._slashed(args)
-        self._flush()
-        handler = _HANDLERS.get(name)
-        if handler is not None:
-            handler(self, args)
+        if handler := _HANDLERS.get(event["name"]):
+            handler(self, event["args"])
 
     def account(self, address: str) -> StakeAccount:
         """The account, new when it was not seen before."""
@@ -161,26 +157,18 @@ class Ledger:
         """What an account has drawn from a job, in base units."""
         return self.job(job_id).claimed.get(address.lower(), 0)
 
-    def row(
-        self,
-        job_id: int,
-        address: str,
-        *,
-        earned: int = 0,
-        active: int = 0,
-        promised: int = 0,
-    ) -> LedgerRow:
-        """One account in one job.
-
-        ``earned`` comes from receipts, ``active`` is the account's leaf in the newest active root, ``promised``
-        that in the newest root; all cumulative base units.
-        """
+    def row(self, job_id: int, address: str, now: int) -> LedgerRow:
+        """One account in one job, by the posted records. ``now``: the contracts' time in seconds."""
         key = address_bytes(address)
         stake = self.accounts.get(key, StakeAccount(address))
         job = self.jobs.get(job_id, JobMoney(job_id))
         claimed = job.claimed.get(address.lower(), 0)
-        claimable = max(0, active - claimed)
-        total = max(earned, promised, claimed + claimable)
+        caps = {case: keep for case, (account, keep) in job.caps.items() if account == key}
+        promised = max((leaves.get(key, 0) for _, leaves in job.records), default=0)
+        active = max((leaves.get(key, 0) for active_at, leaves in job.records if active_at <= now), default=0)
+        held = ViolationKind.FALSE_RECORD in job.open_cases.values()
+        claimable = 0 if held else max(0, min([active, *caps.values()]) - claimed)
+        total = max(claimed, min([promised, *(keep for case, keep in caps.items() if case not in job.open_cases)]))
         return LedgerRow(
             account=stake.account,
             earned=total,
@@ -207,45 +195,14 @@ class Ledger:
                 found.append(f"{name}: locked {one.locked} of {one.bonded} bonded")
             if min(one.bonded, one.unbonding, one.credits) < 0:
                 found.append(f"{name}: a balance below zero")
-        slashed = sum(one.slashed for one in self.accounts.values())
-        credits_ = sum(one.credits + one.credits_withdrawn for one in self.accounts.values())
-        if slashed != credits_:
-            found.append(f"slashed {slashed} in all, but {credits_} credited and not passed on")
+        if self._slashed_not_credited:
+            found.append(f"{self._slashed_not_credited} of what was slashed was credited to nobody")
         for lock_id, lock in self.locks.items():
             if lock.slashed + lock.amount + lock.released != lock.original or lock.amount < 0:
                 found.append(f"lock {lock_id}: slashed + amount + released is not {lock.original}")
         for job in self.jobs.values():
             found += _job_problems(job)
         return found
-
-    def _slashed(self, args: Mapping[str, Any]) -> None:
-        amount, controller = int(args["amount"]), str(args["controller"]).lower()
-        left = amount
-        while left > 0 and self._credits and self._credits[-1][1].lower() == controller:
-            to, _, part = self._credits.pop()
-            recipient = self.account(to)
-            recipient.credits += part
-            recipient.credited += part
-            left -= part
-        if left:
-            self._broken.append(f"slash of {amount} at {args['account']}: {left} of it was credited to nobody")
-        one = self.account(args["account"])
-        one.bonded -= amount
-        one.locked -= amount
-        one.slashed += amount
-        if lock := self.locks.get(int(args["lockId"])):
-            lock.amount -= amount
-            lock.slashed += amount
-
-    def _flush(self) -> None:
-        """Credits that no slash explains were handed over by their source."""
-        waiting, self._credits = self._credits, []
-        for to, source, amount in waiting:
-            giver, taker = self.account(source), self.account(to)
-            giver.credits -= amount
-            giver.credits_sent += amount
-            taker.credits += amount
-            taker.credited += amount
 
 
 def _job_problems(job: JobMoney) -> list[str]:
@@ -259,7 +216,7 @@ def _job_problems(job: JobMoney) -> list[str]:
         if job.paid + job.fee + job.refund != job.budget:
             found.append(f"{name}: paid {job.paid} + fee {job.fee} + refund {job.refund} is not {job.budget}")
         if job.paid != job.promised:
-            found.append(f"{name}: paid {job.paid}, but the last root promised {job.promised}")
+            found.append(f"{name}: paid {job.paid}, but the records promised {job.promised}")
     if job.refunded > (job.refund if job.settled else job.budget):
         found.append(f"{name}: refunded {job.refunded}, due {job.refund}")
     return found
@@ -326,6 +283,30 @@ def _lock_held(ledger: Ledger, args: Mapping[str, Any]) -> None:
         lock.holds = int(args["holds"])
 
 
+def _slashed(ledger: Ledger, args: Mapping[str, Any]) -> None:
+    one, amount = ledger.account(args["account"]), int(args["amount"])
+    one.bonded -= amount
+    one.locked -= amount
+    one.slashed += amount
+    ledger._slashed_not_credited += amount
+    if lock := ledger.locks.get(int(args["lockId"])):
+        lock.amount -= amount
+        lock.slashed += amount
+
+
+def _credit_added(ledger: Ledger, args: Mapping[str, Any]) -> None:
+    """The vault credits a slash right after it. Any other credit is handed over by its source."""
+    taker, amount = ledger.account(args["account"]), int(args["amount"])
+    taker.credits += amount
+    taker.credited += amount
+    if ledger._slashed_not_credited > 0:
+        ledger._slashed_not_credited -= amount
+    else:
+        giver = ledger.account(args["source"])
+        giver.credits -= amount
+        giver.credits_sent += amount
+
+
 def _banned(ledger: Ledger, args: Mapping[str, Any]) -> None:
     ledger.account(args["account"]).banned = True
 
@@ -334,32 +315,44 @@ def _job_funded(ledger: Ledger, args: Mapping[str, Any]) -> None:
     ledger.job(int(args["jobId"])).budget += int(args["budget"])
 
 
-def _settlement(ledger: Ledger, args: Mapping[str, Any]) -> None:
+def _record_posted(ledger: Ledger, args: Mapping[str, Any]) -> None:
+    job, leaves = ledger.job(int(args["jobId"])), unpack_leaves(map(int, args["leaves"]))
+    if job.void_since is None:  # later ones only add signers
+        job.records.append((int(args["activeAt"]), leaves))
+        job.promised = max(job.promised, sum(leaves.values()) - job.returned)
+
+
+def _records_voided(ledger: Ledger, args: Mapping[str, Any]) -> None:
     job = ledger.job(int(args["jobId"]))
-    epoch, total = int(args["epoch"]), int(args["totalCumulative"])
-    if epoch <= job.epoch or total < job.promised:
-        ledger._broken.append(f"job {job.job_id}: root of epoch {epoch} over {total} after {job.epoch}, {job.promised}")
-    job.epoch, job.promised = epoch, total
-    job.roots[epoch] = (total, int(args["activeAt"]))
+    job.void_since = int(args["since"])
+    job.records = [(active_at, leaves) for active_at, leaves in job.records if active_at <= job.void_since]
+    job.promised = max((sum(leaves.values()) for _, leaves in job.records), default=0) - job.returned
 
 
-def _root_active_from(ledger: Ledger, args: Mapping[str, Any]) -> None:
-    job, epoch = ledger.job(int(args["jobId"])), int(args["epoch"])
-    job.roots[epoch] = (job.roots[epoch][0], int(args["activeAt"]))
+def _pay_returned(ledger: Ledger, args: Mapping[str, Any]) -> None:
+    job, amount = ledger.job(int(args["jobId"])), int(args["amount"])
+    job.returned += amount
+    job.promised -= amount
+    if job.settled:
+        job.paid -= amount
+        job.refund += amount
+    if not any(address_bytes(args["account"])):  # the time to claim is over
+        job.records.clear()
 
 
-def _root_voided(ledger: Ledger, args: Mapping[str, Any]) -> None:
+def _case_opened(ledger: Ledger, args: Mapping[str, Any]) -> None:
+    ledger.job(int(args["jobId"])).open_cases[args["caseId"]] = ViolationKind(int(args["kind"]))
+
+
+def _case_quorum(ledger: Ledger, args: Mapping[str, Any]) -> None:
+    ledger.job(int(args["jobId"])).caps[args["caseId"]] = (address_bytes(args["accused"]), int(args["keep"]))
+
+
+def _case_executed(ledger: Ledger, args: Mapping[str, Any]) -> None:
     job = ledger.job(int(args["jobId"]))
-    job.promised = int(args["total"])
-    del job.roots[int(args["epoch"])]
-
-
-def _promise_changed(ledger: Ledger, args: Mapping[str, Any]) -> None:
-    job, total = ledger.job(int(args["jobId"])), int(args["total"])
-    if job.settled:  # what was promised too much is the submitter's
-        job.refund += job.paid - total
-        job.paid = total
-    job.promised = total
+    job.open_cases.pop(args["caseId"], None)
+    if int(args["outcome"]) == _OVERTURNED:
+        job.caps.pop(args["caseId"], None)
 
 
 def _pay_claimed(ledger: Ledger, args: Mapping[str, Any]) -> None:
@@ -374,6 +367,8 @@ def _money_settled(ledger: Ledger, args: Mapping[str, Any]) -> None:
     job = ledger.job(int(args["jobId"]))
     job.settled = True
     job.paid, job.fee, job.refund = int(args["paid"]), int(args["fee"]), int(args["refund"])
+    if job.void_since is not None:  # then only records count that somebody has claimed from
+        job.promised = min(job.promised, job.paid)
 
 
 def _refunded(ledger: Ledger, args: Mapping[str, Any]) -> None:
@@ -395,10 +390,14 @@ _HANDLERS = {
     "LockHeld": _lock_held,
     "AccountBanned": _banned,
     "JobFunded": _job_funded,
-    "SettlementSubmitted": _settlement,
-    "RootActiveFrom": _root_active_from,
-    "RootVoided": _root_voided,
-    "PromiseChanged": _promise_changed,
+    "Slashed": _slashed,
+    "CreditAdded": _credit_added,
+    "RecordPosted": _record_posted,
+    "RecordsVoided": _records_voided,
+    "PayReturned": _pay_returned,
+    "CaseOpened": _case_opened,
+    "CaseQuorum": _case_quorum,
+    "CaseExecuted": _case_executed,
     "PayClaimed": _pay_claimed,
     "JobMoneySettled": _money_settled,
     "Refunded": _refunded,

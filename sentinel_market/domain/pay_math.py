@@ -12,20 +12,17 @@ BPS: Final = 10_000
 
 
 class Forfeit(NamedTuple):
-    """A bond that is lost because its case was overturned; the parts add up to it."""
+    """A bond that is lost because its case was overturned; the treasury gets the rest."""
 
     to_accused: int
     to_arbitrator: int
-    to_treasury: int
 
 
 class Split(NamedTuple):
-    """A slash; the last three add up to it."""
+    """A slash; the treasury gets the rest."""
 
-    reward_each: int
     to_reporters: int
     to_submitter: int
-    to_treasury: int
 
 
 def ceil_div(numerator: int, denominator: int) -> int:
@@ -63,11 +60,6 @@ def appeal_bond(ask: int, share_bps: int, fee: int) -> int:
     return fee + ceil_div(ask * share_bps, BPS)
 
 
-def escalation_bond(ask: int, bond: int, fee: int) -> int:
-    """What a reporter adds to its bond to escalate."""
-    return max(0, ask - bond) + fee
-
-
 def dispute_stake(severity_bps: int, share_bps: int, submitter_share_bps: int, fee: int) -> int:
     """The least stake about which a case can be fair: it holds slash and appeal bond, the slash pays the arbitrator."""
     kept = BPS * BPS - severity_bps * (BPS + share_bps)
@@ -75,21 +67,19 @@ def dispute_stake(severity_bps: int, share_bps: int, submitter_share_bps: int, f
     return ceil_div((fee + 3) * BPS * BPS, min(kept, won))
 
 
-def even_part(fee: int, signers: int) -> int:
-    """The part of a fee that its signers can share evenly."""
-    return fee - fee % signers
+def even_part(amount: int, heads: int) -> int:
+    """The part of an amount that ``heads`` can share evenly."""
+    return amount - amount % heads
 
 
 def forfeit(amount: int, fee_share: int, signers: int) -> Forfeit:
     """Divide a bond that is lost because its case was overturned."""
     to_arbitrator = even_part(min(amount, fee_share), signers)
     to_accused = min(amount // 2, amount - to_arbitrator)
-    return Forfeit(to_accused, to_arbitrator, amount - to_arbitrator - to_accused)
+    return Forfeit(to_accused, to_arbitrator)
 
 
 def split(amount: int, reporters: int, verifier_share_bps: int, submitter_share_bps: int, submitter_cap: int) -> Split:
     """Divide a slash."""
-    reward_each = amount * verifier_share_bps // BPS // reporters
-    to_reporters = reward_each * reporters
-    to_submitter = min(amount * submitter_share_bps // BPS, submitter_cap)
-    return Split(reward_each, to_reporters, to_submitter, amount - to_reporters - to_submitter)
+    to_reporters = even_part(amount * verifier_share_bps // BPS, reporters)
+    return Split(to_reporters, min(amount * submitter_share_bps // BPS, submitter_cap))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from sentinel_market.cli.main import cli
+from sentinel_market.court.examine import Examiner
 from sentinel_market.keys import Keystore
-from tests.chain.test_arbitration import ASK, BOND, FEE, Job, court_net, job, panel
+from sentinel_market.wire.http_client import CoordinatorClient
+from tests.chain.test_arbitration import ASK, BOND, FEE, Job, court_net, job, panel, rule
 from tests.support.localnet import TOKEN, Actor, LocalNet
+from tests.support.trial import Trial, coordinator_of
 
 pytestmark = pytest.mark.chain
 __all__ = ["court_net", "job", "panel"]
@@ -65,7 +69,6 @@ def test_a_case_is_followed_by_its_verbs_from_appeal_to_the_last_wei(home: Home,
     ):
         assert part in shown
     assert home.json("case", "show", short)["appeal_bond"] == str(FEE + ASK // 10)
-    assert "only a case that is collecting can be escalated" in home("case", "escalate", "seat-0", short, code=2)
     assert "first `sentinel case execute" in home("case", "settle", "seat-0", short, code=2)
     assert "possible from" in home("case", "execute", "seat-0", short, code=3)
     planned = home.json("case", "appeal", "worker-0", short, "--dry-run")["transactions"]
@@ -74,35 +77,61 @@ def test_a_case_is_followed_by_its_verbs_from_appeal_to_the_last_wei(home: Home,
     appealed = home.json("case", "appeal", "worker-0", short)
     assert (appealed["bond"], appealed["fee"]) == (str(FEE + ASK // 10), str(FEE)) and appealed["until"] > 0
     assert "only a case that is appealable can be appealed" in home("case", "appeal", "worker-0", short, code=2)
-    job.rule(panel, case_id, "overturned", (0, 1))
+    rule(job.reader, panel, case_id, "overturned", (0, 1))
     assert "anyone may `sentinel case execute" in home("case", "show", short)
-    done = home.json("case", "execute", "seat-2", short)
+    done = home.json("case", "execute", "seat-1", short)
     assert (done["state"], done["outcome"], done["slashed"]) == ("executed", "overturned", "0")
-    assert "already" in home("case", "execute", "seat-2", short, code=2)
-    settled = home.json("case", "settle", "seat-2", short)["settled"]
+    assert "already" in home("case", "execute", "seat-1", short, code=2)
+    settled = home.json("case", "settle", "seat-1", short)["settled"]
     assert [one.get("seat", one.get("member")) for one in settled] == [0, 1, 0, 1]
-    assert "nothing is left to settle" in home("case", "settle", "seat-2", short)
+    assert "nothing is left to settle" in home("case", "settle", "seat-1", short)
     assert "executed (overturned, ruled overturned)" in home("case", "show", short)
     assert job.credits(job.workers[0]) == BOND
     assert job.reader.vault.stake_of(job.workers[0].account).total == 60 * TOKEN
 
 
-def test_a_lone_report_is_escalated_or_ended(home: Home, job: Job, court_net: LocalNet) -> None:
-    case_id = job.report(1, (2,), b"\x62" * 32)
-    whole = f"0x{case_id.hex()}"
-    assert "a reporter may" in home("case", "show", whole)
-    assert home.json("case", "show", whole)["escalation_bond"] == str(ASK - BOND + FEE)
-    assert "has not reported" in home("case", "escalate", "seat-0", whole, code=3)
-    assert home.json("case", "escalate", "seat-2", whole)["added"] == str(ASK - BOND + FEE)
-    court_net.chain.warp(601)
-    assert home.json("case", "show", whole)["state"] == "inconclusive", "time alone decided"
-    assert home.json("case", "execute", "seat-0", whole)["outcome"] == "inconclusive"
-    home("case", "settle", "seat-0", whole)
-    ended = job.report(1, (2,), b"\x63" * 32)
-    court_net.chain.warp(601)
-    assert "no quorum came" in home("case", "show", f"0x{ended.hex()}")
-    assert home.json("case", "execute", "seat-0", f"0x{ended.hex()}")["state"] == "expired"
-    assert "seat 2: bond settled" in home("case", "settle", "seat-0", f"0x{ended.hex()}")
+@pytest.fixture(scope="module")
+def heard(court_net: LocalNet, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Trial, Home]]:
+    """A job with its file at a coordinator, and a home with one of its verifiers and one of its workers."""
+    trial, folder = Trial(court_net, 8300), tmp_path_factory.mktemp("heard")
+    home = Home(folder / "home", court_net, {"vera": trial.seats[0], "wanda": trial.workers[0]})
+    with coordinator_of(court_net, folder) as coordinator:
+        home.env["SENTINEL_COORDINATOR"] = coordinator.url
+        yield trial, home
+
+
+@pytest.mark.parametrize(("write", "kind"), [(Trial.evidence, "bad-compute"), (Trial.update, "bad-aggregate")])
+def test_only_evidence_that_convicts_is_filed(heard: tuple[Trial, Home], tmp_path: Path, write: Any, kind: str) -> None:
+    trial, home = heard
+    command, before = ("case", "complain", "vera", trial.job_id, "--evidence"), trial.reader.court.cases()
+    write(trial, tmp_path / "right", step=0, wrong=False)
+    write(trial, tmp_path / "wrong", step=0, wrong=True)
+    assert "you would lose the bond" in home(*command, tmp_path / "right", code=2)
+    assert "ViolationCourt.complain" in home(*command, tmp_path / "wrong", "--dry-run")
+    assert trial.reader.court.cases() == before
+    case_id = home.json(*command, tmp_path / "wrong")["case"]
+    shown = home.json("case", "show", case_id)
+    assert (shown["kind"], shown["slot"], shown["state"]) == (kind, 1, "arbitrating")
+    with CoordinatorClient(home.env["SENTINEL_COORDINATOR"]) as coordinator:
+        assert Examiner(trial.reader, coordinator).examine(trial.reader.court.cases()[-1]).ruling == "upheld"
+    trial.net.chain.warp(601)
+    assert home.json("case", "execute", "wanda", case_id)["outcome"] == "inconclusive"
+
+
+def test_only_a_false_record_is_complained_about(heard: tuple[Trial, Home]) -> None:
+    trial, home = heard
+    command = ("case", "complain", "wanda", trial.job_id)
+    assert "either --record ID or --evidence" in home(*command, code=2)
+    true = trial.post(trial.cheque(0, {trial.workers[0].account: 1})).record_id.hex()[:12]
+    assert "you would lose the bond" in home(*command, "--record", true, code=2)
+    false = trial.post(trial.cheque(1, {trial.submitter.account: TOKEN})).record_id.hex()[:12]
+    assert f"0x{false}  step 1, 1.00 tokens, waiting" in home("job", "show", trial.job_id)
+    assert f"case complain NAME {trial.job_id} --record 0x{false}" in home("job", "watch", trial.job_id, "--once")
+    assert trial.reader.market.job(trial.job_id).open_cases == 0
+    filed = home.json(*command, "--record", false)
+    assert trial.reader.vault.stake_of(trial.workers[0].account).locked == 40 * TOKEN + int(filed["bond"])
+    assert "seats 0, 2, 3: the signers of a record" in home("case", "show", filed["case"])
+    assert "false-record" in home("verifier", "status", "vera")
 
 
 @pytest.mark.parametrize(

@@ -9,23 +9,19 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.chain.deployer import read_settings
-from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.network import load_network
 from sentinel_market.domain.amounts import TOKEN_DECIMALS, use_decimals
 from sentinel_market.domain.job_spec import parse_job
-from sentinel_market.domain.merkle import pay_tree
-from sentinel_market.domain.messages import Settlement
-from sentinel_market.errors import ConfigError, JobSpecError, Rejected
-from tests.support.localnet import LocalNet
+from sentinel_market.errors import JobSpecError, Rejected
+from tests.support.localnet import LocalNet, signed_cheque
 from tests.support.models import job_file
 from tests.support.operator import Operator, operator
 
 __all__ = ["operator"]
 pytestmark = pytest.mark.chain
-TIMES = {"evidenceTail": 4, "collect": 6, "appeal": 4, "arbitration": 2, "margin": 1, "unbonding": 17}
+TIMES = {"evidenceTail": 4, "appeal": 4, "arbitration": 2, "margin": 1, "unbonding": 17}
 QUICK = {**TIMES, "objectionWindow": 2, "stakeAge": 1, "candidacy": 2, "drawWindow": 2}
-NO_GAS = dict.fromkeys(("gasSettlement", "gasReport", "gasExecute", "gasSettleBond"), "0")
 
 
 @pytest.fixture(autouse=True)
@@ -37,14 +33,10 @@ def _as_before() -> Iterator[None]:
 def deployed(operator: Operator, decimals: int, folder: Path) -> LocalNet:
     """A market of its own over a token with so many decimals that was there before, by ``sentinel deploy``."""
     net = operator.net
-    token = net.chain.deploy(decimals=decimals, params=NO_GAS).contracts["Token"]
+    token = net.chain.deploy(decimals=decimals).contracts["Token"]
     file, params = folder / "own.json", folder / "params.json"
     settings = {"minMargin": 1, "notice": 20, "longestPause": 20, "params": QUICK}
     params.write_text(json.dumps(settings))
-    if decimals == 0:
-        refused = operator.deploy(file, "--token", token, "--params", params, code=2).output
-        assert "gasSettlement = 0.01 of a token with 0 decimals is finer than one base unit" in refused
-        params.write_text(json.dumps({**settings, "params": {**QUICK, **NO_GAS}}))
     operator.deploy(file, "--token", token, "--params", params)
     operator("network", "add", file)
     return LocalNet(net.chain, load_network(file), net.node)
@@ -71,6 +63,8 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
         job_file(
             parallelism__stages=2,
             parallelism__replicas=1,
+            seats__num=1,
+            seats__quorum=1,
             market__budget="400",
             market__price_per_microbatch="2",
             market__relay_price="0",
@@ -80,7 +74,7 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
     )
     assert spec.market.budget == 400 * unit
     submitter = net.actor(700 + decimals, tokens=spec.market.budget)
-    seats = [net.actor(720 + decimals * 10 + index, stake=600 * unit) for index in range(3)]
+    seats = [net.actor(720 + decimals * 10, stake=1000 * unit)]
     workers = [net.actor(910 + decimals * 10 + index, stake=150 * unit) for index in range(2)]
     _, job_id = submitter.cold.market.post_job(JobTerms.of(spec, now=submitter.cold.now(), params_version=1))
     assert job_id is not None
@@ -94,16 +88,11 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
     # pay to the base unit, the rest goes back
     net.chain.warp(30)
     amounts = {workers[0].account: 30 * unit + 1, workers[1].account: 7}
-    tree = pay_tree(job_id, amounts, keccak256)
-    message = Settlement(job_id, 1, tree.root, sum(amounts.values()), bytes(32))
-    value = digest(net.network.domain("JobEscrow"), message)
-    submitter.hot.escrow.submit_settlement(message, [(s, seats[s].hot_key.sign(value)) for s in (0, 1)])
+    submitter.hot.escrow.post(signed_cheque(net.network, job_id, 1, amounts, dict(enumerate(seats))))
     submitter.cold.market.close_job(job_id)
     net.chain.warp(5)
     for worker in workers:
-        leaf = tree.leaf(worker.account)
-        assert leaf is not None
-        submitter.hot.escrow.claim(job_id, 1, worker.account, leaf.cumulative, leaf.proof)
+        submitter.hot.escrow.claim(submitter.hot.escrow.records(job_id)[0], worker.account)
     assert [worker.cold.token.balance_of(worker.account) for worker in workers] == list(amounts.values())
     submitter.cold.market.settle_job(job_id)
     submitter.cold.escrow.withdraw_refund(job_id)
@@ -114,10 +103,7 @@ def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path)
 
 
 def test_amounts_that_a_token_does_not_have_are_named() -> None:
-    with pytest.raises(ConfigError, match=r"gasSettlement = 0\.01 of a token with 1 decimals is finer"):
-        read_settings("public", decimals=1)
-    assert read_settings("public", decimals=2)["params"]["gasReport"] == "1"
-    changed = read_settings("public", {"params": {**NO_GAS, "minBond": "3"}}, decimals=0)["params"]
-    assert (changed["minBond"], changed["minSlotStake"], changed["gasReport"]) == ("3", "10", "0")
+    changed = read_settings("public", {"params": {"minBond": "3"}}, decimals=0)["params"]
+    assert (changed["minBond"], changed["minSlotStake"]) == ("3", "10")
     with pytest.raises(JobSpecError, match=r"market\.price_per_microbatch: 0\.1 of a token with 0 decimals is finer"):
         parse_job(job_file(), decimals=0)

@@ -128,7 +128,7 @@ def test_the_settings_that_we_ship_are_those_of_the_design() -> None:
     assert set(local["params"]) == set(public["params"])
     assert set(local) == set(public)
     with pytest.raises(ConfigError, match="collect must be a whole number"):
-        read_settings("public", {"params": {"collect": 1.5}})
+        read_settings("public", {"params": {"standstill": 1.5}})
     with pytest.raises(ConfigError, match="minSlotStake must be a whole number"):
         read_settings("public", {"minSlotStake": "50.5"})
     assert read_settings("public", {"feeBps": 100}) == read_settings("public", {"params": {"feeBps": 100}})
@@ -169,5 +169,5 @@ def test_networks_are_added_from_the_web_and_chosen(net: LocalNet, tmp_path: Pat
 
 
 def test_the_local_network_is_deployed_by_the_same_code(net: LocalNet) -> None:
-    assert isinstance(net.network.manifest.params["collect"], int)
+    assert isinstance(net.network.manifest.params["standstill"], int)
     assert all(one.block and one.abi for one in net.network.manifest.contracts.values())

@@ -20,6 +20,8 @@ CLASSES = {c.__name__: c for c in messages.Typed.__subclasses__() if c.__module_
 
 
 def parse(kind: str, text: str) -> Any:
+    if kind == "bool":
+        return text == "true"
     if kind.startswith("uint"):
         return int(text)
     return bytes.fromhex(text[2:]) if kind == "bytes32" else text

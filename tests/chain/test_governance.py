@@ -23,7 +23,7 @@ QUICK = {
     "longestPause": 1000,
     "params": {
         "evidenceTail": 4,
-        "collect": 6,
+        "standstill": 6,
         "appeal": 4,
         "arbitration": 2,
         "margin": 1,

@@ -5,23 +5,20 @@ from __future__ import annotations
 import pytest
 
 from sentinel_market.chain.duties import settle_job
-from sentinel_market.chain.eip712 import digest, keccak256
+from sentinel_market.chain.job_escrow import PostedRecord, record_id
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.logs import EventCursor
 from sentinel_market.domain.job_checks import MAX_STREAMS
 from sentinel_market.domain.job_settings import MarketSection, ParallelismSection, SeatsSection
 from sentinel_market.domain.job_spec import fields_of
-from sentinel_market.domain.merkle import pay_tree
-from sentinel_market.domain.messages import Settlement, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Rejected
-from sentinel_market.ports import Court, Escrow, Roster, SignedReport, SlotState
-from tests.support.localnet import TOKEN, Actor, LocalNet
+from sentinel_market.ports import Court, Escrow, Roster, SlotState
+from tests.support.localnet import TOKEN, Actor, LocalNet, signed_cheque, signed_votes
 
 pytestmark = pytest.mark.chain
 BAD_COMPUTE = ViolationKind.BAD_COMPUTE
-RECORD = b"\x07" * 32
 
 
 def terms(net: LocalNet, now: int, **changes: int) -> JobTerms:
@@ -29,16 +26,15 @@ def terms(net: LocalNet, now: int, **changes: int) -> JobTerms:
         "stages": 2,
         "replicas": 2,
         "num_seats": 3,
-        "quorum": 2,
+        "quorum": 3,
         "slot_stake": 40 * TOKEN,
         "seat_stake": 50 * TOKEN,
         "budget": 100 * TOKEN + 7,
         "planned_seconds": 100,
-        "epochs": 2,
         "claim_deadline": now + 600,
         "params_version": 1,
     }
-    return JobTerms(spec_digest=b"\x05" * 32, pay_root=b"\x06" * 32, **{**values, **changes})
+    return JobTerms(spec_digest=b"\x05" * 32, **{**values, **changes})
 
 
 def balances(actors: list[Actor]) -> list[int]:
@@ -81,44 +77,39 @@ def test_deposit_post_claim_settle_pay_report_slash_refund_withdraw(net: LocalNe
         workers[0].hot.market.claim_slot(job_id, held[1].slot)
     assert caught.value.name == "SlotTaken"
 
-    # a settlement root, signed by two seats, pays after its window
-    def settle(epoch: int, amounts: dict[str, int]) -> None:
-        tree = pay_tree(job_id, amounts, keccak256)
-        message = Settlement(job_id, epoch, tree.root, sum(amounts.values()), RECORD)
-        value = digest(net.network.domain("JobEscrow"), message)
-        signed = [(seat, verifiers[seat].hot_key.sign(value)) for seat in (0, 2)]
-        escrow.submit_root(job_id, epoch, tree.root, sum(amounts.values()), RECORD, signed)
+    # a record that the seats signed pays after its window
+    seats = dict(enumerate(verifiers))
 
-    def claim(actor: Actor, epoch: int, amounts: dict[str, int]) -> int:
-        tree = pay_tree(job_id, amounts, keccak256)
-        leaf = tree.leaf(actor.account)
-        assert leaf is not None
-        receipt = submitter.hot.escrow.claim(job_id, epoch, actor.account, leaf.cumulative, leaf.proof)
+    def post(step: int, amounts: dict[str, int], last: bool = False) -> PostedRecord:
+        cheque = signed_cheque(net.network, job_id, step, amounts, seats, last)
+        escrow.post(cheque)
+        record = client.escrow.records(job_id)[-1]
+        assert (record.record_id, record.step, record.amounts) == (record_id(cheque.record), step, amounts)
+        assert (record.total, record.signers, record.state) == (cheque.record.total, (0, 1, 2), "waiting")
+        return record
+
+    def claim(actor: Actor, record: PostedRecord) -> int:
+        receipt = submitter.hot.escrow.claim(record, actor.account)
         return sum(event.args["amount"] for event in receipt.events if event.name == "PayClaimed")
 
     net.chain.warp(60)
     first = {actor.account: 5 * TOKEN for actor in workers} | {actor.account: TOKEN for actor in verifiers}
     assert escrow.money(job_id).allowance >= sum(first.values())
-    settle(1, first)
+    record = post(1, first)
     with pytest.raises(Rejected, match="pays from") as caught:
-        claim(workers[0], 1, first)
-    assert caught.value.name == "RootNotActive"
+        claim(workers[0], record)
+    assert caught.value.name == "WrongRecordState"
     net.wait("objectionWindow")
-    assert [claim(worker, 1, first) for worker in workers] == [5 * TOKEN] * 4
-    assert claim(workers[0], 1, first) == 0  # a repeated claim pays nothing and does no harm
-    assert escrow.claimed(job_id, workers[3].account) == 5 * TOKEN
+    assert [claim(worker, record) for worker in workers] == [5 * TOKEN] * 4
+    assert claim(workers[0], record) == 0  # a repeated claim pays nothing and does no harm
+    assert client.escrow.claimed(job_id, workers[3].account) == 5 * TOKEN
 
-    # two seats report worker 3; freeze, window, slash, ban
+    # the seats report worker 3; cap, window, slash, ban
     offender = held[3]
     commitment, evidence = b"\x31" * 32, b"\x32" * 32
     case_id = court.case_id(job_id, offender.slot, offender.nonce, BAD_COMPUTE, commitment)
-    reports = []
-    for seat in (0, 1):
-        deadline = court.now() + 60
-        message = ViolationReport(case_id, verifiers[seat].account, BAD_COMPUTE, commitment, evidence, deadline)
-        signature = verifiers[seat].hot_key.sign(digest(net.network.domain("ViolationCourt"), message))
-        reports.append(SignedReport(seat=seat, evidence_hash=evidence, deadline=deadline, signature=signature))
-    court.report(job_id, offender.slot, offender.nonce, BAD_COMPUTE, commitment, reports)
+    reports = signed_votes(case_id, 5 * TOKEN, evidence, seats)
+    court.report(job_id, offender.slot, offender.nonce, BAD_COMPUTE, commitment, 5 * TOKEN, reports)
     case = court.case(case_id)
     assert (case.state, case.accused, case.slot) == ("appealable", workers[3].account, offender.slot)
     assert case.deadline > court.now()
@@ -127,32 +118,25 @@ def test_deposit_post_claim_settle_pay_report_slash_refund_withdraw(net: LocalNe
     net.wait("appeal")
     court.execute(case_id)
     assert court.case(case_id).state == "executed"
-    for seat in (0, 1):
+    for seat in seats:
         court.settle_bond(case_id, seat)
     stake = client.vault.stake_of(workers[3].account)
     assert stake.banned
     assert stake.total == 40 * TOKEN  # half of a lock of 40 out of 60
     after = roster.slots(job_id)[offender.slot]
     assert (after.nonce, after.state) == (offender.nonce + 1, SlotState.VACANT)
-    with pytest.raises(Rejected, match="banned"):
+    with pytest.raises(Rejected, match="cannot work there again"):
         workers[3].hot.market.claim_slot(job_id, offender.slot)
-    with pytest.raises(Rejected) as caught:
-        claim(workers[3], 1, first)
-    assert caught.value.name == "RootTainted"
 
-    # the last root, the end of the job, the division of the money
+    # the last record, the end of the job, the division of the money
     net.chain.warp(20)
     last = {**first, workers[0].account: 9 * TOKEN + 1, verifiers[1].account: 2 * TOKEN}
-    settle(2, last)
-    net.wait("objectionWindow")
-    value = rosters[0].finish_digest(job_id, 2, RECORD)
-    assert value == bytes(client.call("JobMarket", "finishDigest", job_id, 2, RECORD))
-    escrow.finish(job_id, 2, RECORD, [(seat, verifiers[seat].hot_key.sign(value)) for seat in (0, 1)])
+    record = post(2, last, last=True)
     assert roster.job(job_id).state == "closing"
     net.wait("evidenceTail")
     assert settle_job(submitter.hot, job_id)
     for actor in [*workers, *verifiers]:
-        claim(actor, 2, last)
+        claim(actor, record)
     submitter.hot.escrow.withdraw_refund(job_id)
     money = client.escrow.money(job_id)
     assert money.settled
@@ -186,7 +170,7 @@ def test_deposit_post_claim_settle_pay_report_slash_refund_withdraw(net: LocalNe
     held_now = dict(zip([actor.account for actor in everyone], balances(everyone), strict=True))
     assert held_now[workers[1].account] == 65 * TOKEN
     assert held_now[workers[3].account] == 45 * TOKEN
-    assert held_now[verifiers[2].account] == 101 * TOKEN
+    assert held_now[verifiers[2].account] == 103 * TOKEN  # its pay, and a third of 30 % of the slash
     to_treasury = 20 * TOKEN - _credited(cursor, [a.account for a in everyone])
     assert sum(held_now.values()) == minted - money.fee - to_treasury
     assert to_treasury >= 20 * TOKEN * 3000 // 10_000
@@ -201,7 +185,7 @@ def _credited(cursor: EventCursor, accounts: list[str]) -> int:
     assert len(executed) == 1
     assert executed[0].args["accused"] in accounts
     assert cursor.poll() == []
-    return int(executed[0].args["toReporters"] + executed[0].args["toSubmitter"])
+    return sum(one.args["amount"] for one in events if one.name == "CreditAdded" and one.args["account"] in accounts)
 
 
 def test_cancel_refunds_everything(net: LocalNet) -> None:

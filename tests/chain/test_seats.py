@@ -29,7 +29,7 @@ def test_a_seat_is_left_by_a_verb_until_all_are_taken(net: LocalNet, tmp_path: P
 
     [planned] = home.json("seat", "leave", "v", job_id, "--dry-run")["transactions"]
     assert planned["function"] == "leaveSeat"
-    assert client.vault.stake_of(first.account).locked == 50 * TOKEN, "nothing was sent"
+    assert client.vault.stake_of(first.account).locked == client.seats.seat_lock(job_id), "nothing was sent"
     left = home.json("seat", "leave", "v", job_id)
     assert (left["job_id"], left["seat"]) == (job_id, 0)
     assert client.vault.stake_of(first.account).locked == 0

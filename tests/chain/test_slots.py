@@ -31,14 +31,14 @@ def test_activate_evict_and_take_over(net: LocalNet) -> None:
     with pytest.raises(Rejected, match="no vacant slot"):
         successor.claim_slot(job_id)
 
-    # A seat has seen the first at work; then it is gone, and two seats say so.
+    # A seat has seen the first at work; then it is gone, and the seats say so.
     assert slots.activate(job_id, 0, [0]).startswith("0x")
     assert [slot.state for slot in rosters[0].slots(job_id)] == [SlotState.ACTIVE, SlotState.CLAIMED]
     assert gone.held_slots(job_id), "an active slot can be rejoined"
     eviction = SlotEviction(job_id, 0, 0, slots.now() + 60)
     value = digest(net.network.domain("JobMarket"), eviction)
     assert value == bytes(client.call("JobMarket", "evictionDigest", job_id, 0, 0, eviction.deadline))
-    assert slots.evict(eviction, [(seat, verifiers[seat].hot_key.sign(value)) for seat in (2, 0)]).startswith("0x")
+    assert slots.evict(eviction, [(seat, verifiers[seat].hot_key.sign(value)) for seat in (2, 0, 1)]).startswith("0x")
     taken = successor.claim_slot(job_id)
     assert (taken.slot, taken.nonce) == (0, 1)
     slots.activate(job_id, 0, [0])

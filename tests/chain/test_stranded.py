@@ -17,13 +17,15 @@ BUDGET = 100 * TOKEN + 7
 CLAIM_SECONDS = 600
 
 
-@pytest.mark.parametrize("num_came", [2, 1], ids=["a quorum", "no quorum"])
+@pytest.mark.parametrize("num_came", [3, 1], ids=["a quorum", "no quorum"])
 def test_who_waits_is_told_and_everybody_gets_all_back(net: LocalNet, tmp_path: Path, num_came: int) -> None:
     submitter = net.actor(7200 + 10 * num_came, tokens=BUDGET)
     came = [net.actor(7201 + 10 * num_came + index, stake=100 * TOKEN) for index in range(num_came)]
     worker = net.actor(7205 + 10 * num_came, stake=60 * TOKEN)
     client, people = submitter.cold, [*came, worker]
-    _, job_id = client.market.post_job(terms(net, client.now(), claim_deadline=client.now() + CLAIM_SECONDS))
+    _, job_id = client.market.post_job(
+        terms(net, client.now(), num_seats=4, claim_deadline=client.now() + CLAIM_SECONDS)
+    )
     assert job_id is not None
     net.seat(job_id, *came)
     ChainRoster(worker.hot).claim_slot(job_id, 0)
@@ -34,10 +36,10 @@ def test_who_waits_is_told_and_everybody_gets_all_back(net: LocalNet, tmp_path: 
 
     net.chain.warp(CLAIM_SECONDS)
     problem = home.json("job", "show", job_id)["problem"]
-    assert f"{num_came} of 3 verifiers" in problem
-    if num_came == 2:
+    assert f"{num_came} of 4 verifiers" in problem
+    if num_came == 3:
         for roster in waiting:
-            with pytest.raises(Fatal, match=r"cannot begin: 2 of 3 .*`sentinel job close NAME"):
+            with pytest.raises(Fatal, match=r"cannot begin: 3 of 4 .*`sentinel job close NAME"):
                 roster.require_to_come(job_id)
         home("job", "close", "sam", job_id)
         net.chain.warp(client.params.get().evidence_tail)

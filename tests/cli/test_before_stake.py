@@ -12,13 +12,14 @@ import pytest
 
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.local import free_port
+from sentinel_market.domain.amounts import format_amount
 from sentinel_market.errors import ConfigError
 from sentinel_market.wire.http_client import CoordinatorClient
 from tests.cli.test_cli import Cli, job_file, up, warp
 
 __all__ = ["up"]
 pytestmark = pytest.mark.chain
-STAKE = 700
+STAKE = 1000
 AGENTS = ("worker", "verifier")
 
 
@@ -72,6 +73,23 @@ def test_too_little_memory(up: Cli, job: str, agent: str, monkeypatch: pytest.Mo
     told = up(agent, "start", "ann", "--job", job, code=2).output
     assert "no stake is locked" in told and "memory: 3 MiB left, " in told and "MiB needed" in told
     assert f"memory, as a {agent}" in up("doctor", "--job", job, code=2).output
+
+
+@pytest.mark.parametrize("agent", AGENTS)
+@pytest.mark.parametrize("option", ["--per-job", "--total"])
+def test_a_limit_that_is_too_low(up: Cli, job: str, agent: str, option: str) -> None:
+    needed = int(up.json("job", "show", job)["seat_lock" if agent == "verifier" else "slot_stake"])
+    up("stake", "limit", "ann", option, format_amount(needed - 1))
+    told = up(agent, "start", "ann", "--job", job, code=2).output
+    up("stake", "limit", "ann", option, STAKE)
+    assert f"`sentinel stake limit NAME {option} {format_amount(needed)}`" in told
+
+
+@pytest.mark.parametrize("agent", AGENTS)
+def test_a_committee_that_is_not_accepted(up: Cli, job: str, agent: str) -> None:
+    told = up(agent, "start", "ann", "--job", job, code=2, env={"SENTINEL_COMMITTEES": "2"}).output
+    assert "number 1, any 2 of 0x" in told and "SENTINEL_COMMITTEES=2,1" in told
+    assert "'all' is neither" in up(agent, "start", "ann", code=2, env={"SENTINEL_COMMITTEES": "all"}).output
 
 
 @pytest.mark.parametrize("agent", AGENTS)

@@ -10,7 +10,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,6 @@ from click.testing import CliRunner, Result
 
 from lab.cli.main import cli as lab
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_market import JobMarket
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.local import LocalChain, free_port
@@ -31,15 +30,11 @@ from sentinel_market.cli.reference import commands, render
 from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.config import SETTINGS
 from sentinel_market.domain.job_spec import template
-from sentinel_market.domain.merkle import pay_tree
-from sentinel_market.domain.messages import Settlement, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Fatal
 from sentinel_market.keys import Keystore
-from sentinel_market.ports import SignedReport
-from sentinel_market.wire.dto import SettlementLeaf, SettlementProposal
-from sentinel_market.wire.http_client import CoordinatorClient, Refused
-from tests.support.localnet import take_seat
+from sentinel_market.wire.http_client import CoordinatorClient
+from tests.support.localnet import Actor, signed_cheque, signed_votes, take_seat
 
 TOKEN = 10**18
 ROOT = Path(__file__).parents[2]
@@ -208,7 +203,7 @@ def test_job_file(home: Cli, tmp_path: Path) -> None:
     home("job", "init", file)
     assert "exists already" in home("job", "init", file, code=2).output
     home("job", "init", file, "--force")
-    file.write_text(file.read_text().replace("steps = 600", "stepps = 600").replace("quorum = 2", "quorum = 5"))
+    file.write_text(file.read_text().replace("steps = 600", "stepps = 600").replace("quorum = 3", "quorum = 5"))
     error = home.json("job", "quote", file, code=2)["error"]
     assert len(error["problems"]) >= 2
     assert "did you mean" in error["message"]
@@ -317,6 +312,24 @@ def test_stake(up: Cli) -> None:
 
 
 @pytest.mark.chain
+def test_limits_follow_deposits_until_they_are_set_lower(up: Cli) -> None:
+    def limits_after(*words: object) -> tuple[int, int]:
+        up("stake", *words)
+        shown = up.json("stake", "show", "lena")
+        return int(shown["limit_per_job"]) // TOKEN, int(shown["limit_total"]) // TOKEN
+
+    person(up, "lena")
+    assert limits_after("deposit", "lena", 100) == (100, 100)
+    assert limits_after("deposit", "lena", 50, "--per-job", 60) == (60, 150)
+    assert limits_after("deposit", "lena", 50) == (60, 200)
+    assert limits_after("limit", "lena", "--total", 120) == (60, 120)
+    assert limits_after("deposit", "lena", 50) == (60, 120)
+    assert "stolen hot key can cost at most 120.00 tokens" in " ".join(up("stake", "show", "lena").output.split())
+    assert "stake limit lena --per-job 100" in up("doctor", "lena", code=2).output
+    assert "give --per-job or --total" in up("stake", "limit", "lena", code=2).output
+
+
+@pytest.mark.chain
 def test_a_dry_run_says_everything_and_sends_nothing(up: Cli) -> None:
     up("key", "new", "nora")
     up("faucet", "nora", "--tokens", "500")
@@ -330,12 +343,13 @@ def test_a_dry_run_says_everything_and_sends_nothing(up: Cli) -> None:
         "Token.approve",
         "StakeVault.deposit",
         "StakeVault.registerSigner",
+        "StakeVault.setLimits",
     ]
     assert all(one["sender"] == before["account"] and int(one["balance"]) > 0 for one in steps)
     assert int(steps[0]["most"]) == steps[0]["gas"] * int(steps[0]["price"]) > 0
     assert steps[1]["gas"] is None and "approve it first" in steps[1]["problem"], "it needs the approval before it"
     text = up("stake", "deposit", "nora", "100", "--dry-run").output
-    for part in ("nothing is sent", "1. approve 100 tokens", "after what stands above it", "sends 3 and holds"):
+    for part in ("nothing is sent", "1. approve 100 tokens", "after what stands above it", "sends 4 and holds"):
         assert part in text
     assert up.json("stake", "show", "nora") == before
     told = up("stake", "deposit", "nora", "100").output
@@ -356,7 +370,7 @@ def test_job(up: Cli, tmp_path: Path) -> None:
     text = file.read_text()
     quote = up.json("job", "quote", file)
     assert quote["enough"]
-    assert sum(int(line["amount"]) for line in quote["lines"][:6]) == int(quote["minimum"])
+    assert sum(int(line["amount"]) for line in quote["lines"][:4]) == int(quote["minimum"])
     posted = up.json("job", "post", "sam", file)
     job_id = posted["job_id"]
     assert posted["budget"] == str(500 * TOKEN)
@@ -386,10 +400,10 @@ def test_job(up: Cli, tmp_path: Path) -> None:
         assert "there is no job 99" in up(*verb, 99, code=2).output
     assert "nothing is due" in up("pay", "claim", "sam").output
 
-    poor = text.replace('budget = "500"', 'budget = "400"')
+    poor = text.replace('budget = "500"', 'budget = "40"')
     file.write_text(poor)
     refused = up("job", "post", "sam", file, code=2).output
-    for term in ("plan", "audits", "reserve", "recomputes", "gas repaid", "fee"):
+    for term in ("workers", "verifiers", "cross-audits", "fee"):
         assert term in refused
     file.write_text(text.replace("data.txt", "nothing.txt"))
     assert "nothing.txt" in up("job", "post", "sam", file, code=2).output
@@ -540,11 +554,11 @@ def test_a_job_whose_file_strangers_pushed_out_is_served_all_the_same(
 def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> None:
     network = load_network(up.home / "network.json")
     store, chain = Keystore(up.home / "keys"), LocalChain(network.rpc)
-    given = {"sue": 600, "wanda": 150, "wilma": 150, "vera": 700}
+    given = {"sue": 600, "wanda": 150, "wilma": 150, "vera": 1000}
     for name, tokens in given.items():
         up("key", "new", name)
         up("faucet", name, "--tokens", tokens)
-    for name, tokens in (("wanda", 100), ("wilma", 100), ("vera", 600)):
+    for name, tokens in (("wanda", 100), ("wilma", 100), ("vera", 900)):
         up("stake", "deposit", name, tokens)
     file = job_file(
         tmp_path,
@@ -556,7 +570,8 @@ def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> 
     )
     job_id = up.json("job", "post", "sue", file)["job_id"]
     roster = {name: ChainRoster(ChainClient.connect(network, key=store.open_hot(name, "pw"))) for name in given}
-    vera = store.open_hot("vera", "pw")
+    cold = store.open_cold("vera", "pw")
+    seats = {0: Actor(cold, store.open_hot("vera", "pw"), ChainClient(network, key=cold), roster["vera"].client)}
     assert take_seat(chain, roster["vera"], job_id).index == 0
     assert [roster[name].claim_slot(job_id).slot for name in ("wanda", "wilma")] == [0, 1]
     assert [slot["state"] for slot in up.json("slot", "list", job_id)] == ["claimed", "claimed"]
@@ -565,46 +580,30 @@ def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> 
     chain.warp(30)
     accounts = {name: store.get(name).account for name in given}
     amounts = {accounts["wanda"]: 10 * TOKEN, accounts["vera"]: 2 * TOKEN + 1}
-    tree = pay_tree(job_id, amounts, keccak256)
-    message = Settlement(job_id, 1, tree.root, tree.total, b"\x01" * 32)
-    signature = vera.sign(digest(network.domain("JobEscrow"), message))
-    roster["vera"].submit_root(job_id, 1, tree.root, tree.total, b"\x01" * 32, [(0, signature)])
-    assert network.coordinator is not None
-    market = network.contracts["JobMarket"]
-    with CoordinatorClient(network.coordinator, signer=vera.sign, chain_id=31337, market=market) as coordinator:
-        proposal = SettlementProposal(
-            job_id=job_id,
-            epoch=1,
-            root=tree.root.hex(),
-            total=str(tree.total),
-            step_record_hash="01" * 32,
-            leaves=[SettlementLeaf(account=a, cumulative=str(v)) for a, v in amounts.items()],
-        )
-        until(lambda: coordinator.post_settlement(proposal))
+    total = sum(amounts.values())
+    roster["vera"].post(signed_cheque(network, job_id, 1, amounts, seats))
     chain.warp(3)
     assert up.json("pay", "claim", "wanda", "--job", job_id)["received"] == str(10 * TOKEN)
     assert up.json("pay", "claim", "wanda")["received"] == "0"
 
     case_id = roster["vera"].case_id(job_id, 0, 0, ViolationKind.BAD_COMPUTE, b"\x02" * 32)
-    deadline = roster["vera"].now() + 60
-    report = ViolationReport(case_id, accounts["vera"], 2, b"\x02" * 32, b"\x03" * 32, deadline)
-    signature = vera.sign(digest(network.domain("ViolationCourt"), report))
-    signed = SignedReport(seat=0, evidence_hash=b"\x03" * 32, deadline=deadline, signature=signature)
-    roster["vera"].report(job_id, 0, 0, ViolationKind.BAD_COMPUTE, b"\x02" * 32, [signed])
+    votes = signed_votes(case_id, 10 * TOKEN, b"\x03" * 32, seats)
+    roster["vera"].report(job_id, 0, 0, ViolationKind.BAD_COMPUTE, b"\x02" * 32, 10 * TOKEN, votes)
     chain.warp(5)
     roster["wilma"].execute(case_id)
     assert up.json("stake", "show", "wanda")["banned"]
+    up("key", "revoke", "wilma")
     left = up.json("slot", "exit", "wilma", job_id)
     assert left["releasable_at"] > left["exit_at"]
     closed = up.json("job", "close", "sue", job_id)
-    assert (closed["state"], closed["promised"]) == ("closing", str(tree.total))
+    assert (closed["state"], closed["promised"]) == ("closing", str(total))
     assert "when its evidence tail is over" in up("job", "close", "sue", job_id, code=2).output
     chain.warp(10)
     assert up.json("job", "settle", "sue", job_id)["state"] == "settled"
 
     assert "slot 1" in str(up.json("stake", "unbond", "wilma", "--all")["released"])
     released = up.json("stake", "unbond", "vera", "--all")["released"]
-    assert len(released) == 2, released  # the bond and the seat
+    assert released == [f"seat 0 of job {job_id}"]
     up("stake", "unbond", "wanda", "--all")
     chain.warp(20)
     wallets = {}
@@ -619,25 +618,11 @@ def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> 
     money = {key: int(value) for key, value in ledger["money"].items() if key != "settled"}
     assert ledger["problems"] == []
     assert money["budget"] == money["paid"] + money["refunded"] + money["fee"]
-    assert money["paid"] == money["claimed"] == tree.total
+    assert money["paid"] == money["claimed"] == total
     assert wallets["wanda"] == (150 + 10 - 50) * TOKEN
     assert wallets["wilma"] == 150 * TOKEN
-    assert wallets["vera"] == 700 * TOKEN + 2 * TOKEN + 1 + 15 * TOKEN  # its pay, and 30 % of the slash of 50
-    assert wallets["sue"] == 600 * TOKEN - tree.total - money["fee"] + 10 * TOKEN  # what the offender had been paid
-
-
-def until(action: Callable[[], object], seconds: float = 60.0) -> None:
-    """Repeat what the coordinator refuses until it has indexed the chain."""
-    end = time.monotonic() + seconds
-    while True:
-        try:
-            action()
-        except Refused:
-            if time.monotonic() > end:
-                raise
-            time.sleep(0.1)
-        else:
-            return
+    assert wallets["vera"] == 1000 * TOKEN + 2 * TOKEN + 1 + 15 * TOKEN  # its pay, and 30 % of the slash of 50
+    assert wallets["sue"] == 600 * TOKEN - total - money["fee"] + 10 * TOKEN  # what the offender had been paid
 
 
 @pytest.mark.chain

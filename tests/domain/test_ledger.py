@@ -7,6 +7,8 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sentinel_market.chain.reverts import CASE_STATES
+from sentinel_market.domain.cheque import pack_leaves
 from sentinel_market.domain.ledger import Ledger
 
 
@@ -18,13 +20,17 @@ def address(number: int) -> str:
     return f"0x{number:040x}"
 
 
-MARKET, COURT, TREASURY = address(1000), address(1001), address(1002)
+COURT, TREASURY = address(1001), address(1002)
 
 
-def slash(account: str, controller: str, parts: list[tuple[str, int]], lock_id: int = 1) -> list[dict[str, Any]]:
-    credits_ = [event("CreditAdded", account=to, source=controller, amount=part) for to, part in parts]
+def posted(active_at: int, amounts: dict[str, int]) -> dict[str, Any]:
+    return event("RecordPosted", jobId=1, activeAt=active_at, leaves=pack_leaves(amounts))
+
+
+def slash(account: str, parts: list[tuple[str, int]], lock_id: int = 1) -> list[dict[str, Any]]:
+    credits_ = [event("CreditAdded", account=to, source=COURT, amount=part) for to, part in parts]
     total = sum(part for _, part in parts)
-    return [*credits_, event("Slashed", lockId=lock_id, account=account, controller=controller, amount=total)]
+    return [event("Slashed", lockId=lock_id, account=account, amount=total), *credits_]
 
 
 def test_slash_credits_and_handed_over_credits_are_told_apart() -> None:
@@ -32,11 +38,11 @@ def test_slash_credits_and_handed_over_credits_are_told_apart() -> None:
     ledger = Ledger().replay(
         [
             event("Deposited", account=a, amount=100),
-            event("LockCreated", lockId=1, account=a, controller=MARKET, amount=80),
-            *slash(a, MARKET, [(COURT, 12), (TREASURY, 28)]),
+            event("LockCreated", lockId=1, account=a, amount=80),
+            *slash(a, [(COURT, 12), (TREASURY, 28)]),
             event("CreditAdded", account=b, source=COURT, amount=12),  # the court hands the reward on
-            *slash(a, COURT, [(b, 4)]),  # a slash by the court itself
-            event("AccountBanned", account=a, controller=MARKET),
+            *slash(a, [(b, 4)]),
+            event("AccountBanned", account=a),
             event("LockReleased", lockId=1, account=a, amount=36),
             event("CreditWithdrawn", account=b, amount=10),
         ]
@@ -53,8 +59,8 @@ def test_a_slash_that_credits_nobody_is_reported() -> None:
     ledger = Ledger().replay(
         [
             event("Deposited", account=address(1), amount=10),
-            event("LockCreated", lockId=1, account=address(1), controller=MARKET, amount=10),
-            event("Slashed", lockId=1, account=address(1), controller=MARKET, amount=5),
+            event("LockCreated", lockId=1, account=address(1), amount=10),
+            event("Slashed", lockId=1, account=address(1), amount=5),
         ]
     )
     assert any("credited to nobody" in problem for problem in ledger.problems())
@@ -65,19 +71,14 @@ def test_the_money_of_a_job() -> None:
     ledger = Ledger().replay(
         [
             event("JobFunded", jobId=1, submitter=address(9), budget=1000),
-            event(
-                "SettlementSubmitted", jobId=1, epoch=1, root=b"", totalCumulative=300, stepRecordHash=b"", activeAt=50
-            ),
-            event(
-                "SettlementSubmitted", jobId=1, epoch=2, root=b"", totalCumulative=500, stepRecordHash=b"", activeAt=60
-            ),
+            posted(60, {a: 400, address(2): 100}),
+            posted(50, {a: 200, address(2): 100}),
             event("PayClaimed", jobId=1, account=a, amount=120, cumulative=120),
             event("PayClaimed", jobId=1, account=a.lower(), amount=30, cumulative=150),
         ]
     )
-    job = ledger.job(1)
-    assert (job.active_epoch(49), job.active_epoch(50), job.active_epoch(99)) == (0, 1, 2)
-    row = ledger.row(1, a, earned=400, active=200, promised=300)
+    assert [ledger.row(1, a, now).claimable for now in (49, 50, 60)] == [0, 50, 250]
+    row = ledger.row(1, a, 55)
     assert (row.earned, row.claimed, row.claimable, row.pending) == (400, 150, 50, 200)
     assert ledger.problems() == []
     ledger.replay(
@@ -95,15 +96,28 @@ def test_what_was_promised_too_much_is_refunded_later() -> None:
 
     history = [
         event("JobFunded", jobId=1, submitter=address(9), budget=1000),
-        event("PromiseChanged", jobId=1, total=500),
+        posted(50, {address(1): 500}),
         event("JobMoneySettled", jobId=1, paid=500, fee=10, refund=490),
         refunded(490),
-        event("PromiseChanged", jobId=1, total=420),
+        event("PayReturned", jobId=1, account=address(1), amount=80),
     ]
     ledger = Ledger().replay([*history, refunded(80)])
     assert ledger.problems() == []
     assert (ledger.job(1).paid, ledger.job(1).refund, ledger.job(1).refunded) == (420, 570, 570)
     assert Ledger().replay([*history, refunded(81)]).problems()
+
+
+def test_an_acquittal_lifts_the_cap_on_pay() -> None:
+    ledger = Ledger().replay(
+        [
+            posted(50, {address(1): 500}),
+            event("CaseOpened", jobId=1, caseId=b"1", kind=2),
+            event("CaseQuorum", jobId=1, caseId=b"1", accused=address(1), keep=200),
+        ]
+    )
+    assert ledger.row(1, address(1), 50).claimable == 200
+    ledger.apply(event("CaseExecuted", jobId=1, caseId=b"1", outcome=CASE_STATES.index("overturned")))
+    assert ledger.row(1, address(1), 50).claimable == 500
 
 
 def test_money_that_does_not_add_up_is_named() -> None:
@@ -112,7 +126,7 @@ def test_money_that_does_not_add_up_is_named() -> None:
         [funded, event("JobMoneySettled", jobId=1, paid=0, fee=10, refund=989)],
         [funded, event("PayClaimed", jobId=1, account=address(1), amount=1, cumulative=1)],
         [event("Withdrawn", account=address(1), id=0, amount=4)],
-        [event("LockCreated", lockId=1, account=address(1), controller=MARKET, amount=1)],
+        [event("LockCreated", lockId=1, account=address(1), amount=1)],
         [funded, event("Refunded", jobId=1, submitter=address(9), amount=1001)],
     ]
     for events in bad:
@@ -164,7 +178,7 @@ def test_any_legal_history_conserves_every_base_unit(history: list[tuple[str, st
             amount = min(asked, free)
             locked[who] += amount
             locks.append([len(events), who, amount])
-            events.append(event("LockCreated", lockId=len(events), account=who, controller=MARKET, amount=amount))
+            events.append(event("LockCreated", lockId=len(events), account=who, amount=amount))
         elif deed == "release":
             locked[who] -= own[2]
             locks = [lock for lock in locks if lock is not own]
@@ -178,7 +192,7 @@ def test_any_legal_history_conserves_every_base_unit(history: list[tuple[str, st
             bonded[who] -= amount
             for to, part in parts:
                 credits_[to] += part
-            events += slash(who, MARKET, parts, own[0])
+            events += slash(who, parts, own[0])
         elif deed == "handover":
             amount = min(asked, credits_[COURT])
             credits_[COURT] -= amount

@@ -11,10 +11,11 @@ import pytest
 from sentinel_market.chain.eip712 import Domain, digest, keccak256, pair_digest
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.signing import HotKey, sign
+from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.merkle import pay_tree
-from sentinel_market.domain.messages import Settlement, StepRecord, ViolationReport
+from sentinel_market.domain.messages import StepRecord, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
-from sentinel_market.errors import SentinelError
+from sentinel_market.errors import Rejected, SentinelError
 from sentinel_market.ports import Court, Escrow, Roster, SignedReport, SlotState
 from tests.chain.test_money_path import terms
 from tests.support.localnet import TOKEN, WINDOWS, LocalNet
@@ -23,7 +24,7 @@ from tests.worker.rig import small_spec
 
 BAD_COMPUTE = ViolationKind.BAD_COMPUTE
 RECORD = b"\x07" * 32
-STATES = {"none", "collecting", "appealable", "upheld", "executed", "expired", "overturned", "inconclusive"}
+STATES = {"none", "appealable", "upheld", "executed", "overturned", "inconclusive"}
 
 
 class World(Protocol):
@@ -105,7 +106,7 @@ def test_a_deployment_names_the_chain_and_every_contract_that_signs(world: World
 
 def test_a_job_is_what_was_posted(world: World) -> None:
     job = world.roster.job(world.job_id)
-    assert (job.job_id, job.stages, job.replicas, job.num_seats, job.quorum) == (world.job_id, 2, 2, 3, 2)
+    assert (job.job_id, job.stages, job.replicas, job.num_seats, job.quorum) == (world.job_id, 2, 2, 3, 3)
     assert job.state == "active"
     assert len(job.spec_digest) == 32
     assert job.budget > 0
@@ -135,26 +136,24 @@ def test_reading_twice_reads_the_same(world: World) -> None:
 # ---- escrow
 
 
-def settle(world: World, epoch: int, amounts: dict[str, int]) -> str:
-    tree, total = pay_tree(world.job_id, amounts, keccak256), sum(amounts.values())
-    value = digest(domain(world, "JobEscrow"), Settlement(world.job_id, epoch, tree.root, total, RECORD))
-    signed = [(seat, world.seat_keys[seat].sign(value)) for seat in (0, 2)]
-    return world.escrow.submit_root(world.job_id, epoch, tree.root, total, RECORD, signed)
+def cheque(world: World, step: int, amount: int) -> Cheque:
+    amounts = {world.roster.slots(world.job_id)[0].account: amount}
+    record = StepRecord(world.job_id, step, 0, pay_tree(world.job_id, amounts, keccak256).root, amount, False, RECORD)
+    value = digest(domain(world, "JobMarket"), record)
+    return Cheque(record, amounts, {seat: key.sign(value) for seat, key in enumerate(world.seat_keys)})
 
 
-def test_roots_follow_each_other_and_their_total_is_promised(world: World) -> None:
-    before = world.escrow.money(world.job_id)
-    assert (before.last_epoch, before.total) == (0, 0)
+def test_records_are_posted_in_any_order_once_each_and_within_the_pace_cap(world: World) -> None:
     world.wait(60)
-    assert world.escrow.money(world.job_id).allowance >= 4 * TOKEN
-    account = world.roster.slots(world.job_id)[0].account
-    for epoch, amount in ((1, TOKEN), (2, 2 * TOKEN)):
-        assert settle(world, epoch, {account: amount}).startswith("0x")
-        money = world.escrow.money(world.job_id)
-        assert (money.last_epoch, money.total) == (epoch, amount)
-        world.wait(WINDOWS["objectionWindow"] + 1)
-    assert world.escrow.claimed(world.job_id, account) == 0
-    assert world.escrow.claimed(world.job_id, "0x" + "99" * 20) == 0
+    before = world.escrow.money(world.job_id)
+    assert (before.steps_posted, before.closes_at, before.closed) == (0, 0, False)
+    for step in (2, 1):
+        assert world.escrow.post(cheque(world, step, step * TOKEN)).startswith("0x")
+        assert world.escrow.money(world.job_id).steps_posted == 3
+    for step, amount, name in ((1, TOKEN, "RecordKnown"), (3, before.allowance + 1, "RateExceeded")):
+        with pytest.raises(Rejected) as caught:
+            world.escrow.post(cheque(world, step, amount))
+        assert caught.value.name == name
 
 
 # ---- court
@@ -164,13 +163,13 @@ def report(world: World, slot: int, commitment: bytes) -> bytes:
     nonce = world.roster.slots(world.job_id)[slot].nonce
     case_id = world.court.case_id(world.job_id, slot, nonce, BAD_COMPUTE, commitment)
     reports = []
-    for seat in (0, 1):
+    for seat in range(3):
         deadline = world.court.now() + 60
         account = world.roster.seats(world.job_id)[seat].account
-        message = ViolationReport(case_id, account, BAD_COMPUTE, commitment, b"\x32" * 32, deadline)
+        message = ViolationReport(case_id, account, TOKEN, b"\x32" * 32, deadline)
         signature = world.seat_keys[seat].sign(digest(domain(world, "ViolationCourt"), message))
         reports.append(SignedReport(seat=seat, evidence_hash=b"\x32" * 32, deadline=deadline, signature=signature))
-    transaction = world.court.report(world.job_id, slot, nonce, BAD_COMPUTE, commitment, reports)
+    transaction = world.court.report(world.job_id, slot, nonce, BAD_COMPUTE, commitment, TOKEN, reports)
     assert transaction.startswith("0x")
     return case_id
 
@@ -199,7 +198,7 @@ def test_time_does_not_run_backwards(world: World) -> None:
 def test_a_reported_case_ends_executed_after_its_window_and_pays_its_reporters(world: World) -> None:
     case_id = report(world, 3, b"\x31" * 32)
     case = world.court.case(case_id)
-    assert (case.case_id, case.slot) == (case_id, 3)
+    assert (case.case_id, case.slot, case.voted) == (case_id, 3, (0, 1, 2))
     assert case.state in STATES - {"none"}
     for _ in range(10):
         if world.court.case(case_id).state == "executed":
@@ -210,18 +209,18 @@ def test_a_reported_case_ends_executed_after_its_window_and_pays_its_reporters(w
         except SentinelError:
             continue
     assert world.court.case(case_id).state == "executed"
-    for seat in (0, 1):
+    for seat in range(3):
         assert world.court.settle_bond(case_id, seat).startswith("0x")
 
 
 def test_a_seat_that_signed_two_records_of_a_step_is_convicted_at_once(world: World) -> None:
     seat, market = 2, domain(world, "JobMarket")
-    records = [StepRecord(world.job_id, 5, 0, bytes([one]) * 32, *([b"\x09" * 32] * 6)) for one in (1, 2)]
+    records = [StepRecord(world.job_id, 5, 0, bytes([one]) * 32, one, one == 2, RECORD) for one in (1, 2)]
     first, second = (sign(world.seat_keys[seat], market, one) for one in records)
     kind, commitment = ViolationKind.VERIFIER_EQUIVOCATION, pair_digest(first.digest, second.digest)
     case_id = world.court.case_id(world.job_id, seat, 0, kind, commitment)
     reporter, deadline = world.roster.seats(world.job_id)[0].account, world.court.now() + 60
-    message = ViolationReport(case_id, reporter, kind, commitment, commitment, deadline)
+    message = ViolationReport(case_id, reporter, 0, commitment, deadline)
     signature = world.seat_keys[0].sign(digest(domain(world, "ViolationCourt"), message))
     report = SignedReport(seat=0, evidence_hash=commitment, deadline=deadline, signature=signature)
     assert world.court.report_seat_equivocation(world.job_id, seat, first, second, report).startswith("0x")

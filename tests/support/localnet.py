@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.eip712 import digest, keccak256
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.local import HOST, Child, LocalChain, free_port, start_node
 from sentinel_market.chain.network import Network
 from sentinel_market.chain.signing import HotKey
-from sentinel_market.ports import SeatInfo
+from sentinel_market.domain.cheque import Cheque
+from sentinel_market.domain.merkle import pay_tree
+from sentinel_market.domain.messages import StepRecord, ViolationReport
+from sentinel_market.ports import SeatInfo, SignedReport
 from verifier.seat_application import Candidate
 
 TOKEN = 10**18
 WINDOWS = {
-    "evidenceTail": 120, "collect": 60, "appeal": 60, "arbitration": 60, "objectionWindow": 40, "unbonding": 600,
+    "evidenceTail": 120, "standstill": 60, "appeal": 60, "arbitration": 60, "objectionWindow": 40, "unbonding": 600,
 }  # fmt: skip
 """Of the contracts that tests meet. The chain's clock goes on while a busy machine stands still: what is refused before
 a time must not be over by then. Who waits moves the clock (``LocalNet.wait``)."""
@@ -51,7 +55,7 @@ class LocalNet:
         return ChainClient.connect(self.network, key=key, journal_dir=journal_dir)
 
     def actor(self, seed: int, tokens: int = 0, stake: int = 0) -> Actor:
-        """Keys of ``seed`` with gas, tokens for the account, ``stake`` deposited and hot key registered."""
+        """Keys of ``seed`` with gas, tokens for the account, ``stake`` deposited, and a hot key that may lock it."""
         cold_key = HotKey((2 * seed + 1).to_bytes(31, "big").rjust(32, b"\x01"))
         hot_key = HotKey((2 * seed + 2).to_bytes(31, "big").rjust(32, b"\x01"))
         self.chain.give(
@@ -63,6 +67,7 @@ class LocalNet:
         if stake:
             actor.cold.vault.deposit(stake)
             actor.cold.vault.register_signer(hot_key)
+            actor.cold.vault.set_limits(stake, stake)
         return actor
 
     def wait(self, window: str) -> None:
@@ -73,6 +78,26 @@ class LocalNet:
         """A seat for each, in this order."""
         for actor in actors:
             take_seat(self.chain, ChainRoster(actor.hot), job_id)
+
+
+def signed_cheque(
+    network: Network, job_id: int, step: int, amounts: Mapping[str, int], seats: Mapping[int, Actor], last: bool = False
+) -> Cheque:
+    """A record that pays ``amounts``, signed by these seats."""
+    tree = pay_tree(job_id, amounts, keccak256)
+    record = StepRecord(job_id, step, 0, tree.root, tree.total, last, b"\x22" * 32)
+    signed = digest(network.domain("JobMarket"), record)
+    return Cheque(record, amounts, {seat: actor.hot_key.sign(signed) for seat, actor in seats.items()})
+
+
+def signed_votes(case_id: bytes, keep: int, evidence: bytes, seats: Mapping[int, Actor]) -> list[SignedReport]:
+    """The votes of these seats in a case."""
+    votes = []
+    for seat, actor in seats.items():
+        message = ViolationReport(case_id, actor.account, keep, evidence, actor.hot.now() + 600)
+        signature = actor.hot_key.sign(digest(actor.hot.network.domain("ViolationCourt"), message))
+        votes.append(SignedReport(seat=seat, evidence_hash=evidence, deadline=message.deadline, signature=signature))
+    return votes
 
 
 def take_seat(chain: LocalChain, roster: ChainRoster, job_id: int) -> SeatInfo:

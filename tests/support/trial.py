@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 import uvicorn
 
-from sentinel_market.chain.eip712 import digest
+from sentinel_market.chain.job_escrow import PostedRecord
 from sentinel_market.chain.job_market import JobTerms
 from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.local import free_port
@@ -21,9 +21,10 @@ from sentinel_market.check import Verdict, VerdictKind
 from sentinel_market.check.policy import check_policy
 from sentinel_market.check.tolerance import Tolerance
 from sentinel_market.coordinator import CoordinatorSettings, create_app
+from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.ids import FORWARD
 from sentinel_market.domain.job_spec import parse_job
-from sentinel_market.domain.messages import AggregateCommitment, FrameCommitment, Signed, ViolationReport
+from sentinel_market.domain.messages import AggregateCommitment, FrameCommitment, Signed
 from sentinel_market.domain.step_record import StageSum, gradient_set_digest
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.evidence import Bundle, write_bundle
@@ -31,17 +32,18 @@ from sentinel_market.evidence.update import UpdateBundle, write_update_bundle
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.stage import Stage
-from sentinel_market.ports import SignedReport, SlotInfo
+from sentinel_market.ports import SlotInfo
 from sentinel_market.wire.http_client import CoordinatorClient
 from sentinel_market.wire.tensors import pair_hash, tensor_hash
-from tests.support.localnet import TOKEN, Actor, LocalNet
+from tests.support.localnet import TOKEN, Actor, LocalNet, signed_cheque, signed_votes
 from tests.support.models import corpus_for, job_file
-from verifier.cases.cosigner import BAD_COMPUTE
 
 SPEC = parse_job(
     job_file(
         parallelism__stages=3,
         parallelism__replicas=1,
+        seats__num=4,
+        seats__quorum=3,
         market__budget="100",
         market__slot_stake="40",
         market__seat_stake="50",
@@ -52,19 +54,21 @@ ACCUSED = 1
 """The slot in the middle."""
 PRIMARY = 1
 """The seat that makes the updates of stage 1."""
+QUORUM = (0, 2, 3)
+"""All seats but the primary."""
 
 
 class Trial:
-    """A job of three stages with a worker each, and three seats."""
+    """A job of three stages with a worker each, and four seats of which three are a quorum."""
 
     def __init__(self, net: LocalNet, seed: int) -> None:
         self.net = net
-        submitter = net.actor(seed, tokens=200 * TOKEN)
+        self.submitter = submitter = net.actor(seed, tokens=200 * TOKEN)
         self.reader = submitter.cold
         _, job_id = submitter.cold.market.post_job(JobTerms.of(SPEC, now=self.reader.now(), params_version=1), "")
         assert job_id is not None
         self.job_id = job_id
-        self.seats = [net.actor(seed + 11 + index, stake=100 * TOKEN) for index in range(3)]
+        self.seats = [net.actor(seed + 11 + index, stake=100 * TOKEN) for index in range(4)]
         self.workers = [net.actor(seed + 1 + index, stake=60 * TOKEN) for index in range(3)]
         net.seat(job_id, *self.seats)
         self.slots: list[SlotInfo] = [
@@ -152,23 +156,45 @@ class Trial:
         self,
         evidence: bytes,
         commitment: bytes,
-        seats: tuple[int, ...] = (0, 1),
-        kind: ViolationKind = BAD_COMPUTE,
+        seats: tuple[int, ...] = QUORUM,
+        kind: ViolationKind = ViolationKind.BAD_COMPUTE,
         slot: int = ACCUSED,
+        keep: int = 0,
     ) -> bytes:
         """Some seats report the worker on a slot, or the primary; returns the case id."""
-        court = ChainRoster(self.seats[0].hot)
-        slot, nonce = (PRIMARY, 0) if kind.of_seat else (slot, self.slots[slot].nonce)
-        case_id = court.case_id(self.job_id, slot, nonce, kind, commitment)
-        reports = []
-        for seat in seats:
-            message = ViolationReport(case_id, self.seats[seat].account, kind, commitment, evidence, court.now() + 600)
-            signature = self.seats[seat].hot_key.sign(digest(self.net.network.domain("ViolationCourt"), message))
-            reports.append(
-                SignedReport(seat=seat, evidence_hash=evidence, deadline=message.deadline, signature=signature)
-            )
-        court.report(self.job_id, slot, nonce, kind, commitment, reports)
+        court, accusation = self.seats[0].hot.court, self._accusation(commitment, kind, slot)
+        case_id = court.case_id(*accusation)
+        court.report(*accusation, keep, signed_votes(case_id, keep, evidence, {one: self.seats[one] for one in seats}))
         return case_id
+
+    def complain(
+        self,
+        evidence: bytes,
+        commitment: bytes,
+        party: Actor,
+        kind: ViolationKind = ViolationKind.BAD_COMPUTE,
+        slot: int = ACCUSED,
+    ) -> bytes:
+        """One party complains of a worker, the primary, or the record whose id is ``commitment``; the case id."""
+        return ChainRoster(party.hot).complain(*self._accusation(commitment, kind, slot), evidence)
+
+    def _accusation(
+        self, commitment: bytes, kind: ViolationKind, slot: int
+    ) -> tuple[int, int, int, ViolationKind, bytes]:
+        slot, nonce = (PRIMARY, 0) if kind.of_seat else (slot, self.slots[slot].nonce)
+        return self.job_id, slot, nonce, kind, commitment
+
+    def cheque(
+        self, step: int, amounts: Mapping[str, int], seats: tuple[int, ...] = QUORUM, last: bool = False
+    ) -> Cheque:
+        """A signed record. The clock is moved until the pace cap admits it."""
+        if self.reader.escrow.allowance(self.job_id) < sum(amounts.values()):
+            self.net.chain.warp(SPEC.market.planned_seconds // 2)
+        signers = {seat: self.seats[seat] for seat in seats}
+        return signed_cheque(self.net.network, self.job_id, step, amounts, signers, last)
+
+    def post(self, cheque: Cheque) -> PostedRecord:
+        return self.reader.escrow.record(self.reader.escrow.post(cheque).event("RecordPosted"))
 
 
 @contextmanager

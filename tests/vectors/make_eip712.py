@@ -27,7 +27,6 @@ DOMAIN_FIELDS = [
 ]
 CONTRACTS = {
     "JobMarket": "0x5FbDB2315678afecb367f032d93F642f64180aa3",
-    "JobEscrow": "0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512",
     "ViolationCourt": "0x9fE46736679d2D9a65F0992F2272dE9f3c7fa6e0",
     "StakeVault": "0xCf7Ed3AccA5a467e9e704C703E8D87F634fB0Fc9",
 }
@@ -37,6 +36,8 @@ def value(kind: str, which: str, rng: random.Random) -> str:
     """One member: smallest, largest or random; numbers as decimal strings (JSON has no uint256)."""
     if kind == "string":
         return {"zero": "", "max": "ü" * 70}.get(which, f"verifier-{rng.randrange(99)}.test:7{rng.randrange(999)}")
+    if kind == "bool":
+        return "true" if which in ("max", "a") else "false"
     if kind.startswith("uint"):
         bits = int(kind[4:])
         return str({"zero": 0, "max": 2**bits - 1}.get(which, rng.randrange(2**bits)))
@@ -47,6 +48,7 @@ def value(kind: str, which: str, rng: random.Random) -> str:
 
 def typed(domain: dict[str, object], cls: type[messages.Typed], message: dict[str, str]) -> dict[str, object]:
     plain = {name: int(message[name]) if kind.startswith("uint") else message[name] for kind, name in cls.MEMBERS}
+    plain |= {name: message[name] == "true" for kind, name in cls.MEMBERS if kind == "bool"}
     return {
         "types": {
             "EIP712Domain": DOMAIN_FIELDS,
