@@ -18,21 +18,24 @@ from urllib.parse import urlsplit
 
 import torch
 
+from sentinel_market.cashing import Cashier, cheque_path
 from sentinel_market.chain.announcements import signed_endpoints
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.duties import attempt, settle_job
+from sentinel_market.chain.duties import attempt, release_seat, settle_job
 from sentinel_market.chain.job_ports import ChainRoster, key_in_use
 from sentinel_market.chain.network import Network, network_in_use
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import check_policy
 from sentinel_market.config import Settings
 from sentinel_market.court.appeals import Appeals
+from sentinel_market.court.record_watch import RecordWatch
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.job_data import fetch_corpus
 from sentinel_market.data.job_start import StartBlobs, fetch_start
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import Endpoint
-from sentinel_market.errors import ConfigError, Fatal, Recoverable, Rejected, UserError
+from sentinel_market.domain.quote import require_budget
+from sentinel_market.errors import ConfigError, Fatal, Recoverable, Rejected, SentinelError, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
 from sentinel_market.models.base import missing_base_bytes, require_base, store_folder
@@ -40,12 +43,11 @@ from sentinel_market.models.device import use_device
 from sentinel_market.models.jobs import require_trainable, seat_bytes
 from sentinel_market.ports import JobInfo, SeatInfo
 from sentinel_market.readiness import require_ready
-from sentinel_market.waiting import until, until_async
+from sentinel_market.waiting import cycle, until_async
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from verifier.cases.own_cases import OWN_CASE, own_cases
 from verifier.context import SeatContext
 from verifier.links.worker_server import listen
-from verifier.pay.root_objections import watch_roots
 from verifier.reporting.event_log import SeatEvents
 from verifier.seat import Outside, Seat
 from verifier.seat_application import Candidate
@@ -62,19 +64,19 @@ INDEX_SECONDS = 120.0
 """A coordinator whose index is behind the chain by more is not waited for."""
 SETTLE_SECONDS = 0.7
 SETTLE_PATIENCE_SECONDS = 120
+_LATER = "`sentinel pay claim` draws the pay; `sentinel job settle` and `sentinel seat release` free the stake"
 
 
 @dataclass(frozen=True, kw_only=True)
 class VerifierOptions:
     """What the command line says. ``listen``: host:port to bind; port 0 takes a free one. ``public``: what workers
-    dial, where it differs. ``job_id`` None: the newest job with a free seat. ``escalate``: take to the arbitrators what
-    no quorum signs. ``appeal`` where others convict this verifier and the evidence does not."""
+    dial, where it differs. ``job_id`` None: the newest job with a free seat. ``appeal`` where others convict
+    this verifier and the evidence does not."""
 
     name: str
     job_id: int | None = None
     listen: str = "127.0.0.1:0"
     public: str | None = None
-    escalate: bool = False
     appeal: bool = True
     device: str = "cpu"
 
@@ -215,10 +217,11 @@ class _Agent:
     def _get_ready(self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec) -> Corpus:
         """Before stake is locked: check this machine, and fetch the job's base and data. Raises ConfigError."""
         require_trainable(spec)
+        require_budget(spec, roster.client.params.get(roster.client.market.job(job_id).params_version).fee_bps)
         if roster.held_seat(job_id) is None:
             memory, size = seat_bytes(spec)
             disk = {self.settings.home: size, store_folder(): size + missing_base_bytes(spec.model)}
-            require_ready(roster.client, coordinator, job_id, memory, disk)
+            require_ready(roster, coordinator, job_id, memory, disk, committees=self.settings.committees, seat=True)
         require_base(spec.model)
         return fetch_corpus(spec, coordinator)
 
@@ -281,7 +284,7 @@ class _Agent:
             escrow=roster,
             blobs=coordinator,
             events=place.events,
-            params=client.params.get(client.market.job(job_id).params_version).quote_params(),
+            cheque_path=cheque_path(self.settings.home, client.label, job_id, mine.account),
         )
         seat = self.make_seat(
             context,
@@ -291,12 +294,12 @@ class _Agent:
             place.home,
             lambda: {slot.slot: slot for slot in roster.slots(job_id)},
         )
-        seat.accusations.escalates = self.options.escalate
         await seat.start(self.server, self.port)
         announced = self.options.public or f"{self.address[0]}:{self.port}"
         message = Endpoint(job_id, mine.account, announced, int(time.time() * 1000))
         await announce(coordinator, message, context.sign(message).signature)
         self.say(f"seat {mine.index} listens on {announced}; primary of stages {list(context.my_stages)}")
+        paid = asyncio.create_task(self._watch_pay(place, outside.cheque_path))
         try:
             # Again under this seat's signature, because the coordinator may forget what others store. Arbitrators
             # need the data, and workers that come late need the first weights.
@@ -313,22 +316,42 @@ class _Agent:
                 lambda covered: covered == job.stages,
             )
             await seat.holders.refresh()
-            watching = asyncio.create_task(watch_roots(client, coordinator, seat.payroll, seat.archive.path, self.say))
             await seat.run()
         except Fatal as error:
             self.accused = seat.audits.awaits_case()
             await seat.stop("stopped", str(error), end_cases=True)
             _write_costs(place.home, seat)
+            await asyncio.to_thread(self._request_close, client, job_id, mine.index)
             raise
         except asyncio.CancelledError:
             await seat.stop("stopped", f"seat {mine.index} was stopped")
             raise
-        await seat.stop("finished", f"job {job_id} is finished")
+        trained = seat.audits.ledger.step >= spec.training.steps
+        await seat.stop("finished", f"job {job_id} is {'finished' if trained else 'closed'}")
         _write_costs(place.home, seat)
-        self.say(f"job {job_id} is trained; waiting for its settlement on chain")
-        await asyncio.to_thread(self._settle, client, job_id, mine.index)
-        watching.cancel()  # not before: somebody may object to the last root
+        self.say(f"job {job_id} is {'trained' if trained else 'closed'}; waiting for its settlement on chain")
+        await self._settle(client, job_id, mine.index, paid)
         return 0
+
+    async def _watch_pay(self, place: _Place, path: Path) -> None:
+        """Draw this seat's pay, and complain of false records, until the job is over and all is drawn."""
+        client, job_id, account = place.client, place.job.job_id, place.seat.account
+        cashier = Cashier(client, job_id, account, path, self.say)
+        records = RecordWatch(client, job_id, place.spec, account, self.say, path)
+        while not await asyncio.to_thread(cycle, [cashier.look]):
+            await asyncio.to_thread(cycle, [records.look])
+            await asyncio.sleep(cashier.pause)
+
+    def _request_close(self, client: ChainClient, job_id: int, seat: int) -> None:
+        """The run cannot go on. Without a close, all stakes stay locked until the job's deadline."""
+        name = self.options.name
+        try:
+            if client.market.job(job_id).state == "active" and not client.market.closes_at(job_id):
+                client.market.request_close(job_id, seat)
+                self.say(f"requested to close job {job_id}")
+        except (SentinelError, OSError) as error:
+            self.say(f"could not request to close job {job_id}: {error}. Later: `sentinel job close {name} {job_id}`")
+        self.say(f"when job {job_id} is closed: {_LATER}")
 
     async def _wait_for(
         self, what: str, job_id: int, roster: ChainRoster, read: Callable[[], _T], enough: Callable[[_T], bool]
@@ -360,16 +383,16 @@ class _Agent:
 
         await until_async(look, POLL_SECONDS)
 
-    def _settle(self, client: ChainClient, job_id: int, seat: int) -> None:
-        """Push the job to Settled and get the seat's lock back, where that takes seconds; else say how."""
+    async def _settle(self, client: ChainClient, job_id: int, seat: int, paid: asyncio.Task[None]) -> None:
+        """Push the job to Settled, get the pay and the seat's lock, where that takes seconds; else say how."""
 
         def settled() -> bool:
-            return settle_job(client, job_id) and attempt(client.seats.release, job_id, seat)
+            return settle_job(client, job_id) and paid.done() and attempt(release_seat, client, job_id, seat)
 
-        if until(settled, SETTLE_SECONDS, seconds=SETTLE_PATIENCE_SECONDS):
+        if await until_async(partial(asyncio.to_thread, settled), SETTLE_SECONDS, seconds=SETTLE_PATIENCE_SECONDS):
             self.say(f"job {job_id} is settled; seat {seat} is released, its stake is free")
         else:
-            self.say("the evidence tail is longer than this program waits: `sentinel job settle`, `seat release` later")
+            self.say(f"the evidence tail is longer than this program waits. After it: {_LATER}")
 
 
 def _stages_covered(roster: ChainRoster, job_id: int, replicas: int) -> int:

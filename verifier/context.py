@@ -126,7 +126,7 @@ class SeatContext:
 
     def ends_epoch(self, step: int) -> bool:
         training = self.spec.training
-        return (step + 1) % training.epoch_steps == 0 or step == training.steps - 1
+        return step == training.steps - 1 or (step < training.steps and (step + 1) % training.epoch_steps == 0)
 
     def stage_of(self, slot: int) -> int:
         return assignment.stage_of(slot, self.num_replicas)

@@ -45,7 +45,7 @@ async def _watch(context: SeatContext, peers: PeerClient, ping: Callable[[], pb.
                 stages = ", ".join(map(str, context.stages_of(seat.index))) or "none"
                 raise Fatal(
                     f"seat {seat.index} ({seat.account}) stopped answering ({error}); it held stages {stages}. "
-                    "The run stops: nothing is lost, finished epochs stay payable, the rest is refunded"
+                    "The run stops: the last signed record is paid, the rest is refunded"
                 ) from error
             pause = AGAIN_SECONDS
         await asyncio.sleep(pause)

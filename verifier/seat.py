@@ -6,26 +6,31 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import grpc.aio
+import torch
+from blake3 import blake3
 
 from sentinel_market.check.frame_screen import warm
 from sentinel_market.data.batches import Batches
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.domain import step_record
-from sentinel_market.domain.cross_audit import LAG, Fault, FaultKind
-from sentinel_market.domain.messages import StepRecord
-from sentinel_market.domain.quote import QuoteParams
-from sentinel_market.errors import Fatal, PeerGone, ProtocolError, SentinelError
+from sentinel_market.domain.cheque import Cheque
+from sentinel_market.domain.cross_audit import LAG, Fault, FaultKind, Said
+from sentinel_market.domain.pay import SEAT_PAY_LAG, Payroll, last_step
+from sentinel_market.domain.quote import most_pay
+from sentinel_market.errors import Fatal, PeerGone, SentinelError
 from sentinel_market.evidence import recompute
 from sentinel_market.machine import disk_trouble
+from sentinel_market.models.evaluate import evaluate
 from sentinel_market.ports import BlobStore, Court, Escrow, Events, SlotInfo, Slots
 from sentinel_market.wire import relay_pb2 as pb
+from sentinel_market.wire.records import make_record, signed_record
 from sentinel_market.wire.signed import to_wire
-from verifier.agreement import record_archive, step_records
+from verifier.agreement import checkpoints, record_archive, step_records
 from verifier.agreement.seat_equivocation import SignedNumbers
 from verifier.agreement.seat_messages import SeatMessages
 from verifier.agreement.signing_protection import SignedMarks
@@ -34,28 +39,26 @@ from verifier.audits.cross_audits import CrossAudits
 from verifier.audits.findings import said_after, said_of
 from verifier.cases.accusations import Accusations
 from verifier.cases.accuser import Accuser
-from verifier.cases.canaries import Canaries
 from verifier.cases.cosigner import Cosigner
 from verifier.cases.prosecution import Prosecution
 from verifier.cases.seat_reports import SeatReports
 from verifier.cases.worker_equivocation import WorkerEquivocations
+from verifier.cheques import Cheques
 from verifier.context import SeatContext
 from verifier.links.peer_client import GONE_SECONDS, PeerClient
 from verifier.links.peer_server import PeerServer
-from verifier.links.receipt_delivery import ReceiptDelivery
 from verifier.links.worker_server import WorkerServer
 from verifier.liveness import first_of, is_peer_gone, watch_others, workers_ready
-from verifier.pay.payroll import Payroll, paid_units
-from verifier.pay.settlement import Finished, JobSettlement
 from verifier.reporting.reporter import Reporter
 from verifier.slot_holders import SlotHolders
 from verifier.slot_upkeep import SlotUpkeep
+from verifier.tasks import Tasks
 from verifier.work import weight_excerpt
 from verifier.work.accepted_work import accepted_done
 from verifier.work.cpu_meter import CpuMeter
 from verifier.work.driver import Driver
 from verifier.work.recompute import Recomputer
-from verifier.work.reducer import Lost, Reducer, Update, check_aggregate
+from verifier.work.reducer import Reducer, Update, check_aggregate
 from verifier.work.stage_gradient import StageGradients
 from verifier.work.weights import WeightsStore
 
@@ -77,7 +80,7 @@ class Outside:
     escrow: Escrow
     blobs: BlobStore
     events: Events
-    params: QuoteParams
+    cheque_path: Path
 
 
 class Seat:
@@ -109,37 +112,30 @@ class Seat:
         self.peer_server = PeerServer(context, self.seat_messages.hear)
         self.weights = WeightsStore(context, self.peers)
         self.recomputer = Recomputer(context, self.weights, self.meter)
-        self.payroll = self.payroll_type(context, outside.params, outside.escrow)
+        self.payroll = self.payroll_type(context.spec, [seat.account for seat in context.seats])
+        self.cheques = Cheques(context, outside.escrow, outside.cheque_path)
         evidence, court, events = home / "evidence", outside.court, outside.events
+        self.prosecution = prosecution = Prosecution(context, self.peers, court, evidence, outside.blobs)
         self.cosigner = self.cosigner_type(
-            context, self.weights, court, self.meter, evidence, self.batches.hashes, self._on_fault
+            context, self.weights, prosecution, self.meter, self.batches.hashes, self.payroll.keep, self._on_fault
         )
-        step_of = self.cosigner.step_of
-        self.accuser = Accuser(
-            context, self.peers, self.weights, court, self.meter, evidence, events, self._on_fault, step_of
-        )
+        self.accuser = Accuser(context, self.peers, self.weights, court, self.meter, evidence, self.cosigner)
         self.reporter = Reporter(context, outside.events)
-        prosecution = Prosecution(context, court, evidence, outside.blobs)
         self.accusations = Accusations(
             context,
             self.peers,
             self.accuser,
-            self.payroll,
             outside.events,
             self.holders.expel,
             self.reporter.series_of,
             prosecution,
         )
         self.equivocations = WorkerEquivocations(context, self.peers, court, self.accusations, outside.events)
-        self.canaries = Canaries(context, self.weights, self.recomputer, self.accuser.probe, self.accusations)
         self.worker_server = WorkerServer(
             context, self.peer_server.hear, self.holders.met, self.holders.slot_of, self.accusations.turned_away
         )
-        self.receipts = ReceiptDelivery(self.worker_server)
         self.slot_upkeep = SlotUpkeep(context, self.peers, self.worker_server, outside.slots, self.holders.refresh)
-        self.settlement = JobSettlement(
-            context, self.peers, self.payroll, self.weights, outside.blobs, outside.events, self.batches, self.meter
-        )
+        self._validations = Tasks()
         self.archive = record_archive.Archive(home / "records.jsonl")
         self._signed = SignedMarks(home / "signed.json")
         self.driver = Driver(
@@ -153,9 +149,8 @@ class Seat:
             self.reporter.verdict,
             self.accusations.barred,
             self.accusations.on_ban,
-            self.canaries.consider,
         )
-        self.seat_reports = SeatReports(context, court, events, evidence, self._on_fault, prosecution.serve)
+        self.seat_reports = SeatReports(context, prosecution, events, self.payroll.keep, self._on_fault)
         self.signed_numbers = SignedNumbers(context, self.seat_reports.equivocated)
         self.audits = CrossAudits(
             context,
@@ -190,7 +185,7 @@ class Seat:
         self.book: dict[int, StepState] = {}
         self.step = 0
         self.phase = "waiting for workers"
-        self.last: Finished | None = None
+        self.last: step_records.FinalRecord | None = None
         self._secrets = (secrets.token_bytes(32), secrets.token_bytes(32))
         self.started: set[str] = set()
 
@@ -206,7 +201,17 @@ class Seat:
         await self.worker_server.start(server, port)
 
     async def run(self) -> None:
-        """Train to the end. Raises Fatal with the reason when it cannot go on; money and finished work are safe."""
+        """Train to the end, or until the job is closed. Raises Fatal with the reason when it cannot go on."""
+        posting = asyncio.create_task(self.cheques.watch())
+        try:
+            await self._run_with_others()
+            self.phase = "settling"
+            await self.accusations.cases_ended()
+            await self.audits.ended()
+        finally:
+            posting.cancel()
+
+    async def _run_with_others(self) -> None:
         watch = asyncio.create_task(watch_others(self.context, self.peers, self.ping))
         work = asyncio.create_task(self._work())
         try:
@@ -237,33 +242,58 @@ class Seat:
 
     async def _work(self) -> None:
         self._signed.require_unsigned(0)
+        spec, steps = self.context.spec, 0
         places = asyncio.create_task(self.slot_upkeep.watch())
         try:
-            await self._wait_for_workers()
+            await _unless(self._wait_for_workers(), lambda: self.cheques.job_closed)
             self.reporter.begin()
-            for step in range(self.context.spec.training.steps):
-                await asyncio.wait_for(self._one_step(step), self._step_limit())
+            while steps < spec.training.steps and await self._step_unless_closed(steps):
+                steps += 1
         finally:
             places.cancel()
-        await asyncio.wait_for(self._last_audits(), self._step_limit())
-        self.phase = "settling"
-        await self.accusations.cases_ended()
-        await self.audits.ended()
-        assert self.last is not None, "a job has at least one step"
-        await self.settlement.close_job(self.last)
+        if self.last is None:
+            return
+        # The others may still be measuring the held-out loss of several epochs.
+        epochs = spec.training.steps // spec.training.epoch_steps + 1
+        async with asyncio.timeout(self._step_limit() + epochs * self.context.pace.validation):
+            if steps == spec.training.steps:
+                await self._last_audits()
+            # These records complete the seats' pay: the job's last one, or as many as the pay lags.
+            for step in range(self.last.step + 1, min(steps + SEAT_PAY_LAG, last_step(spec) + 1)):
+                await self._record_without_work(step, {})
+        late = self.state_of(self.step)
+        self.accusations.begin(late)
+        self.accusations.prosecute(late)
+
+    async def _step_unless_closed(self, step: int) -> bool:
+        """Returns whether the step was done. A step that all seats have begun is done, also when the job closes."""
+        self.step, self.phase = step, "waiting for the pace cap"
+        # Closing freezes the cap. So it must cover this step, and the seats' pay that lags, before work begins.
+        if not await self.cheques.may_promise(most_pay(self.context.spec, step + 1)):
+            return False
+        state = self.state_of(step)
+
+        def skipped() -> bool:  # a seat saw the close in time, and signed this step as one without work
+            return self.cheques.job_closed and bool(state.record_signatures.keys() - state.dones.keys())
+
+        async with asyncio.timeout(self._step_limit()):
+            return await _unless(self._one_step(step), skipped)
 
     async def stop(self, code: str, message: str, *, end_cases: bool = False) -> None:
-        """Say goodbye to every worker and close. ``end_cases``: stay until each worker that was convicted here has been
-        to court. Without it that is left to the other seats."""
-        self.receipts.hand_out()
+        """Say goodbye to every worker, post the newest record, and close. ``end_cases``: stay until each worker that
+        was convicted here has been to court. Without it that is left to the other seats."""
         for session in list(self.worker_server.sessions.values()):
+            if self.last is not None:
+                session.send(pb.ToWorker(record=self.last.signed))
             session.part(code, message)
         await asyncio.sleep(0.2)
+        if self.last is not None:
+            await self.cheques.post_newest()
         if end_cases:
             await self.accusations.cases_ended()
         self.accusations.cancel()
         self.audits.cancel()
-        self.settlement.cancel()
+        self._validations.cancel()
         await self.worker_server.stop()
         await self.peers.close()
 
@@ -297,7 +327,6 @@ class Seat:
         for old in [old for old in self.book if old < step - 2]:
             del self.book[old]
         self.signed_numbers.forget(step)
-        self.receipts.hand_out()
         self.accusations.begin(state)
         await self.driver.begin(state, self._secrets[0])
         async with asyncio.TaskGroup() as group:
@@ -342,19 +371,23 @@ class Seat:
         return [told[seat.account].secret if seat.account in told else b"" for seat in self.context.seats]
 
     async def store(self, blob: bytes, what: str = "") -> None:
-        """Put a blob where all can read it. A coordinator that is started anew ends no run. Raises Fatal."""
+        """Put a blob where all can read it. Raises Fatal."""
         what = what or f"the checkpoint of step {self.step}"
+        await self._with_store(lambda: self.outside.blobs.put(blob), f"{what} cannot be stored")
+
+    async def _with_store(self, call: Callable[[], object], failure: str) -> None:
+        """A coordinator that is started anew ends no run."""
         until = time.monotonic() + STORE_SECONDS
         while True:
             try:
-                await asyncio.to_thread(self.outside.blobs.put, blob)
+                await asyncio.to_thread(call)
                 return
             except PeerGone as error:
                 if time.monotonic() > until:
-                    raise Fatal(f"{what} cannot be stored: {error}") from error
+                    raise Fatal(f"{failure}: {error}") from error
                 log.warning("step %d: %s; trying again", self.step, error)
             except SentinelError as error:
-                raise Fatal(f"{what} is not taken: {error}") from error
+                raise Fatal(f"{failure}: {error}") from error
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _reduce(self, state: StepState, reducer: Reducer) -> Update:
@@ -368,7 +401,7 @@ class Seat:
         return update
 
     async def _finish(self, state: StepState, updates: dict[int, Update]) -> None:
-        """Record, signatures, receipts, new weights out, and what an epoch's end asks for."""
+        """Record, signatures, new weights out, and what an epoch's end asks for."""
         c = self.context
         self.phase = "signing"
         await state.until(lambda: step_records.rounds_known(c, state))
@@ -376,136 +409,134 @@ class Seat:
         for aggregate in state.aggregates.values():
             check_aggregate(c, state, aggregate)
         step_records.check_moments(c, state, self.last.signed if self.last else None)
-        previous = self.last.hash if self.last is not None else step_record.GENESIS
-        epoch = state.step // c.spec.training.epoch_steps + 1 if c.ends_epoch(state.step) else None
-        built = step_records.build(c, state, dones, previous, self.weights.hashes[state.step], epoch)
-        state.quarantines, record = built.quarantines, built.record
+        previous = self.last.digest if self.last is not None else step_record.GENESIS
+        sums = [entry for stage in range(c.num_stages) for entry in state.aggregates[stage].sums]
+        work = [await self.holders.work_of(state.step, entry) for entry in sums]
+        built = step_records.build(c, state, dones, previous, self.weights.hashes[state.step], work)
+        state.quarantines, body = built.quarantines, built.body
         if built.manifest is not None:
             await self.store(built.manifest)
-        barred = {slot for slot, nonce in state.quarantines if c.is_present(slot, nonce)}
-        for holder, quarantine in state.quarantines.items():
-            self.payroll.offences.setdefault(holder, quarantine.offence_step)
-        self.payroll.driven += len(c.my_microbatches())
-        # Not counted here: cross-audits (paid by the public record) and spot checks (paid as part of relaying).
-        paid_elsewhere = self.audits.auditor.recomputes + self.driver.confirmer.spot_checks
-        self.payroll.recomputes = self.recomputer.count + self.cosigner.recomputes - paid_elsewhere
-        self._signed.record(state.step)
-        signed = c.sign(record)
-        mine = pb.RecordSignature(
-            record=to_wire(signed),
-            receipts=self.payroll.close_step(state.step, self._units(state), barred),
-            counts=self.payroll.counts(),
-            secret=self._secrets[0],
-            heard=[*(done.root for done in dones.values()), *(self.last.signed.signed if self.last else ())],
-        )
-        state.record_signatures[c.account] = mine
-        self.receipts.take(mine.receipts)
-        await self.peers.broadcast(pb.SeatMessage(record_signature=mine))
-        await state.until(lambda: len(state.record_signatures) == len(c.seats))
-        alike = []
-        for account, theirs in sorted(state.record_signatures.items()):
-            try:
-                if c.from_seat(account, theirs.record, StepRecord).message != record:
-                    raise ProtocolError("record", f"seat {account} signed another record of step {state.step}")
-                # A record is final with q signatures of seats that pay: one with false receipts does not count.
-                self.payroll.check(account, theirs)
-                alike.append(theirs.record)
-            except ProtocolError as error:
-                log.warning("%s", error)
-        if len(alike) < c.quorum:
-            raise Fatal(f"the seats disagree about step {state.step}: {len(alike)} of {c.quorum} signed alike")
-        said = {account: said_of(done) for account, done in dones.items()}
+            await self._with_store(
+                lambda: checkpoints.read_back(self.outside.blobs, body.checkpoint, body.new_weights),
+                f"the checkpoint of step {state.step} cannot be read back",
+            )
+        final = await self._agree(state, body, dones)
         self.audits.material.keep(state.step, self.driver.leaves, {s: update.kept for s, update in updates.items()})
-        self.audits.close(state.step, said, state.aggregates)
-        for account, theirs in state.record_signatures.items():
-            await self._take_receipts(state, account, theirs)
-        final = pb.SignedRecord(signed=alike, new_weights=built.new_weights, new_states=built.new_states)
-        self.last = Finished(record, signed.digest, final)
-        self.archive.append(record_archive.line(final, dones, state))
+        self.audits.close(state.step, {account: said_of(done) for account, done in dones.items()}, state.aggregates)
         self._adopt(state, updates, final)
         self.reporter.costs(self.worker_server.sessions.values())
         self.reporter.step(state, dones, len(self.accusations.quarantined))
         self.accusations.prosecute(state)
-        if epoch is not None:
-            self.phase = "closing the epoch"
-            await self.settlement.end_epoch(self.last)
+        if built.manifest is not None:
+            await self._end_epoch(state.step, final)
         self._after_audits()
 
-    def _after_audits(self) -> None:
-        """What a finished step's findings mean for pay, and for a seat that was found out too often."""
-        ledger = self.audits.ledger
-        self.reporter.record(ledger)
-        self.settlement.audited(ledger.step - LAG, ledger)
-        self.audits.check_seats()
-
-    async def _last_audits(self) -> None:
-        """After the last step: exchange findings for ``LAG`` more rounds, until the audits of the last steps end."""
-        c, steps = self.context, self.context.spec.training.steps
-        self.phase = "auditing"
-        for step in range(steps, steps + LAG):
-            self.step = step
-            await self.audits.settled()
-            findings = self.audits.findings(step, self._revealed(step - 1))
-            state = self.state_of(step)
-            state.findings[c.account] = findings
-            await self.peers.broadcast(pb.SeatMessage(findings=findings))
-            await state.until(lambda: len(state.findings) == len(c.seats))  # noqa: B023
-            self.audits.close(step, {account: said_after(told) for account, told in state.findings.items()}, {})
-            self._after_audits()
-        await self.accusations.settled()
-        late = self.state_of(steps + LAG)
-        self.accusations.begin(late)
-        for holder, quarantine in late.quarantines.items():
-            self.payroll.offences.setdefault(holder, quarantine.offence_step)
-        self.accusations.prosecute(late)
-        self.settlement.audited(steps - 1, self.audits.ledger)
-
-    async def _take_receipts(self, state: StepState, account: str, theirs: pb.RecordSignature) -> None:
-        """Count each correct receipt, even if others in the message are false: workers are paid by them."""
-        if not self.payroll.knows(theirs):
-            try:
-                await self.holders.refresh()
-            except SentinelError as error:
-                log.warning("step %d: the slots cannot be read again: %s", state.step, error)
-        # Its newest Done, even if the record was made from an older one: work that it repeated since then is paid, too.
-        done = state.latest(account)
-        accepted = len(done.leaf_digests) if done is not None else 0
-        dropped = len(state.excluded) + len(state.quarantines)
-        refused = self.payroll.hear(account, theirs, accepted=accepted, dropped=dropped)
-        self.reporter.receipts(state.step, account, refused)
-
-    def _units(self, state: StepState) -> dict[int, int]:
-        slots = self.context.slots
-        backwards = (
-            (entry.slot, entry.session)
-            for entry in self.driver.accepted
-            if entry.signed.message.nonce == slots[entry.slot].nonce
-        )
-        return paid_units(self.driver.units, backwards, state.lies)
+    async def _agree(self, state: StepState, body: step_record.StepBody, dones: dict[str, pb.Done]) -> pb.SignedRecord:
+        """Compute the pay, sign the record, and wait for the others. Raises Fatal unless a quorum signed the same."""
+        c, ledger = self.context, self.audits.ledger
+        amounts = self.payroll.take(body.work, ledger.audited, ledger.faults)
+        self._signed.record(state.step)
+        signed = c.sign(make_record(c.job_id, state.step, body, amounts, last=state.step == last_step(c.spec)))
+        heard = [*(done.root for done in dones.values()), *(self.last.signed.signed if self.last else ())]
+        mine = pb.RecordSignature(record=to_wire(signed), secret=self._secrets[0], heard=heard)
+        state.record_signatures[c.account] = mine
+        try:
+            await self.peers.broadcast(pb.SeatMessage(record_signature=mine))
+            await state.until(lambda: len(state.record_signatures) == len(c.seats))
+        finally:
+            # Also when the run ends here: a seat that withholds its signature must not withhold the pay.
+            alike = step_records.signed_alike(c, state, signed.message)
+            final = signed_record(map(to_wire, alike.values()), body, amounts)
+            if len(alike) >= c.quorum:
+                self.last = step_records.FinalRecord(state.step, signed.digest, final)
+                self.cheques.keep(Cheque(signed.message, amounts, {i: one.signature for i, one in alike.items()}))
+        if len(alike) < c.quorum:
+            raise Fatal(f"the seats disagree about step {state.step}: {len(alike)} of {c.quorum} signed alike")
+        self.archive.append(record_archive.line(final, dones, state))
+        return final
 
     def _adopt(self, state: StepState, updates: dict[int, Update], signed: pb.SignedRecord) -> None:
         self.weights.advance(state.step + 1, list(signed.new_weights))
         for stage, reducer in self.reducers.items():
             reducer.adopt()
-            payload = updates[stage].payload
-            self.weights.put(state.step + 1, stage, payload)
-            message = pb.ToWorker(weights=pb.Weights(record=signed, payload=payload, step=state.step + 1))
-            for session in self.worker_server.sessions.values():
-                if session.stage == stage:
-                    session.send(message)
+            self.weights.put(state.step + 1, stage, updates[stage].payload)
+        self.holders.send_record(self.worker_server.sessions.values())
         self._secrets = (self._secrets[1], secrets.token_bytes(32))
+
+    async def _end_epoch(self, step: int, final: pb.SignedRecord) -> None:
+        """The submitter finds the result by this record. Every seat publishes it, so no single one can hide it. The
+        seats take turns to measure the held-out loss, beside the next steps."""
+        c, record = self.context, final.SerializeToString(deterministic=True)
+        self.phase = "closing the epoch"
+        await self.store(record)
+        told = {"step": step, "checkpoint": final.checkpoint.hex(), "record": blake3(record).hexdigest()}
+        self.outside.events.step(told)
+
+        def validate(flats: list[torch.Tensor]) -> None:
+            with self.meter.section("validation"):
+                loss = evaluate(c.config, flats, self.batches.validation())
+            self.outside.events.step({**told, "validation_loss": loss})
+
+        if step // c.spec.training.epoch_steps % len(c.seats) == c.me:
+            flats = [await self.weights.flat(step + 1, stage) for stage in range(c.num_stages)]
+            self._validations.start(asyncio.to_thread(validate, flats))
+
+    def _after_audits(self) -> None:
+        """Tell what the records say of the seats. Raises Fatal when one has lost its place."""
+        self.reporter.record(self.audits.ledger)
+        self.audits.check_seats()
+
+    # ---- after the last step
+
+    async def _last_audits(self) -> None:
+        """Exchange findings for ``LAG`` more records, until the audits of the last steps are in."""
+        c, steps = self.context, self.context.spec.training.steps
+        self.phase = "auditing"
+        for step in range(steps, steps + LAG):
+            self.step, state = step, self.state_of(step)
+            self.accusations.begin(state)
+            await self.audits.settled()
+            await self.accusations.settled()
+            findings = state.findings[c.account] = self.audits.findings(step, self._revealed(step - 1))
+            await self.peers.broadcast(pb.SeatMessage(findings=findings))
+            await state.until(lambda: len(state.findings) == len(c.seats))  # noqa: B023
+            said = {account: said_after(told) for account, told in state.findings.items()}
+            await self._record_without_work(step, said)
+            self.audits.close(step, said, {})
+            self._after_audits()
+        await _unless(self._validations.ended(), lambda: self.cheques.job_closed)
+
+    async def _record_without_work(self, step: int, said: Mapping[str, Said]) -> None:
+        assert self.last is not None
+        self.step = step
+        await self._agree(self.state_of(step), step_records.without_work(said, self.last), {})
+        self.holders.send_record(self.worker_server.sessions.values())
 
     # ---- faults
 
     def _on_fault(self, kind: FaultKind, account: str, step: int, subject: bytes, evidence: bytes) -> None:
         self.audits.faults.claim(Fault(kind, account, step, subject), evidence)
 
-    async def _exclude(self, state: StepState, key: SlotSession, lost: Lost) -> None:
+    async def _exclude(self, state: StepState, key: SlotSession, reason: str) -> None:
         slot, session = key
-        if not state.exclude(slot, session, lost.reason, lie=bool(lost.claim)):
+        if not state.exclude(slot, session, reason):
             return
-        log.info("step %d: the sum of slot %d is dropped: %s", state.step, slot, lost.reason)
-        excluded = pb.SlotSession(slot=slot, session=session, reason=lost.reason)
-        message = pb.Exclude(step=state.step, slot=excluded, claim=lost.claim)
+        log.info("step %d: the sum of slot %d is dropped: %s", state.step, slot, reason)
+        excluded = pb.SlotSession(slot=slot, session=session, reason=reason)
+        message = pb.Exclude(step=state.step, slot=excluded)
         await self.peers.broadcast(pb.SeatMessage(exclude=message))
         self.holders.let_begin_anew(state, key)
+
+
+async def _unless(work: Awaitable[None], give_up: Callable[[], bool]) -> bool:
+    """Do ``work``, or cancel it when ``give_up`` says so. Returns whether it was done."""
+    task = asyncio.ensure_future(work)
+    try:
+        while not (await asyncio.wait({task}, timeout=RETRY_SECONDS))[0]:
+            if give_up():
+                return False
+        task.result()
+        return True
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)

@@ -5,11 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from sentinel_market.domain.messages import StageGradient
+from sentinel_market.domain.step_record import WorkDone
+from sentinel_market.errors import ProtocolError
 from sentinel_market.ports import SlotInfo
+from sentinel_market.waiting import until_async
 from sentinel_market.wire import relay_pb2 as pb
+from sentinel_market.wire.signed import from_wire
 from verifier.agreement.step_state import SlotSession, StepState
 from verifier.links.worker_server import WorkerSession
 
@@ -17,6 +22,9 @@ if TYPE_CHECKING:
     from verifier.seat import Seat
 
 log = logging.getLogger("verifier")
+
+NODE_LAG_SECONDS = 30.0
+"""How far this seat's node may be behind that of a seat which knows a new worker already."""
 
 
 class SlotHolders:
@@ -49,14 +57,11 @@ class SlotHolders:
                 if now.nonce != before.nonce:
                     self._part_from(before)
             self._seat.context.slots.update(slots)
-            self._seat.payroll.meet(slots.values())
 
     def _part_from(self, before: SlotInfo) -> None:
-        """Who held the slot has left, was evicted or convicted. What it did in the present step is not paid. It answers
-        for all that it did; the next holder works on."""
+        """Who held the slot has left, was evicted or convicted. It answers for all that it did."""
         if int(before.hot_key, 16):
             self._seat.context.former[before.slot, before.nonce] = before
-        self._seat.driver.units.pop(before.slot, None)
         session = self._seat.worker_server.sessions.get(before.slot)
         if session is not None and session.slot.nonce == before.nonce:
             session.part("over", f"slot {before.slot} is not yours any more: nonce {before.nonce} has ended")
@@ -78,16 +83,43 @@ class SlotHolders:
         session.fresh = lambda step: step >= seat.step - 2
         session.signed_twice = seat.equivocations.found
         seat.driver.choice.met(session)
-        seat.receipts.hand_to(session)
-        if session.stage not in seat.reducers:
+        if session.stage in seat.reducers:
+            self.let_begin_anew(seat.state_of(seat.step), session.id)
+        self.send_record([session])
+
+    def send_record(self, sessions: Iterable[WorkerSession]) -> None:
+        """The newest record; with its weights, to the workers of this seat's stages."""
+        seat, last = self._seat, self._seat.last
+        if last is None:
             return
-        self.let_begin_anew(seat.state_of(seat.step), session.id)
-        if seat.last is None:
-            return
-        payload = seat.weights.payload(seat.last.record.step + 1, session.stage)
-        if payload is not None:
-            weights = pb.Weights(record=seat.last.signed, payload=payload, step=seat.last.record.step + 1)
-            session.send(pb.ToWorker(weights=weights))
+        messages: dict[int, pb.ToWorker] = {}
+        for session in sessions:
+            stage = session.stage
+            if stage not in messages:
+                messages[stage] = pb.ToWorker(record=last.signed)
+                if stage in seat.reducers and (payload := seat.weights.payload(last.step + 1, stage)):
+                    weights = pb.Weights(record=last.signed, payload=payload, step=last.step + 1)
+                    messages[stage] = pb.ToWorker(weights=weights)
+            session.send(messages[stage])
+
+    async def work_of(self, step: int, entry: pb.StageSum) -> WorkDone:
+        """Who is paid for a sum: the holder that signed it, also one that this seat has never met.
+
+        Raises ProtocolError unless the chain knows the signer as a holder of that slot."""
+        c = self._seat.context
+        signed = from_wire(c.domain, entry.signed, StageGradient)
+        m = signed.message
+
+        async def look() -> SlotInfo | None:
+            held = c.holder(m.slot, m.nonce)
+            if held is None or not int(held.hot_key, 16):
+                held = await asyncio.to_thread(self._seat.outside.slots.assignment, c.job_id, m.slot, m.nonce)
+            return held if int(held.hot_key, 16) else None
+
+        held = await until_async(look, 0.5, seconds=NODE_LAG_SECONDS)
+        if held is None or (signed.signer, m.job_id, m.step) != (held.hot_key, c.job_id, step):
+            raise ProtocolError("aggregate", f"no holder of slot {m.slot} signed its sum of step {step}")
+        return WorkDone(held.account, m.slot, tuple(entry.microbatches))
 
     def let_begin_anew(self, state: StepState, key: SlotSession) -> None:
         """Where its sum is dropped, as everybody knows by now: with a new session it may do more of the step."""

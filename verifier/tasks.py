@@ -7,10 +7,10 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-class Tasks(set[asyncio.Task[None]]):
+class Tasks(set[asyncio.Task[object]]):
     """Those that have not ended."""
 
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
+    def start(self, work: Coroutine[Any, Any, object]) -> None:
         """Let it run beside everything else."""
         task = asyncio.ensure_future(work)
         self.add(task)

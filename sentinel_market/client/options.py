@@ -8,16 +8,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.domain.amounts import canonical_real, parse_amount
+from sentinel_market.domain.amounts import TOKEN_DECIMALS, canonical_real, parse_amount
 from sentinel_market.domain.job_checks import MAX_CHECKPOINT_BYTES
 from sentinel_market.domain.job_settings import BPS, DataSection, ModelSection, ParallelismSection
 from sentinel_market.domain.job_spec import JobSpec, parse_job, template
 from sentinel_market.domain.pay_math import ceil_div
 from sentinel_market.domain.quote import QuoteParams, quote, stage_flops
+from sentinel_market.domain.verification_cost import cpu_seconds
 from sentinel_market.errors import ConfigError
 
 FLOPS_FOR_A_UNIT_OF_MONEY: Final = 10**14
 """FLOPs that one token of money (not of text) buys from workers."""
+_VERIFIER_MARGIN_BPS: Final = 5000
+"""For its gas, for the error of the estimate, and because a primary works more than the average seat."""
 _MICROBATCH_TOKENS: Final = 128
 """Text tokens in a microbatch. A larger one needs more memory, and is hardly faster on a CPU."""
 _MICROBATCHES_A_VERIFIER: Final = 3
@@ -68,7 +71,7 @@ def outline(model: str, data: str, options: Options, method: str) -> JobSpec:
     """A job that names model and data. Its training and its money are still those of the template."""
     name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(model).name).strip(".-")[:58]
     return replace(
-        parse_job(template(), decimals=2),
+        parse_job(template(), decimals=TOKEN_DECIMALS),
         name=f"{name or 'model'}-tuned",
         seed=options.seed,
         model=ModelSection(name=model, revision=options.revision, method=method, seq_len=options.seq_len),
@@ -111,12 +114,14 @@ def checkpoint_steps(model: ModelSection, steps: int) -> int:
 
 
 def with_prices(spec: JobSpec) -> JobSpec:
-    """Workers are paid by the FLOP. Verifiers get a fifth of that for relaying, and full pay for a recompute."""
+    """Workers are paid by the FLOP. Verifiers get the same for a CPU second, and a margin."""
     stages = spec.parallelism.stages
     flops = 3 * spec.training.microbatch_size * sum(stage_flops(spec.model, stages))
     # However small the model, a microbatch has to be signed and sent.
     price = ceil_div(max(flops, 10**10) * parse_amount("1"), FLOPS_FOR_A_UNIT_OF_MONEY)
-    market = replace(spec.market, price_per_microbatch=price, relay_price=price // 5, audit_price=price // stages)
+    workers, seats = cpu_seconds(spec)
+    relay = ceil_div(price * seats * (BPS + _VERIFIER_MARGIN_BPS), workers * BPS)
+    market = replace(spec.market, price_per_microbatch=price, relay_price=relay, audit_price=price // stages)
     return replace(spec, market=market)
 
 

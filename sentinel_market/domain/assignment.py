@@ -27,10 +27,6 @@ def primary_of(stage: int, live_seats: Sequence[int]) -> int:
     return live[stage % len(live)]
 
 
-def lead_of(live_seats: Sequence[int]) -> int:
-    return min(live_seats)
-
-
 def draw_seed(job_seed: int, step: int, seat: int) -> int:
     """Seed (64 bits) of the replica draws of one driver in one step."""
     data = b"".join(value.to_bytes(8, "big") for value in (job_seed & (2**64 - 1), step, seat))

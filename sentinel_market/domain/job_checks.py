@@ -89,8 +89,8 @@ def _run_problems(flat: Mapping[str, Any]) -> Iterator[str]:
         num, quorum = pair
         if quorum > num:
             yield f"seats.quorum = {quorum} is more than seats.num = {num}"
-        elif 2 * quorum <= num:
-            yield f"seats.quorum = {quorum} must be more than half of seats.num = {num}"
+        elif 3 * quorum <= 2 * num:
+            yield f"seats.quorum = {quorum} must be more than two thirds of seats.num = {num}"
     streams = math.prod(_ints(flat, "parallelism.stages", "parallelism.replicas", "seats.num") or ())
     if streams > MAX_STREAMS:
         yield f"stages x replicas x seats.num = {streams} is more than {MAX_STREAMS}: lower one of them"

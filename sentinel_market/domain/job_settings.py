@@ -102,7 +102,7 @@ class TrainingSection:
     beta2: str = real("AdamW: decay of the second moment, below 1", "0", "0.9999999", "0.95")
     eps: str = real("AdamW: epsilon", "1e-16", "0.1", "0.00000001")
     weight_decay: str = real("AdamW: decoupled weight decay", "0", "10", "0.1")
-    epoch_steps: int = integer("steps from one checkpoint and settlement root to the next", 1, 1_000_000, example=50)
+    epoch_steps: int = integer("steps from one checkpoint to the next", 1, 1_000_000, example=50)
     validation_sequences: int = integer("held-out sequences the seats measure the loss on", 1, 1_000_000, 64)
 
 
@@ -149,13 +149,12 @@ class MarketSection:
 
     budget: int = amount("escrow of the job; `sentinel job quote` says what is needed", "500")
     price_per_microbatch: int = amount("pay of all stages for one microbatch, forward and backward", "0.1")
-    relay_price: int = amount("pay of a seat for one driven microbatch", "0.01")
-    audit_price: int = amount("pay of a seat for one recompute or cross-audit", "0.01")
+    relay_price: int = amount("pay of a seat for one driven microbatch", "0.025")
+    audit_price: int = amount("pay of a seat for one cross-audit", "0.1")
     slot_stake: int = amount("stake a worker locks for one slot", "100")
     seat_stake: int = amount("stake a verifier locks for its seat", "500")
-    reserve_bps: int = integer("reserve for repeats, in basis points of the plan", 0, BPS, 1000)
     claim_deadline_seconds: int = integer("seconds to fill the seats before the job is cancelled", 1, 2_592_000, 600)
-    planned_seconds: int = integer("seconds the run is meant to take; caps the pay rate", 1, 7_776_000, 3600)
+    planned_seconds: int = integer("planned time; a run is at most about twice as fast", 1, 7_776_000, 3600)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -39,7 +39,7 @@ from sentinel_market.domain.job_settings import (
 )
 from sentinel_market.errors import JobSpecError
 
-SPEC_VERSION: Final = 2
+SPEC_VERSION: Final = 3
 MAX_SPEC_BYTES: Final = 64 * 1024
 """Size limit of a job file and of its canonical form, in bytes."""
 

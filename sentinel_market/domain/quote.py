@@ -1,9 +1,7 @@
 """What a job costs, in integers of base units, every term named.
 
-Units are counted in passes: one accepted forward or backward is 1, a microbatch at a stage is 2. The price of
-a unit is proportional to the FLOPs of its stage. So that no base unit is lost to rounding, prices are kept a
-*stage*, for two passes; they add up to ``price_per_microbatch`` exactly, and ``unit_pay`` rounds once, down,
-over all units of an account at a stage.
+All prices are fixed, so the most that a job can cost is known before it begins. The price of a stage is proportional
+to its FLOPs, and the prices of all stages add up to ``price_per_microbatch`` exactly.
 """
 
 from __future__ import annotations
@@ -15,13 +13,10 @@ from typing import Final
 from sentinel_market.domain.amounts import format_amount
 from sentinel_market.domain.job_settings import BPS, PPM, ModelSection
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.pay_math import ceil_div, dispute_stake, fee_on
+from sentinel_market.domain.pay_math import appeal_bond, bond_of, ceil_div, dispute_stake, fee_on, payable
 from sentinel_market.errors import JobSpecError
 
-HONEST_FLAG_PPM: Final = 5_000
-"""Share of honest frames that the screen is set to flag at most (0.5 %), in parts per million."""
-RECOMPUTE_PPM: Final = 250_000
-"""Share of audits and confirmations that goes straight to a recompute: a random quarter."""
+SPARE_AUDITS: Final = 4
 SHIELD_FACTOR: Final = 4
 """A frame shielded by colluding replicas is convicted at a quarter of the audit share."""
 
@@ -37,14 +32,11 @@ class QuoteParams:
     appeal_share_bps: int = 0
     kappa_bps: int = BPS
     evidence_tail: int = 0
-    objection_window: int = 0
     min_slot_stake: int = 0
     min_seat_stake: int = 0
     arbitration_fee: int = 0
-    gas_settlement: int = 0
-    gas_report: int = 0
-    gas_execute: int = 0
-    gas_settle_bond: int = 0
+    gamma_bps: int = 0
+    min_bond: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,12 +85,6 @@ def stage_flops(model: ModelSection, stages: int) -> tuple[int, ...]:
     return tuple(count * layer + (head if stage == stages - 1 else 0) for stage, count in enumerate(counts))
 
 
-def ends_flops(flops: Sequence[int]) -> int:
-    """FLOPs of a spot check at each end, added: one sequence's forward at the first stage, its forward and backward at
-    the last. ``flops`` from ``stage_flops``."""
-    return flops[0] + 3 * flops[-1]
-
-
 def split_exactly(total: int, weights: Sequence[int]) -> tuple[int, ...]:
     """Divide ``total`` in proportion to ``weights``; the parts add up to it.
 
@@ -112,13 +98,53 @@ def split_exactly(total: int, weights: Sequence[int]) -> tuple[int, ...]:
 
 
 def stage_prices(spec: JobSpec) -> tuple[int, ...]:
-    """Base units for two passes at each stage; their sum is ``price_per_microbatch``."""
+    """Base units for one microbatch at each stage; their sum is ``price_per_microbatch``."""
     return split_exactly(spec.market.price_per_microbatch, stage_flops(spec.model, spec.parallelism.stages))
 
 
-def unit_pay(stage_price: int, units: int) -> int:
-    """Pay of ``units`` passes at a stage of ``stage_price`` base units for two passes, rounded down."""
-    return units * stage_price // 2
+def expected_audits_ppm(spec: JobSpec, steps: int) -> int:
+    """Cross-audits of all seats in the first ``steps`` steps, in millionths: the audit share of the updates, and a
+    quarter of that share of the frames."""
+    if spec.seats.num < 2:
+        return 0
+    stages = spec.parallelism.stages
+    return over_steps(spec, spec.audit_ppm, steps) * (4 * stages + 2 * stages * spec.training.microbatches) // 4
+
+
+def most_audits(spec: JobSpec, steps: int) -> int:
+    """The most cross-audits that one seat is paid for in the first ``steps`` steps: twice what is expected, and a few.
+
+    The draw is random, and a driver can add frames to it. Without a limit no budget would be sure to last."""
+    expected = expected_audits_ppm(spec, steps)
+    return expected and ceil_div(2 * expected, PPM * spec.seats.num) + SPARE_AUDITS
+
+
+def most_pay(spec: JobSpec, steps: int) -> int:
+    """The most that workers and seats together can earn for the first ``steps`` steps."""
+    market = spec.market
+    fixed = steps * spec.training.microbatches * (market.price_per_microbatch + market.relay_price)
+    return fixed + spec.seats.num * most_audits(spec, steps) * market.audit_price
+
+
+def expected_pay(spec: JobSpec) -> tuple[int, int]:
+    """What all workers, and what all seats, earn in a whole run without faults."""
+    market, steps = spec.market, spec.training.steps
+    microbatches = steps * spec.training.microbatches
+    audits = expected_audits_ppm(spec, steps) * market.audit_price // PPM
+    return microbatches * market.price_per_microbatch, microbatches * market.relay_price + audits
+
+
+def train_flops(spec: JobSpec) -> int:
+    """FLOPs of all workers over the run."""
+    sequences = spec.training.steps * spec.training.microbatches * spec.training.microbatch_size
+    return 3 * sequences * sum(stage_flops(spec.model, spec.parallelism.stages))
+
+
+def over_steps(spec: JobSpec, share: Callable[[int], int], steps: int) -> int:
+    """The sum of a share over the first steps. It has one value in warm-up and one after it."""
+    steps = min(steps, spec.training.steps)
+    warm = min(spec.verification.warmup_steps, steps)
+    return warm * share(0) + (steps - warm) * share(steps - 1)
 
 
 # ----------------------------------------------------------------------------------------------------------
@@ -133,20 +159,13 @@ class Quote:
     lines: tuple[Term, ...]
     """The terms that add up to ``minimum``."""
     minimum: int
+    """The most that the job can cost."""
+    expected: int
     budget: int
-    expected_recomputes: int
-    mean_audit_ppm: int
-    """Mean audit share over all steps, parts per million, rounded up."""
     checks: tuple[StakeCheck, ...]
+    seat_lock: int
+    """What a verifier locks: the seat's stake, and a reserve for the bonds of its votes and of an appeal."""
     train_flops: int
-    """FLOPs of all workers over the run."""
-    seat_flops: int
-    """Expected FLOPs of recomputes a seat over the run: what its CPU must be able to add."""
-    relay_bytes: int
-    """Bytes a seat is expected to receive and send over the run, without protocol overhead."""
-    roots_needed: int
-    """Least number of settlement roots that can pay the plan out: a root may raise the total by at most twice
-    the planned rate times the objection window (0 when the window is not known)."""
 
     @property
     def surplus(self) -> int:
@@ -165,92 +184,42 @@ class Quote:
 
 def quote(spec: JobSpec, params: QuoteParams) -> Quote:
     """Price a job under the market parameters of its chain."""
-    market, training, seats = spec.market, spec.training, spec.seats
-    num_microbatches = training.steps * training.microbatches
-    plan = num_microbatches * (market.price_per_microbatch + market.relay_price)
-    audit_sum = _over_all_steps(spec, spec.audit_ppm)
-    mean_audit_ppm = ceil_div(audit_sum, training.steps)
-    audits = ceil_div(plan * audit_sum, training.steps * PPM)
-    reserve = ceil_div(plan * market.reserve_bps, BPS)
-    recomputes = expected_recomputes(spec)
-    epochs = ceil_div(training.steps, training.epoch_steps)
-    case_gas = seats.quorum * (params.gas_report + params.gas_settle_bond) + params.gas_execute
-    gas = epochs * params.gas_settlement + spec.parallelism.num_slots * case_gas
-    subtotal = plan + audits + reserve + recomputes * market.audit_price + gas
-    fee = fee_on(subtotal, params.fee_bps)
-    lines = (
-        Term(
-            "plan",
-            plan,
-            f"{training.steps} steps x {training.microbatches} microbatches x (price_per_microbatch "
-            f"{format_amount(market.price_per_microbatch)} + relay_price {format_amount(market.relay_price)})",
-        ),
-        Term("audits", audits, f"plan x mean audit share of {mean_audit_ppm} parts per million"),
-        Term("reserve", reserve, f"plan x reserve_bps {market.reserve_bps} / {BPS}"),
-        Term(
-            "recomputes",
-            recomputes * market.audit_price,
-            f"{recomputes} expected x audit_price {format_amount(market.audit_price)}",
-        ),
-        Term(
-            "gas repaid",
-            gas,
-            f"{epochs} settlement roots and at most one case for each of {spec.parallelism.num_slots} slots",
-        ),
-        Term("fee", fee, f"{params.fee_bps} / {BPS} of all above"),
-    )
-    flops = stage_flops(spec.model, spec.parallelism.stages)
-    passes = [3 * one * training.microbatch_size for one in flops]
-    recompute_flops = recomputes * sum(passes) // (2 * len(passes))
-    recompute_flops += training.microbatches * _over_all_steps(spec, spec.spot_check_ppm) * ends_flops(flops) // PPM
+    market, steps, microbatches = spec.market, spec.training.steps, spec.training.microbatches
+    most, expected, audits = most_pay(spec, steps), sum(expected_pay(spec)), most_audits(spec, steps)
+
+    def line(name: str, count: int, what: str, price: str) -> Term:
+        each: int = getattr(market, price)
+        return Term(name, count * each, f"{what} x {price} {format_amount(each)}")
+
+    plan = f"{steps} steps x {microbatches} microbatches"
     return Quote(
         stage_prices=stage_prices(spec),
-        lines=lines,
-        minimum=subtotal + fee,
+        lines=(
+            line("workers", steps * microbatches, plan, "price_per_microbatch"),
+            line("verifiers", steps * microbatches, plan, "relay_price"),
+            line("cross-audits", spec.seats.num * audits, f"{spec.seats.num} seats x at most {audits}", "audit_price"),
+            Term("fee", fee_on(most, params.fee_bps), f"{params.fee_bps} / {BPS} of all above"),
+        ),
+        minimum=most + fee_on(most, params.fee_bps),
+        expected=expected + fee_on(expected, params.fee_bps),
         budget=market.budget,
-        expected_recomputes=recomputes,
-        mean_audit_ppm=mean_audit_ppm,
         checks=_checks(spec, params),
-        train_flops=num_microbatches * sum(passes),
-        seat_flops=recompute_flops // seats.num,
-        relay_bytes=_relay_bytes(spec) // seats.num,
-        roots_needed=_roots_needed(market.budget, market.planned_seconds, subtotal, params.objection_window),
+        seat_lock=_seat_lock(spec, params),
+        train_flops=train_flops(spec),
     )
 
 
-def _over_all_steps(spec: JobSpec, share: Callable[[int], int]) -> int:
-    """The sum of a share of the step, which has one value in warm-up and one after it."""
-    steps = spec.training.steps
-    warm = min(spec.verification.warmup_steps, steps)
-    return warm * share(0) + (steps - warm) * share(steps - 1)
-
-
-def expected_recomputes(spec: JobSpec) -> int:
-    """Recomputes by seats over the whole run, rounded up: a quarter of audits and of honest flags.
-
-    With fewer than three replicas no third one can clear a frame, so each of them is recomputed.
-    """
-    if spec.verification.policy == "none":
-        return 0
-    share = RECOMPUTE_PPM if spec.parallelism.replicas >= 3 else PPM
-    frames = 2 * spec.parallelism.stages * spec.training.microbatches
-    looked = _over_all_steps(spec, spec.audit_ppm) + HONEST_FLAG_PPM * spec.training.steps
-    return ceil_div(looked * frames * share, PPM * PPM)
-
-
-def _relay_bytes(spec: JobSpec) -> int:
-    """Bytes of tensors over the whole run: each boundary in and out of a relay, both directions, float32."""
-    training, model = spec.training, spec.model
-    tensor = 4 * training.microbatch_size * model.seq_len * model.dim
-    passes = 2 * 2 * (spec.parallelism.stages - 1)
-    return training.steps * training.microbatches * passes * tensor
-
-
-def _roots_needed(budget: int, planned_seconds: int, amount: int, window: int) -> int:
-    return ceil_div(amount * planned_seconds, 2 * budget * window) if window else 0
+def _seat_lock(spec: JobSpec, params: QuoteParams) -> int:
+    """As ``SeatRegistry.seatLock``."""
+    of_slot = spec.market.slot_stake * params.slash_bad_compute_bps // BPS
+    of_seat = spec.market.seat_stake * params.slash_bad_aggregate_bps // BPS
+    asks = [of_slot] * spec.parallelism.num_slots + [of_seat]
+    votes = sum(bond_of(ask, params.gamma_bps, spec.seats.quorum, params.min_bond) for ask in asks)
+    return spec.market.seat_stake + votes + appeal_bond(of_seat, params.appeal_share_bps, params.arbitration_fee)
 
 
 def _checks(spec: JobSpec, params: QuoteParams) -> tuple[StakeCheck, ...]:
+    """The bounds of ``TermsLib``, and that cheating is a loss."""
     market = spec.market
     prices = stage_prices(spec)
     checks = [
@@ -266,18 +235,21 @@ def _checks(spec: JobSpec, params: QuoteParams) -> tuple[StakeCheck, ...]:
                 severity_bps, params.appeal_share_bps, params.submitter_share_bps, params.arbitration_fee
             )
             checks.append(StakeCheck(name, needed, had, "carries slash and appeal bond; the slash pays the arbitrator"))
-    num_microbatches = spec.training.steps * spec.training.microbatches
-    window = min(2 * params.evidence_tail, market.planned_seconds)
-    payable_in_tail = ceil_div(num_microbatches * max(prices) * window, market.planned_seconds)
-    checks.append(
+    reach = min(market.budget, 2 * market.budget * params.evidence_tail // market.planned_seconds)
+    checks += [
         StakeCheck(
             "slot stake, pay within the evidence tail",
-            ceil_div(payable_in_tail * params.kappa_bps, BPS),
+            ceil_div(reach * params.kappa_bps, BPS * spec.parallelism.num_slots),
             market.slot_stake,
-            f"kappa {params.kappa_bps} / {BPS} x the pay of the dearest stage in {params.evidence_tail} s "
-            "at twice the planned rate",
-        )
-    )
+            f"kappa {params.kappa_bps} / {BPS} x a slot's share of the pace cap in {params.evidence_tail} s",
+        ),
+        StakeCheck(
+            "seat stake, a quorum covers the budget",
+            ceil_div(market.budget, spec.seats.quorum),
+            market.seat_stake,
+            "budget / seats.quorum",
+        ),
+    ]
     slash = market.slot_stake * params.slash_bad_compute_bps // BPS
     if spec.verification.audits:
         share = spec.audit_ppm(spec.training.steps - 1)
@@ -294,6 +266,15 @@ def _checks(spec: JobSpec, params: QuoteParams) -> tuple[StakeCheck, ...]:
             )
         )
     return tuple(checks)
+
+
+def require_budget(spec: JobSpec, fee_bps: int) -> None:
+    """JobSpecError for a posted job that cannot pay all its steps: the chain does not know its prices."""
+    most, had = most_pay(spec, spec.training.steps), payable(spec.market.budget, fee_bps)
+    if most > had:
+        raise JobSpecError(
+            [f"the job can cost {format_amount(most)}, and its budget pays {format_amount(had)}; choose another job"]
+        )
 
 
 def check_budget(spec: JobSpec, params: QuoteParams) -> Quote:

@@ -17,6 +17,8 @@ class FrameShapes:
     dim: int
     largest_stage: int
     packed: bool = False
+    record_bytes: int = 0
+    """Room for the work and the pay that a step record lists."""
 
     @property
     def tokens(self) -> tuple[int, int]:
@@ -36,4 +38,4 @@ class FrameShapes:
         """No honest message between a worker and a seat is larger."""
         activation = 4 * self.batch * self.length * self.dim
         tokens = 8 * self.batch * self.length
-        return 2 * activation + 2 * tokens + 4 * self.largest_stage + 8 * HEADER_BYTES + SLACK_BYTES
+        return 2 * activation + 2 * tokens + 4 * self.largest_stage + 8 * HEADER_BYTES + SLACK_BYTES + self.record_bytes

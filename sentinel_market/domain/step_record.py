@@ -45,6 +45,7 @@ class AcceptedSet:
     """What one driver accepted of one replica in a step: ordered backward commitments and their microbatches."""
 
     slot: int
+    nonce: int
     session: int
     commitments: tuple[bytes, ...]
     microbatches: tuple[int, ...]
@@ -55,7 +56,7 @@ def sets_digest(sets: Iterable[AcceptedSet]) -> bytes:
     return digest_rows(
         "sets",
         [
-            (s.slot, s.session, b"".join(s.commitments), b"".join(m.to_bytes(4, "big") for m in s.microbatches))
+            (s.slot, s.nonce, s.session, b"".join(s.commitments), *s.microbatches)
             for s in sorted(sets, key=lambda s: (s.slot, s.session))
         ],
     )
@@ -83,21 +84,34 @@ def gradient_set_digest(sums: Iterable[StageSum]) -> bytes:
     return digest_rows("sums", [(s.slot, s.session, s.count, s.accepted_set, s.gradient_hash) for s in sums])
 
 
-def multisets_digest(stages: Iterable[Iterable[StageSum]]) -> bytes:
-    """``StepRecord.multisets``: for each stage and replica the microbatches in its sum, with multiplicity."""
-    return digest_rows(
-        "multisets",
-        [
-            (stage, s.slot, b"".join(m.to_bytes(4, "big") for m in s.microbatches))
-            for stage, sums in enumerate(stages)
-            for s in sums
-        ],
-    )
+@dataclass(frozen=True, slots=True)
+class WorkDone:
+    """The microbatches in one sum of a step, with repeats, and the account that held the slot."""
+
+    account: str
+    slot: int
+    microbatches: tuple[int, ...]
 
 
-def aggregates_digest(new_weights: Sequence[bytes], new_states: Sequence[bytes]) -> bytes:
-    """``StepRecord.aggregates``: what a worker checks new weights against."""
-    return digest_rows("aggregates", list(zip(new_weights, new_states, strict=True)))
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StepBody:
+    """What a record says beside pay. ``previous``: the digest of the record before. ``new_weights``, ``new_states``:
+    a hash for each stage. ``checkpoint``: the hash of its manifest, at the end of an epoch."""
+
+    previous: bytes = GENESIS
+    live_seats: bytes = NONE
+    driver_roots: bytes = NONE
+    work: tuple[WorkDone, ...] = ()
+    new_weights: tuple[bytes, ...] = ()
+    new_states: tuple[bytes, ...] = ()
+    quarantines: bytes = NONE
+    checkpoint: bytes = NONE
+
+    def digest(self) -> bytes:
+        """``StepRecord.rest``."""
+        head = (self.previous, self.live_seats, self.driver_roots, self.quarantines, self.checkpoint)
+        work = [(one.account, one.slot, *one.microbatches) for one in self.work]
+        return digest_rows("body", [head, self.new_weights, self.new_states, *work])
 
 
 def live_seats_digest(accounts: Iterable[str]) -> bytes:
@@ -111,5 +125,5 @@ def driver_roots_digest(roots: Iterable[tuple[str, bytes, int, bytes, bytes]]) -
 
 
 def quarantines_digest(rows: Iterable[tuple[int, int, int, bytes, bytes]]) -> bytes:
-    """Rows (slot, nonce, step of the offence, commitment hash, evidence hash), sorted."""
+    """Rows (slot, nonce, keep, commitment hash, evidence hash), sorted."""
     return digest_rows("quarantines", sorted(rows))

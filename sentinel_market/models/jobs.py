@@ -73,7 +73,8 @@ def frame_shapes(spec: JobSpec) -> FrameShapes:
     config = spec.model
     stages = spec.parallelism.stages
     largest = max(flat_size(config, stage, stages) for stage in range(stages))
-    return FrameShapes(spec.training.microbatch_size, config.seq_len, config.dim, largest, spec.data.packed)
+    record = 256 * spec.parallelism.num_slots + 8 * stages * spec.training.microbatches
+    return FrameShapes(spec.training.microbatch_size, config.seq_len, config.dim, largest, spec.data.packed, record)
 
 
 def mapped_bytes(spec: JobSpec, stage: int = 0, stages: int = 1) -> int:

@@ -129,22 +129,22 @@ class Bye(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("challenge", "welcome", "task", "sum", "weights", "receipt", "goodbye")
+    __slots__ = ("challenge", "welcome", "task", "sum", "weights", "record", "goodbye")
     CHALLENGE_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
     SUM_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
-    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     challenge: Challenge
     welcome: Welcome
     task: Task
     sum: SumRequest
     weights: Weights
-    receipt: bytes
+    record: SignedRecord
     goodbye: Goodbye
-    def __init__(self, challenge: _Optional[_Union[Challenge, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., task: _Optional[_Union[Task, _Mapping]] = ..., sum: _Optional[_Union[SumRequest, _Mapping]] = ..., weights: _Optional[_Union[Weights, _Mapping]] = ..., receipt: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ...) -> None: ...
+    def __init__(self, challenge: _Optional[_Union[Challenge, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., task: _Optional[_Union[Task, _Mapping]] = ..., sum: _Optional[_Union[SumRequest, _Mapping]] = ..., weights: _Optional[_Union[Weights, _Mapping]] = ..., record: _Optional[_Union[SignedRecord, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ...) -> None: ...
 
 class Challenge(_message.Message):
     __slots__ = ("verifier_nonce", "signature")
@@ -219,24 +219,19 @@ class Goodbye(_message.Message):
     def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., retry: _Optional[bool] = ..., dropped: _Optional[int] = ...) -> None: ...
 
 class SeatMessage(_message.Message):
-    __slots__ = ("ping", "done", "exclude", "aggregate", "record_signature", "accuse", "report_signature", "quarantine", "weights_query", "weights_answer", "settlement", "settlement_signature", "error", "start", "counts_query", "counts", "closed", "held_query", "held_answer", "audit_query", "audit_answer", "update_query", "update_answer", "fault_claim", "findings", "committed", "reveal_query", "reveal", "report_query", "canary_reveal", "eviction_query", "eviction_signature", "equivocation")
+    __slots__ = ("ping", "done", "exclude", "aggregate", "record_signature", "accuse", "cosignature", "quarantine", "weights_query", "weights_answer", "error", "start", "held_query", "held_answer", "audit_query", "audit_answer", "update_query", "update_answer", "fault_claim", "findings", "vote_query", "vote", "eviction_query", "eviction_signature", "equivocation")
     PING_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     EXCLUDE_FIELD_NUMBER: _ClassVar[int]
     AGGREGATE_FIELD_NUMBER: _ClassVar[int]
     RECORD_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     ACCUSE_FIELD_NUMBER: _ClassVar[int]
-    REPORT_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    COSIGNATURE_FIELD_NUMBER: _ClassVar[int]
     QUARANTINE_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_QUERY_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_ANSWER_FIELD_NUMBER: _ClassVar[int]
-    SETTLEMENT_FIELD_NUMBER: _ClassVar[int]
-    SETTLEMENT_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
-    COUNTS_QUERY_FIELD_NUMBER: _ClassVar[int]
-    COUNTS_FIELD_NUMBER: _ClassVar[int]
-    CLOSED_FIELD_NUMBER: _ClassVar[int]
     HELD_QUERY_FIELD_NUMBER: _ClassVar[int]
     HELD_ANSWER_FIELD_NUMBER: _ClassVar[int]
     AUDIT_QUERY_FIELD_NUMBER: _ClassVar[int]
@@ -245,11 +240,8 @@ class SeatMessage(_message.Message):
     UPDATE_ANSWER_FIELD_NUMBER: _ClassVar[int]
     FAULT_CLAIM_FIELD_NUMBER: _ClassVar[int]
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
-    COMMITTED_FIELD_NUMBER: _ClassVar[int]
-    REVEAL_QUERY_FIELD_NUMBER: _ClassVar[int]
-    REVEAL_FIELD_NUMBER: _ClassVar[int]
-    REPORT_QUERY_FIELD_NUMBER: _ClassVar[int]
-    CANARY_REVEAL_FIELD_NUMBER: _ClassVar[int]
+    VOTE_QUERY_FIELD_NUMBER: _ClassVar[int]
+    VOTE_FIELD_NUMBER: _ClassVar[int]
     EVICTION_QUERY_FIELD_NUMBER: _ClassVar[int]
     EVICTION_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     EQUIVOCATION_FIELD_NUMBER: _ClassVar[int]
@@ -259,17 +251,12 @@ class SeatMessage(_message.Message):
     aggregate: Aggregate
     record_signature: RecordSignature
     accuse: Accuse
-    report_signature: ReportSignature
+    cosignature: Cosignature
     quarantine: Quarantine
     weights_query: WeightsQuery
     weights_answer: WeightsAnswer
-    settlement: SettlementProposal
-    settlement_signature: SettlementSignature
     error: Error
     start: Start
-    counts_query: CountsQuery
-    counts: SeatCounts
-    closed: Closed
     held_query: HeldQuery
     held_answer: HeldAnswer
     audit_query: AuditQuery
@@ -278,15 +265,12 @@ class SeatMessage(_message.Message):
     update_answer: UpdateAnswer
     fault_claim: FaultClaim
     findings: Findings
-    committed: Committed
-    reveal_query: RevealQuery
-    reveal: Reveal
-    report_query: ReportQuery
-    canary_reveal: CanaryReveal
+    vote_query: VoteQuery
+    vote: Vote
     eviction_query: EvictionQuery
     eviction_signature: EvictionSignature
     equivocation: Equivocation
-    def __init__(self, ping: _Optional[_Union[Ping, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., exclude: _Optional[_Union[Exclude, _Mapping]] = ..., aggregate: _Optional[_Union[Aggregate, _Mapping]] = ..., record_signature: _Optional[_Union[RecordSignature, _Mapping]] = ..., accuse: _Optional[_Union[Accuse, _Mapping]] = ..., report_signature: _Optional[_Union[ReportSignature, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., weights_query: _Optional[_Union[WeightsQuery, _Mapping]] = ..., weights_answer: _Optional[_Union[WeightsAnswer, _Mapping]] = ..., settlement: _Optional[_Union[SettlementProposal, _Mapping]] = ..., settlement_signature: _Optional[_Union[SettlementSignature, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., start: _Optional[_Union[Start, _Mapping]] = ..., counts_query: _Optional[_Union[CountsQuery, _Mapping]] = ..., counts: _Optional[_Union[SeatCounts, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., held_query: _Optional[_Union[HeldQuery, _Mapping]] = ..., held_answer: _Optional[_Union[HeldAnswer, _Mapping]] = ..., audit_query: _Optional[_Union[AuditQuery, _Mapping]] = ..., audit_answer: _Optional[_Union[AuditAnswer, _Mapping]] = ..., update_query: _Optional[_Union[UpdateQuery, _Mapping]] = ..., update_answer: _Optional[_Union[UpdateAnswer, _Mapping]] = ..., fault_claim: _Optional[_Union[FaultClaim, _Mapping]] = ..., findings: _Optional[_Union[Findings, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., reveal_query: _Optional[_Union[RevealQuery, _Mapping]] = ..., reveal: _Optional[_Union[Reveal, _Mapping]] = ..., report_query: _Optional[_Union[ReportQuery, _Mapping]] = ..., canary_reveal: _Optional[_Union[CanaryReveal, _Mapping]] = ..., eviction_query: _Optional[_Union[EvictionQuery, _Mapping]] = ..., eviction_signature: _Optional[_Union[EvictionSignature, _Mapping]] = ..., equivocation: _Optional[_Union[Equivocation, _Mapping]] = ...) -> None: ...
+    def __init__(self, ping: _Optional[_Union[Ping, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., exclude: _Optional[_Union[Exclude, _Mapping]] = ..., aggregate: _Optional[_Union[Aggregate, _Mapping]] = ..., record_signature: _Optional[_Union[RecordSignature, _Mapping]] = ..., accuse: _Optional[_Union[Accuse, _Mapping]] = ..., cosignature: _Optional[_Union[Cosignature, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., weights_query: _Optional[_Union[WeightsQuery, _Mapping]] = ..., weights_answer: _Optional[_Union[WeightsAnswer, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., start: _Optional[_Union[Start, _Mapping]] = ..., held_query: _Optional[_Union[HeldQuery, _Mapping]] = ..., held_answer: _Optional[_Union[HeldAnswer, _Mapping]] = ..., audit_query: _Optional[_Union[AuditQuery, _Mapping]] = ..., audit_answer: _Optional[_Union[AuditAnswer, _Mapping]] = ..., update_query: _Optional[_Union[UpdateQuery, _Mapping]] = ..., update_answer: _Optional[_Union[UpdateAnswer, _Mapping]] = ..., fault_claim: _Optional[_Union[FaultClaim, _Mapping]] = ..., findings: _Optional[_Union[Findings, _Mapping]] = ..., vote_query: _Optional[_Union[VoteQuery, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., eviction_query: _Optional[_Union[EvictionQuery, _Mapping]] = ..., eviction_signature: _Optional[_Union[EvictionSignature, _Mapping]] = ..., equivocation: _Optional[_Union[Equivocation, _Mapping]] = ...) -> None: ...
 
 class Ping(_message.Message):
     __slots__ = ("step", "phase")
@@ -411,18 +395,20 @@ class Findings(_message.Message):
     def __init__(self, step: _Optional[int] = ..., secrets: _Optional[_Iterable[bytes]] = ..., audited: _Optional[_Iterable[_Union[Audited, _Mapping]]] = ..., faults: _Optional[_Iterable[_Union[Fault, _Mapping]]] = ...) -> None: ...
 
 class AcceptedSet(_message.Message):
-    __slots__ = ("slot", "session", "commitments", "microbatches", "sketch")
+    __slots__ = ("slot", "session", "commitments", "microbatches", "sketch", "nonce")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     COMMITMENTS_FIELD_NUMBER: _ClassVar[int]
     MICROBATCHES_FIELD_NUMBER: _ClassVar[int]
     SKETCH_FIELD_NUMBER: _ClassVar[int]
+    NONCE_FIELD_NUMBER: _ClassVar[int]
     slot: int
     session: int
     commitments: _containers.RepeatedScalarFieldContainer[bytes]
     microbatches: _containers.RepeatedScalarFieldContainer[int]
     sketch: bytes
-    def __init__(self, slot: _Optional[int] = ..., session: _Optional[int] = ..., commitments: _Optional[_Iterable[bytes]] = ..., microbatches: _Optional[_Iterable[int]] = ..., sketch: _Optional[bytes] = ...) -> None: ...
+    nonce: int
+    def __init__(self, slot: _Optional[int] = ..., session: _Optional[int] = ..., commitments: _Optional[_Iterable[bytes]] = ..., microbatches: _Optional[_Iterable[int]] = ..., sketch: _Optional[bytes] = ..., nonce: _Optional[int] = ...) -> None: ...
 
 class SlotSession(_message.Message):
     __slots__ = ("slot", "session", "reason")
@@ -467,14 +453,12 @@ class Done(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., sets: _Optional[_Iterable[_Union[AcceptedSet, _Mapping]]] = ..., signature: _Optional[bytes] = ..., excluded: _Optional[_Iterable[_Union[SlotSession, _Mapping]]] = ..., quarantines: _Optional[_Iterable[_Union[Quarantine, _Mapping]]] = ..., root: _Optional[bytes] = ..., loss_sum_e6: _Optional[int] = ..., suspects: _Optional[int] = ..., confirmations: _Optional[int] = ..., audits: _Optional[int] = ..., leaf_digests: _Optional[_Iterable[bytes]] = ..., secret_hash: _Optional[bytes] = ..., findings: _Optional[_Union[Findings, _Mapping]] = ...) -> None: ...
 
 class Exclude(_message.Message):
-    __slots__ = ("step", "slot", "claim")
+    __slots__ = ("step", "slot")
     STEP_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
-    CLAIM_FIELD_NUMBER: _ClassVar[int]
     step: int
     slot: SlotSession
-    claim: bytes
-    def __init__(self, step: _Optional[int] = ..., slot: _Optional[_Union[SlotSession, _Mapping]] = ..., claim: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, step: _Optional[int] = ..., slot: _Optional[_Union[SlotSession, _Mapping]] = ...) -> None: ...
 
 class HeldQuery(_message.Message):
     __slots__ = ("step", "commitment")
@@ -527,54 +511,48 @@ class Aggregate(_message.Message):
     def __init__(self, signed: _Optional[bytes] = ..., sums: _Optional[_Iterable[_Union[StageSum, _Mapping]]] = ..., rounds: _Optional[_Iterable[_Union[DriverRound, _Mapping]]] = ...) -> None: ...
 
 class RecordSignature(_message.Message):
-    __slots__ = ("record", "receipts", "counts", "secret", "heard")
+    __slots__ = ("record", "secret", "heard")
     RECORD_FIELD_NUMBER: _ClassVar[int]
-    RECEIPTS_FIELD_NUMBER: _ClassVar[int]
-    COUNTS_FIELD_NUMBER: _ClassVar[int]
     SECRET_FIELD_NUMBER: _ClassVar[int]
     HEARD_FIELD_NUMBER: _ClassVar[int]
     record: bytes
-    receipts: _containers.RepeatedScalarFieldContainer[bytes]
-    counts: SeatCounts
     secret: bytes
     heard: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, record: _Optional[bytes] = ..., receipts: _Optional[_Iterable[bytes]] = ..., counts: _Optional[_Union[SeatCounts, _Mapping]] = ..., secret: _Optional[bytes] = ..., heard: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, record: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., heard: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
-class SeatCounts(_message.Message):
-    __slots__ = ("account", "driven", "recomputes", "reports", "executions", "settlements")
+class WorkDone(_message.Message):
+    __slots__ = ("account", "slot", "microbatches")
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
-    DRIVEN_FIELD_NUMBER: _ClassVar[int]
-    RECOMPUTES_FIELD_NUMBER: _ClassVar[int]
-    REPORTS_FIELD_NUMBER: _ClassVar[int]
-    EXECUTIONS_FIELD_NUMBER: _ClassVar[int]
-    SETTLEMENTS_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    MICROBATCHES_FIELD_NUMBER: _ClassVar[int]
     account: str
-    driven: int
-    recomputes: int
-    reports: int
-    executions: int
-    settlements: int
-    def __init__(self, account: _Optional[str] = ..., driven: _Optional[int] = ..., recomputes: _Optional[int] = ..., reports: _Optional[int] = ..., executions: _Optional[int] = ..., settlements: _Optional[int] = ...) -> None: ...
-
-class CountsQuery(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class Closed(_message.Message):
-    __slots__ = ("transaction",)
-    TRANSACTION_FIELD_NUMBER: _ClassVar[int]
-    transaction: str
-    def __init__(self, transaction: _Optional[str] = ...) -> None: ...
+    slot: int
+    microbatches: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, account: _Optional[str] = ..., slot: _Optional[int] = ..., microbatches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SignedRecord(_message.Message):
-    __slots__ = ("signed", "new_weights", "new_states")
+    __slots__ = ("signed", "leaves", "previous", "live_seats", "driver_roots", "work", "new_weights", "new_states", "quarantines", "checkpoint")
     SIGNED_FIELD_NUMBER: _ClassVar[int]
+    LEAVES_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    LIVE_SEATS_FIELD_NUMBER: _ClassVar[int]
+    DRIVER_ROOTS_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
     NEW_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     NEW_STATES_FIELD_NUMBER: _ClassVar[int]
+    QUARANTINES_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     signed: _containers.RepeatedScalarFieldContainer[bytes]
+    leaves: _containers.RepeatedScalarFieldContainer[bytes]
+    previous: bytes
+    live_seats: bytes
+    driver_roots: bytes
+    work: _containers.RepeatedCompositeFieldContainer[WorkDone]
     new_weights: _containers.RepeatedScalarFieldContainer[bytes]
     new_states: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, signed: _Optional[_Iterable[bytes]] = ..., new_weights: _Optional[_Iterable[bytes]] = ..., new_states: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    quarantines: bytes
+    checkpoint: bytes
+    def __init__(self, signed: _Optional[_Iterable[bytes]] = ..., leaves: _Optional[_Iterable[bytes]] = ..., previous: _Optional[bytes] = ..., live_seats: _Optional[bytes] = ..., driver_roots: _Optional[bytes] = ..., work: _Optional[_Iterable[_Union[WorkDone, _Mapping]]] = ..., new_weights: _Optional[_Iterable[bytes]] = ..., new_states: _Optional[_Iterable[bytes]] = ..., quarantines: _Optional[bytes] = ..., checkpoint: _Optional[bytes] = ...) -> None: ...
 
 class SeatSignature(_message.Message):
     __slots__ = ("verifier", "signature")
@@ -585,7 +563,7 @@ class SeatSignature(_message.Message):
     def __init__(self, verifier: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class Accuse(_message.Message):
-    __slots__ = ("step", "slot", "nonce", "bundle", "commitment_hash", "evidence_hash", "deadline", "session")
+    __slots__ = ("step", "slot", "nonce", "bundle", "commitment_hash", "evidence_hash", "deadline")
     STEP_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
@@ -593,7 +571,6 @@ class Accuse(_message.Message):
     COMMITMENT_HASH_FIELD_NUMBER: _ClassVar[int]
     EVIDENCE_HASH_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_FIELD_NUMBER: _ClassVar[int]
-    SESSION_FIELD_NUMBER: _ClassVar[int]
     step: int
     slot: int
     nonce: int
@@ -601,46 +578,33 @@ class Accuse(_message.Message):
     commitment_hash: bytes
     evidence_hash: bytes
     deadline: int
-    session: int
-    def __init__(self, step: _Optional[int] = ..., slot: _Optional[int] = ..., nonce: _Optional[int] = ..., bundle: _Optional[bytes] = ..., commitment_hash: _Optional[bytes] = ..., evidence_hash: _Optional[bytes] = ..., deadline: _Optional[int] = ..., session: _Optional[int] = ...) -> None: ...
+    def __init__(self, step: _Optional[int] = ..., slot: _Optional[int] = ..., nonce: _Optional[int] = ..., bundle: _Optional[bytes] = ..., commitment_hash: _Optional[bytes] = ..., evidence_hash: _Optional[bytes] = ..., deadline: _Optional[int] = ...) -> None: ...
 
-class Committed(_message.Message):
-    __slots__ = ("commitment", "signature")
-    COMMITMENT_FIELD_NUMBER: _ClassVar[int]
+class Cosignature(_message.Message):
+    __slots__ = ("signature", "work", "work_signature")
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    commitment: bytes
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    WORK_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     signature: bytes
-    def __init__(self, commitment: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    work: bytes
+    work_signature: bytes
+    def __init__(self, signature: _Optional[bytes] = ..., work: _Optional[bytes] = ..., work_signature: _Optional[bytes] = ...) -> None: ...
 
-class RevealQuery(_message.Message):
-    __slots__ = ("evidence_hash",)
+class VoteQuery(_message.Message):
+    __slots__ = ("case_id",)
+    CASE_ID_FIELD_NUMBER: _ClassVar[int]
+    case_id: bytes
+    def __init__(self, case_id: _Optional[bytes] = ...) -> None: ...
+
+class Vote(_message.Message):
+    __slots__ = ("evidence_hash", "deadline", "signature")
     EVIDENCE_HASH_FIELD_NUMBER: _ClassVar[int]
-    evidence_hash: bytes
-    def __init__(self, evidence_hash: _Optional[bytes] = ...) -> None: ...
-
-class Reveal(_message.Message):
-    __slots__ = ("agrees", "reason", "salt")
-    AGREES_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    SALT_FIELD_NUMBER: _ClassVar[int]
-    agrees: bool
-    reason: str
-    salt: bytes
-    def __init__(self, agrees: _Optional[bool] = ..., reason: _Optional[str] = ..., salt: _Optional[bytes] = ...) -> None: ...
-
-class ReportQuery(_message.Message):
-    __slots__ = ("evidence_hash", "signature")
-    EVIDENCE_HASH_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     evidence_hash: bytes
+    deadline: int
     signature: bytes
-    def __init__(self, evidence_hash: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
-
-class CanaryReveal(_message.Message):
-    __slots__ = ("evidence_hash",)
-    EVIDENCE_HASH_FIELD_NUMBER: _ClassVar[int]
-    evidence_hash: bytes
-    def __init__(self, evidence_hash: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, evidence_hash: _Optional[bytes] = ..., deadline: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class Equivocation(_message.Message):
     __slots__ = ("first", "second")
@@ -650,57 +614,27 @@ class Equivocation(_message.Message):
     second: bytes
     def __init__(self, first: _Optional[bytes] = ..., second: _Optional[bytes] = ...) -> None: ...
 
-class RubberStamp(_message.Message):
-    __slots__ = ("bundle", "committed", "salt")
-    BUNDLE_FIELD_NUMBER: _ClassVar[int]
-    COMMITTED_FIELD_NUMBER: _ClassVar[int]
-    SALT_FIELD_NUMBER: _ClassVar[int]
-    bundle: bytes
-    committed: Committed
-    salt: bytes
-    def __init__(self, bundle: _Optional[bytes] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., salt: _Optional[bytes] = ...) -> None: ...
-
-class FalseAlarm(_message.Message):
-    __slots__ = ("accuse", "signature")
-    ACCUSE_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    accuse: Accuse
-    signature: bytes
-    def __init__(self, accuse: _Optional[_Union[Accuse, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
-
-class ReportSignature(_message.Message):
-    __slots__ = ("agrees", "reason", "signature")
-    AGREES_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    agrees: bool
-    reason: str
-    signature: bytes
-    def __init__(self, agrees: _Optional[bool] = ..., reason: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
-
 class Quarantine(_message.Message):
-    __slots__ = ("step", "slot", "nonce", "session", "commitment_hash", "evidence_hash", "deadline", "signatures", "reason", "offence_step")
+    __slots__ = ("step", "slot", "nonce", "keep", "commitment_hash", "evidence_hash", "deadline", "signatures", "reason")
     STEP_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
-    SESSION_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FIELD_NUMBER: _ClassVar[int]
     COMMITMENT_HASH_FIELD_NUMBER: _ClassVar[int]
     EVIDENCE_HASH_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_FIELD_NUMBER: _ClassVar[int]
     SIGNATURES_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    OFFENCE_STEP_FIELD_NUMBER: _ClassVar[int]
     step: int
     slot: int
     nonce: int
-    session: int
+    keep: str
     commitment_hash: bytes
     evidence_hash: bytes
     deadline: int
     signatures: _containers.RepeatedCompositeFieldContainer[SeatSignature]
     reason: str
-    offence_step: int
-    def __init__(self, step: _Optional[int] = ..., slot: _Optional[int] = ..., nonce: _Optional[int] = ..., session: _Optional[int] = ..., commitment_hash: _Optional[bytes] = ..., evidence_hash: _Optional[bytes] = ..., deadline: _Optional[int] = ..., signatures: _Optional[_Iterable[_Union[SeatSignature, _Mapping]]] = ..., reason: _Optional[str] = ..., offence_step: _Optional[int] = ...) -> None: ...
+    def __init__(self, step: _Optional[int] = ..., slot: _Optional[int] = ..., nonce: _Optional[int] = ..., keep: _Optional[str] = ..., commitment_hash: _Optional[bytes] = ..., evidence_hash: _Optional[bytes] = ..., deadline: _Optional[int] = ..., signatures: _Optional[_Iterable[_Union[SeatSignature, _Mapping]]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class WeightsQuery(_message.Message):
     __slots__ = ("stage", "step", "parameter")
@@ -719,42 +653,6 @@ class WeightsAnswer(_message.Message):
     payload: bytes
     way: bytes
     def __init__(self, payload: _Optional[bytes] = ..., way: _Optional[bytes] = ...) -> None: ...
-
-class Claimed(_message.Message):
-    __slots__ = ("account", "amount")
-    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
-    AMOUNT_FIELD_NUMBER: _ClassVar[int]
-    account: str
-    amount: str
-    def __init__(self, account: _Optional[str] = ..., amount: _Optional[str] = ...) -> None: ...
-
-class SettlementProposal(_message.Message):
-    __slots__ = ("epoch", "step", "root", "total", "step_record_hash", "allowance", "claimed", "counts", "finish")
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    ROOT_FIELD_NUMBER: _ClassVar[int]
-    TOTAL_FIELD_NUMBER: _ClassVar[int]
-    STEP_RECORD_HASH_FIELD_NUMBER: _ClassVar[int]
-    ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
-    CLAIMED_FIELD_NUMBER: _ClassVar[int]
-    COUNTS_FIELD_NUMBER: _ClassVar[int]
-    FINISH_FIELD_NUMBER: _ClassVar[int]
-    epoch: int
-    step: int
-    root: bytes
-    total: str
-    step_record_hash: bytes
-    allowance: str
-    claimed: _containers.RepeatedCompositeFieldContainer[Claimed]
-    counts: _containers.RepeatedCompositeFieldContainer[SeatCounts]
-    finish: bool
-    def __init__(self, epoch: _Optional[int] = ..., step: _Optional[int] = ..., root: _Optional[bytes] = ..., total: _Optional[str] = ..., step_record_hash: _Optional[bytes] = ..., allowance: _Optional[str] = ..., claimed: _Optional[_Iterable[_Union[Claimed, _Mapping]]] = ..., counts: _Optional[_Iterable[_Union[SeatCounts, _Mapping]]] = ..., finish: _Optional[bool] = ...) -> None: ...
-
-class SettlementSignature(_message.Message):
-    __slots__ = ("signature",)
-    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    signature: bytes
-    def __init__(self, signature: _Optional[bytes] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "boot")

@@ -25,7 +25,15 @@ def _integer(value: bytes) -> int:
     return int.from_bytes(value, "big")
 
 
-_FORMATS = {"uint8": "B", "uint32": "I", "uint64": "Q", "uint128": "16s", "uint256": "32s", "bytes32": "32s"}
+_FORMATS = {
+    "bool": "?",
+    "uint8": "B",
+    "uint32": "I",
+    "uint64": "Q",
+    "uint128": "16s",
+    "uint256": "32s",
+    "bytes32": "32s",
+}
 _CONVERTED: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any]]] = {
     "uint128": (lambda value: value.to_bytes(16, "big"), _integer),
     "uint256": (lambda value: value.to_bytes(32, "big"), _integer),
@@ -92,7 +100,7 @@ def _types(cls: Any) -> dict[str, Any]:
 
 
 def record_to_json(record: Any) -> dict[str, object]:
-    """A flat dataclass as strings and integers."""
+    """A flat dataclass as strings, integers and booleans."""
     return {
         k: v.hex() if isinstance(v, bytes) else repr(v) if isinstance(v, float) else v
         for k, v in asdict(record).items()
@@ -107,7 +115,7 @@ def record_from_json(cls: Any, data: object) -> Any:
     values: dict[str, object] = {}
     for name, value in data.items():
         kind = _types(cls)[name]
-        if type(value) is not (int if kind is int else str):
+        if type(value) is not (kind if kind in (int, bool) else str):
             raise ValueError(f"{cls.__name__}.{name} = {value!r:.80} is no {kind.__name__}")
         values[name] = bytes.fromhex(str(value)) if kind is bytes else kind(value)
     return cls(**values)

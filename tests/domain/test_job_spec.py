@@ -65,7 +65,7 @@ def test_all_problems_are_reported_at_once() -> None:
         .replace('policy = "screen+confirm+audit"', 'policy = "papr"\nauditppm = 3')
         .replace('aggregation = "mean"', 'aggregation = "median"')
         .replace('budget = "500"', "budget = 5")
-        .replace("quorum = 2", "quorum = 4")
+        .replace("quorum = 3", "quorum = 5")
         .replace("lora_rank = 16", 'dtype = "bf16"\nlora_rank = 16')
     )
     found = "\n".join(problems(text))
@@ -77,7 +77,7 @@ def test_all_problems_are_reported_at_once() -> None:
         "policy = 'papr' is not known; available: none, screen, screen+confirm, screen+confirm+audit",
         "aggregation = 'median' is not known; available: mean, trimmed-mean, centred-clipping, multi-krum",
         "market.budget: 5 must be an amount of tokens in quotes",
-        "seats.quorum = 4 is more than seats.num = 3",
+        "seats.quorum = 5 is more than seats.num = 4",
         "model.dtype = 'bf16': tensors are float32 in this version",
     ):
         assert part in found
@@ -95,7 +95,7 @@ def test_all_problems_are_reported_at_once() -> None:
         ("min_learning_rate = 0", "min_learning_rate = 1", "is above training.learning_rate"),
         ('digest = ""', 'digest = "../x"', "model.digest = '../x' must be 64 lower-case hex digits"),
         ("epoch_steps = 50", "epoch_steps = 601", "more than training.steps"),
-        ("quorum = 2", "quorum = 1", "must be more than half"),
+        ("num = 4", "num = 5", "must be more than two thirds"),
         ('budget = "500"', 'budget = "1e3"', "is not an amount"),
         ('budget = "500"', 'budget = "0"', "market.budget must be above 0"),
         ('budget = "500"', 'budget = "0.0000000000000000001"', "finer than one base unit"),
@@ -132,7 +132,7 @@ BILLION = {
 
 def test_a_job_of_too_many_is_refused() -> None:
     text = job_file(model__num_layers=64, parallelism__stages=64, parallelism__replicas=22)
-    assert problems(text) == ["stages x replicas x seats.num = 4224 is more than 4096: lower one of them"]
+    assert problems(text) == ["stages x replicas x seats.num = 5632 is more than 4096: lower one of them"]
 
 
 def test_a_model_that_cannot_travel_is_refused() -> None:
@@ -203,7 +203,7 @@ def test_only_the_canonical_bytes_are_accepted() -> None:
         data.replace(b'"seed":0', b'"seed":0.0'),
         data.replace(b'"seed":0', b'"seed":false'),
         data.replace(b'"seed":0', b'"seed":' + b"9" * 5000),
-        data.replace(b'"version":2', b'"version":1'),
+        data.replace(b'"version":3', b'"version":1'),
         data.replace(b'"0.003"', b'"0.0030"'),
         data.replace(b'"0.003"', b"0.003"),
         data.replace(b'"0.003"', b'"3E-3"'),

@@ -9,7 +9,9 @@ import pytest
 
 from sentinel_market.check import audit
 from sentinel_market.check.confirm import Event
+from sentinel_market.domain.pay import work_pay
 from sentinel_market.evidence import read_bundle, replay_bundle
+from sentinel_market.wire.records import body_of
 from tests.support.mesh import JOB_ID, Mesh, job_toml
 
 
@@ -37,7 +39,7 @@ def test_the_three_attacks_are_caught_within_three_steps(tmp_path: Path, attacks
     assert len(mesh.events[0].losses) == 28, "the run went on to its end"
     assert sorted(slot for slot, _ in mesh.court.reports) == sorted(attacks), "one report a worker"
     assert all(count >= mesh.spec.seats.quorum for _, count in mesh.court.reports)
-    amounts = next(s["amounts"] for s in reversed(mesh.events[0].settlements) if "amounts" in s)
+    amounts = mesh.escrow.posted[-1].amounts
     said = {v["slot"]: str(v["reason"]) for one in mesh.events for v in one.verdicts if v["kind"] == "quarantined"}
     words = {"sign_flip": "sign flipped", "identity": "input unchanged", "noise:direction=backward": "a gradient"}
     for slot, (attack, _) in attacks.items():
@@ -45,7 +47,9 @@ def test_the_three_attacks_are_caught_within_three_steps(tmp_path: Path, attacks
         assert said[slot] in mesh.worker_errors[slot]
         assert "quarantined" in mesh.worker_errors[slot], "the worker is told why it is turned away"
         account = mesh.roster.slots(JOB_ID)[slot].account
-        assert int(amounts.get(account, 0)) < max(int(v) for v in amounts.values())  # type: ignore[attr-defined]
+        earned = [work_pay(mesh.spec, body_of(record).work)[account] for record in mesh.records()]
+        assert amounts.get(account, 0) == sum(earned[: found[slot] + 1]), "it earns no more"
+        assert sum(earned[: attacks[slot][1]]) <= mesh.court.keeps[slot] <= sum(earned[: found[slot]])
 
 
 def test_an_audit_convicts_what_the_screen_cannot_see_and_the_bundle_replays(tmp_path: Path) -> None:

@@ -80,12 +80,15 @@ def equals_plain(mesh: Mesh) -> None:
             assert {m for ids in stage.values() for m in ids} == set(range(spec.training.microbatches))
     plain = plain_of(mesh, [[list(stage.values()) for stage in step] for step in recorded])
     assert mesh.events[0].losses == pytest.approx(plain.losses, rel=1e-3)
+    paid = mesh.escrow.posted[-1].amounts
+    workers = sum(amount for account, amount in paid.items() if account not in mesh.seats[0].context.hot_keys)
+    assert workers == spec.training.steps * spec.training.microbatches * spec.market.price_per_microbatch
 
 
 def nobody_is_accused(mesh: Mesh) -> None:
     assert quarantined(mesh) == {}
     assert mesh.court.reports == []
-    wrong = {"quarantined", "false alarm", "receipt refused"}
+    wrong = {"quarantined", "false alarm"}
     assert not [v for events in mesh.events for v in events.verdicts if v["kind"] in wrong]
 
 
@@ -208,7 +211,7 @@ def test_a_dead_seat_stops_the_run_which_names_it_and_its_stages(tmp_path: Path)
         assert mesh.seats[1].context.account in str(error)
         assert "stages 1" in str(error)
     assert took < SLOW_SECONDS, "nobody listens there: it is dead, and not slow"
-    assert mesh.escrow.roots == []
+    assert mesh.escrow.posted[-1].record.step >= 2, "the others post their last cheque"
     assert all("seat 1" in reason for reason in mesh.worker_errors.values())
 
 

@@ -48,7 +48,7 @@ def whole(folders: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) ->
 
 
 def checkpoint_of(mesh: Mesh, steps: int) -> Checkpoint:
-    (record,) = (str(one["record"]) for one in mesh.events[0].steps if "checkpoint" in one and one["step"] == steps - 1)
+    (record,) = {str(one["record"]) for one in mesh.events[0].steps if "checkpoint" in one and one["step"] == steps - 1}
     keys = [seat.hot_key for seat in mesh.roster.seats(JOB_ID)]
     return Checkpoint.of(JOB_ID, mesh.spec, MARKET, keys, mesh.blobs.get(record))
 
@@ -138,7 +138,3 @@ def test_one_verifier_cannot_hide_the_result(whole: Mesh, lie: str) -> None:
     coordinator.spec = lambda _: whole.spec
     chain = Mock(seats=Mock(of_job=whole.roster.seats), network=Mock(domain=lambda _: MARKET))
     assert newest_checkpoint(chain, coordinator, JOB_ID).steps == 6
-
-
-def test_a_quorum_publishes_the_record_that_is_paid_for(whole: Mesh) -> None:
-    assert sum(any("record" in one and one["step"] == 8 for one in seat.steps) for seat in whole.events) >= 2

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -28,10 +29,10 @@ from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import check_policy
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.job_start import fetch_start, first_weights
+from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec, parse_job
 from sentinel_market.domain.messages import SeatSigned, Signed, SlotEviction, Work
-from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Fatal, PeerGone, Rejected
 from sentinel_market.models.jobs import frame_shapes
@@ -46,6 +47,7 @@ from sentinel_market.ports import (
     SlotInfo,
     SlotState,
 )
+from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import encode, encoded_hash
 from tests.support.models import corpus_for, job_file
 from verifier.context import SeatContext
@@ -56,6 +58,7 @@ from worker.context import WorkerContext
 from worker.worker import Worker
 
 JOB_ID = 1
+ZERO = "0x" + "00" * 20
 CONTRACTS = {name: f"0x{index:040x}" for index, name in enumerate(("JobMarket", "ViolationCourt", "JobEscrow"), 1)}
 
 MARKET = Domain("JobMarket", "1", 31337, CONTRACTS["JobMarket"])
@@ -74,7 +77,7 @@ def job_toml(
     microbatches: int = 6,
     policy: str = "screen+confirm+audit",
     seats: int = 3,
-    quorum: int = 2,
+    quorum: int = 0,
     epoch_steps: int = 0,
     warmup_steps: int = 10,
     audit_ppm: int = 10_000,
@@ -108,7 +111,7 @@ stages = {stages}
 replicas = {replicas}
 [seats]
 num = {seats}
-quorum = {quorum}
+quorum = {quorum or 2 * seats // 3 + 1}
 [verification]
 policy = "{policy}"
 audit_ppm = {audit_ppm}
@@ -176,11 +179,16 @@ class MemorySlots:
     """Slots port that remembers what the seats said."""
 
     def __init__(self) -> None:
+        self.assignments: dict[tuple[int, int], SlotInfo] = {}
         self.activated: list[tuple[int, tuple[int, ...]]] = []
         self.evicted: list[tuple[SlotEviction, tuple[int, ...]]] = []
 
     def now(self) -> int:
         return int(time.time())
+
+    def assignment(self, job_id: int, slot: int, nonce: int) -> SlotInfo:
+        nobody = SlotInfo(slot=slot, nonce=nonce, account=ZERO, hot_key=ZERO, state=SlotState.VACANT)
+        return self.assignments.get((slot, nonce), nobody)
 
     def activate(self, job_id: int, seat: int, slots: Sequence[int]) -> str:
         self.activated.append((seat, tuple(slots)))
@@ -197,12 +205,12 @@ class MemoryCourt:
     def __init__(self) -> None:
         self.cases: dict[bytes, CaseInfo] = {}
         self.reports: list[tuple[int, int]] = []
-        self.escalated: list[bytes] = []
+        self.complaints: list[tuple[ViolationKind, int]] = []
+        self.keeps: dict[int, int] = {}
+        """Slot -> what its report lets it keep."""
         self.of_seats: list[tuple[ViolationKind, int]] = []
         """(kind, seat) of each report against a seat."""
         self.outcome = "upheld"
-        self.penniless: set[int] = set()
-        """Seats whose vote is refused, since they have no free stake for its bond."""
 
     def case_id(self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes) -> bytes:
         return hashlib.sha256(repr((job_id, slot, nonce, kind)).encode() + commitment_hash).digest()
@@ -214,21 +222,22 @@ class MemoryCourt:
         nonce: int,
         kind: ViolationKind,
         commitment_hash: bytes,
+        keep: int,
         reports: Sequence[SignedReport],
     ) -> str:
         case_id = self.case_id(job_id, slot, nonce, kind, commitment_hash)
-        if case_id in self.cases and not kind.of_seat:
-            raise Rejected("WrongCaseState", "the case has its quorum already")
-        for one in reports:
-            if one.seat in self.penniless:
-                raise Rejected("InsufficientFreeStake", "no stake", {"account": key(f"seat-cold-{one.seat}").address})
+        voted = tuple(one.seat for one in reports)
+        if known := self.cases.get(case_id):
+            self.cases[case_id] = replace(known, voted=tuple(sorted({*known.voted, *voted})))
+            return "0x" + case_id.hex()
         self.cases[case_id] = CaseInfo(
-            case_id=case_id, state="appealable", slot=slot, nonce=nonce, accused="", deadline=self.now()
+            case_id=case_id, state="appealable", slot=slot, nonce=nonce, accused="", deadline=self.now(), voted=voted
         )
         if kind.of_seat:
             self.of_seats.append((kind, slot))
         else:
             self.reports.append((slot, len(reports)))
+            self.keeps[slot] = keep
         return "0x" + case_id.hex()
 
     def report_seat_equivocation(
@@ -251,25 +260,20 @@ class MemoryCourt:
         self.reports.append((m.slot, 1))
         return "0x" + case_id.hex()
 
-    def escalate(self, case_id: bytes) -> str:
-        self.escalated.append(case_id)
-        return "0x" + case_id.hex()
+    def complain(
+        self, job_id: int, slot: int, nonce: int, kind: ViolationKind, commitment_hash: bytes, evidence_hash: bytes
+    ) -> bytes:
+        case_id = self.case_id(job_id, slot, nonce, kind, commitment_hash + evidence_hash)
+        self.complaints.append((kind, slot))
+        self.cases[case_id] = CaseInfo(case_id=case_id, state="upheld", slot=slot, nonce=nonce, accused="", deadline=0)
+        return case_id
 
     def case(self, case_id: bytes) -> CaseInfo:
         none = CaseInfo(case_id=case_id, state="none", slot=0, nonce=0, accused="", deadline=0)
         return self.cases.get(case_id, none)
 
     def execute(self, case_id: bytes) -> str:
-        case = self.cases[case_id]
-        self.cases[case_id] = CaseInfo(
-            case_id=case_id,
-            state="executed",
-            slot=case.slot,
-            nonce=case.nonce,
-            accused="",
-            deadline=0,
-            outcome=self.outcome,
-        )
+        self.cases[case_id] = replace(self.cases[case_id], state="executed", deadline=0, outcome=self.outcome)
         return "0x" + case_id.hex()
 
     def settle_bond(self, case_id: bytes, seat: int) -> str:
@@ -279,33 +283,30 @@ class MemoryCourt:
         return int(time.time())
 
 
+@dataclass
 class MemoryEscrow:
     """Escrow port without money."""
 
-    def __init__(self) -> None:
-        self.roots: list[tuple[int, bytes, int]] = []
-        self.finished = 0
+    posted: list[Cheque] = field(default_factory=list)
+    allowance: int = 2**95
+    closes_at: int = 0
+    closed: bool = False
 
     def money(self, job_id: int) -> Money:
-        return Money(last_epoch=len(self.roots), total=self.roots[-1][2] if self.roots else 0, allowance=2**127)
+        return Money(
+            steps_posted=max((one.record.step + 1 for one in self.posted), default=0),
+            allowance=self.allowance,
+            closes_at=self.closes_at,
+            closed=self.closed,
+        )
 
-    def claimed(self, job_id: int, account: str) -> int:
-        return 0
-
-    def submit_root(
-        self,
-        job_id: int,
-        epoch: int,
-        root: bytes,
-        total: int,
-        record_hash: bytes,
-        signatures: Sequence[tuple[int, bytes]],
-    ) -> str:
-        self.roots.append((epoch, root, total))
-        return "0x00"
-
-    def finish(self, job_id: int, epoch: int, record_hash: bytes, signatures: Sequence[tuple[int, bytes]]) -> str:
-        self.finished = epoch
+    def post(self, cheque: Cheque) -> str:
+        if any(one.record == cheque.record for one in self.posted):
+            raise Rejected("RecordKnown", "the record is posted already")
+        if cheque.record.total > self.allowance:
+            raise Rejected("RateExceeded", "the total is above the pace cap")
+        self.posted.append(cheque)
+        self.closed |= cheque.record.last
         return "0x00"
 
 
@@ -332,7 +333,6 @@ class ListEvents:
 
     steps: list[dict[str, object]] = field(default_factory=list)
     verdicts: list[dict[str, object]] = field(default_factory=list)
-    settlements: list[dict[str, object]] = field(default_factory=list)
     seats: list[dict[str, object]] = field(default_factory=list)
 
     def step(self, data: Mapping[str, object]) -> None:
@@ -340,9 +340,6 @@ class ListEvents:
 
     def verdict(self, data: Mapping[str, object]) -> None:
         self.verdicts.append(dict(data))
-
-    def settlement(self, data: Mapping[str, object]) -> None:
-        self.settlements.append(dict(data))
 
     def seat(self, data: Mapping[str, object]) -> None:
         self.seats.append(dict(data))
@@ -370,14 +367,14 @@ class Mesh:
         self.home = home
         self.attacks = dict(attacks or {})
         self.court, self.escrow, self.blobs = MemoryCourt(), MemoryEscrow(), MemoryBlobs()
-        self.chain_slots, self.params = MemorySlots(), QuoteParams()
+        self.chain_slots = MemorySlots()
         self.holders = {slot.slot: slot for slot in self.roster.slots(JOB_ID)}
         """Who holds which slot now, as the chain would say."""
         self.endpoints: dict[str, str] = {}
         self.grudges: dict[int, Grudge] = {}
         self.seat_types: dict[int, type[Seat]] = {}
         self.escrows: dict[int, Escrow] = {}
-        """Of single seats, by index: whom they lie about, what else they are, where they send pay roots."""
+        """Of single seats, by index: whom they lie about, what else they are, where they post records."""
         self.seats: list[Seat] = []
         self.events = [ListEvents() for _ in range(self.spec.seats.num)]
         self.workers: dict[int, Worker] = {}
@@ -405,7 +402,7 @@ class Mesh:
             escrow=self.escrows.get(index, self.escrow),
             blobs=self.blobs,
             events=self.events[index],
-            params=self.params,
+            cheque_path=self.home / f"seat-{index}" / "cheque.json",
         )
         make: Callable[..., Seat] = self.seat_types.get(index, Seat)
         if index in self.grudges:
@@ -434,6 +431,10 @@ class Mesh:
             quorum=spec.seats.quorum,
             shapes=frame_shapes(spec),
             state_dir=home or self.home / f"worker-{slot}",
+            spec=spec,
+            account=self.holders[slot].account,
+            cheque_path=self.home / f"{self.holders[slot].account}.json",
+            allowance=lambda: self.escrow.allowance,
         )
         flat = first_weights(spec, stage, fetch_start(spec, self.blobs, moments=False))
         make_runner: Callable[..., StageRunner] = StageRunner
@@ -461,12 +462,17 @@ class Mesh:
         self._threads.append(thread)
         return worker
 
+    def records(self) -> list[pb.SignedRecord]:
+        """By step, from the archive of the first seat."""
+        lines = self.seats[0].archive.path.read_text().splitlines()
+        return [pb.SignedRecord.FromString(bytes.fromhex(json.loads(line)["record"])) for line in lines]
+
     def hand_over(self, slot: int) -> None:
         """Who held a slot is gone, and somebody else has taken it; it does not work yet."""
         before = self.holders[slot]
         name = f"worker-{slot}-{before.nonce + 1}"
         self.roster.worker_keys[slot] = key(name)
-        self.holders[slot] = replace(
+        self.holders[slot] = self.chain_slots.assignments[slot, before.nonce + 1] = replace(
             before, nonce=before.nonce + 1, account=key(f"{name}-cold").address, hot_key=key(name).address
         )
 

@@ -15,7 +15,7 @@ from sentinel_market.errors import ChainUnavailable, Fatal, PeerGone, PeerSlow, 
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.http_client import Refused
 from tests.support.mesh import MemoryBlobs
-from tests.verifier.rig import OneSeat
+from tests.verifier.rig import OneSeat, small_mesh
 from verifier import liveness
 from verifier import seat as seat_module
 from verifier.agent import VerifierOptions
@@ -23,7 +23,6 @@ from verifier.agent import _Agent as VerifierAgent
 from verifier.cases import case_progress
 from verifier.cases.prosecution import Prosecution
 from verifier.links import peer_client
-from verifier.pay import root_objections
 from worker.agent import WorkerOptions
 from worker.agent import _Agent as WorkerAgent
 
@@ -66,8 +65,8 @@ def test_a_checkpoint_waits_for_the_coordinator(tmp_path: Path, monkeypatch: pyt
 def test_evidence_is_served_again_until_it_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Arbitrators hold a case whose evidence nobody can read against its reporters."""
     monkeypatch.setattr(case_progress, "POLL_SECONDS", 0.0)
-    states = ["arbitrating"] * 5 + ["executed"]
-    case = SimpleNamespace(outcome="upheld", deadline=9)
+    states = ["arbitrating"] * 7 + ["executed"]
+    case = SimpleNamespace(outcome="upheld", deadline=9, voted=(0,))
 
     def look(_: bytes) -> Any:
         case.state = states.pop(0)
@@ -77,8 +76,8 @@ def test_evidence_is_served_again_until_it_is_there(tmp_path: Path, monkeypatch:
         assert event == "bond settled"
 
     court = SimpleNamespace(case_id=lambda *_: bytes(32), case=look, now=lambda: 0, settle_bond=lambda *_: "0x")
-    context = SimpleNamespace(job_id=1, me=0, seats=(SimpleNamespace(account="0xab"),))
-    prosecution = Prosecution(cast(Any, context), cast(Any, court), tmp_path, MemoryBlobs())
+    seat = small_mesh(tmp_path, seats=1).seat(0)
+    prosecution = Prosecution(seat.context, seat.peers, cast(Any, court), tmp_path, MemoryBlobs())
     left, served = [AWAY, OSError(5, "Input/output error")], list[bytes]()
 
     def publish(evidence: bytes) -> None:
@@ -87,40 +86,10 @@ def test_evidence_is_served_again_until_it_is_there(tmp_path: Path, monkeypatch:
         served.append(evidence)
 
     monkeypatch.setattr(prosecution, "_publish", publish)
-    certificate = pb.Quarantine(evidence_hash=b"e" * 32, signatures=[pb.SeatSignature(verifier="0xab")])
+    certificate = pb.Quarantine(evidence_hash=b"e" * 32, keep="0")
+    certificate.signatures.add(verifier=seat.context.account)
     assert asyncio.run(prosecution.prosecute(certificate, told)).outcome == "upheld"
     assert served == [b"e" * 32], "and no more than once"
-
-
-def test_the_watch_over_pay_roots_survives_whatever_goes_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who signed a root and does not say what it promises, once somebody objects, loses its stake."""
-    trouble = [ValueError("half a line of the archive"), OSError(5, "Input/output error"), AWAY]
-
-    def look() -> str:
-        if trouble:
-            raise trouble.pop()
-        return "shown"
-
-    monkeypatch.setattr(root_objections, "ROOT_SECONDS", 0.0)
-    monkeypatch.setattr(root_objections, "RootWatch", lambda *_: SimpleNamespace(object_if_false=lambda: None))
-    monkeypatch.setattr(root_objections, "Answers", lambda *_: SimpleNamespace(look=look))
-    payroll = SimpleNamespace(context=SimpleNamespace(job_id=1, spec=None), most_earned=None)
-
-    async def story() -> str:
-        loop = asyncio.get_running_loop()
-        said = loop.create_future()
-        watch = asyncio.create_task(
-            root_objections.watch_roots(
-                *cast(Any, (None, SimpleNamespace(pay_leaves=len), payroll, None)),
-                lambda text: loop.call_soon_threadsafe(said.set_result, text),
-            )
-        )
-        done, _ = await asyncio.wait({said, watch}, return_when=asyncio.FIRST_COMPLETED, timeout=30)
-        watch.cancel()
-        assert said in done, "it ended"
-        return str(said.result())
-
-    assert asyncio.run(story()) == "shown"
 
 
 def test_a_seat_that_answers_slowly_makes_no_other_look_silent(monkeypatch: pytest.MonkeyPatch) -> None:

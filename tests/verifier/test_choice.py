@@ -9,17 +9,12 @@ from typing import cast
 
 import pytest
 
-from sentinel_market.chain.eip712 import Domain
-from sentinel_market.chain.signing import HotKey, sign
 from sentinel_market.check.liveness import InconclusiveRates
-from sentinel_market.domain.messages import WorkReceipt
 from sentinel_market.domain.pace import Pace
 from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.signed import to_wire
 from verifier.agreement.step_state import StepState
 from verifier.context import SeatContext
-from verifier.links.receipt_delivery import ReceiptDelivery
 from verifier.links.worker_server import WorkerServer, WorkerSession
 from verifier.work.driver import Driver
 from verifier.work.replica_choice import ReplicaChoice
@@ -200,22 +195,3 @@ def test_a_stage_waits_for_a_replacement(stage: Stage) -> None:
         return (await stage.choice.pick(0, ())).slot.slot
 
     assert asyncio.run(story()) == 1
-
-
-# ---- receipts
-
-
-def test_a_receipt_that_was_lost_with_its_stream_is_handed_out_again(stage: Stage) -> None:
-    receipts = ReceiptDelivery(stage.worker_server)
-    key, domain = HotKey(b"\x01" * 32), Domain("JobMarket", "1", 1, "0x" + "22" * 20)
-    signed = [to_wire(sign(key, domain, WorkReceipt(1, slot, 1, key.address, 4, 9))) for slot in (0, 5)]
-    receipts.take(signed)
-    receipts.hand_out()
-    receipts.hand_out()
-    first = stage.sessions[0]
-    assert [one.receipt for one in first.sent] == signed[:1], "once a session"
-    again, other = Session(0), Session(0, nonce=2)
-    receipts.hand_to(cast(WorkerSession, again))
-    receipts.hand_to(cast(WorkerSession, other))
-    assert again.sent == first.sent
-    assert other.sent == [], "it is for another account"

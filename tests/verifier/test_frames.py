@@ -158,7 +158,7 @@ def test_an_answer_with(tmp_path: Path, change: Callable[[Reply], object], code:
         with pytest.raises(ProtocolError) as caught:
             await driver._work(hostile, 1, one.held(MICROBATCH), pb.LOSS, None)
         assert caught.value.code == code
-        assert driver.units.get(HOSTILE, 0) == 0
+        assert not driver.leaves
         assert driver.accepted == []
         driver._accident(hostile, caught.value)
         assert not driver.choice.usable(hostile), "it rests"
@@ -413,7 +413,6 @@ def test_a_lie_in_a_sequence_that_is_spot_checked_is_convicted(
         final = await driver._judge(one.held_for(answer), answer)
         assert (final is answer, len(offences)) == (drawn == 0, drawn)
         assert (driver.counters.audits, driver.counters.recomputes) == (1, drawn)
-        assert one.seat.recomputer.count - driver.confirmer.spot_checks == 2 * drawn, "a spot check is not paid"
         if offences:
             events = [happened.event.value for happened in offences[0].history]
             assert events == ["AUDIT", "STRAIGHT", "RECOMPUTE_DISAGREES"], "as of any audit, so it may be a canary"

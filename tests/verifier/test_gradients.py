@@ -15,7 +15,6 @@ import pytest
 import torch
 
 from sentinel_market.chain.eip712 import digest
-from sentinel_market.chain.signing import HotKey, sign
 from sentinel_market.check import audit, gradient, robust
 from sentinel_market.check.frame_screen import Screening
 from sentinel_market.check.policy import Policy
@@ -25,7 +24,7 @@ from sentinel_market.evidence import GradientBundle, pack, read_any, replay_bund
 from sentinel_market.models.layout import ALIGNMENT
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.signed import message_of, to_wire
+from sentinel_market.wire.signed import message_of
 from sentinel_market.wire.tensors import decode, encode, encoded_hash, tensor_hash
 from tests.pipeline.test_catch import quarantined
 from tests.pipeline.test_faults import equals_plain, hostile, multisets, nobody_is_accused, small
@@ -34,9 +33,8 @@ from tests.support.signed import unsigned
 from tests.verifier.rig import DOMAIN, Tamper, prefers, resign_sum, small_mesh, step_of
 from tests.verifier.test_accuse import Bench, put
 from tests.verifier.test_seats import Council, council
-from verifier.agreement.step_state import StepState, to_stage_sum, update_of
+from verifier.agreement.step_state import to_stage_sum, update_of
 from verifier.cases.cosigner import BAD_COMPUTE
-from verifier.pay.payroll import paid_units
 from verifier.work.answers import Held
 from worker.session import SeatLink
 from worker.worker import Worker
@@ -62,49 +60,6 @@ def in_sum(step: int, change: Callable[[Worker, SeatLink, pb.GradientSum], objec
 
 def wholes(mesh: Mesh) -> list[dict[str, object]]:
     return [v for events in mesh.events for v in events.verdicts if v["kind"] == "whole gradient"]
-
-
-class _Kept(dict[int, StepState]):
-    def __delitem__(self, step: int) -> None:
-        """A seat forgets old steps; here they are asked about at the end."""
-
-
-def lies(mesh: Mesh) -> Callable[[], dict[int, list[set[int]]]]:
-    """Call the result after the run: step -> each seat's slots whose sums were dropped for a lie, if any."""
-    start = mesh.start_seats
-
-    async def starting() -> None:
-        await start()
-        for seat in mesh.seats:
-            seat.book = _Kept()
-
-    mesh.start_seats = starting  # type: ignore[method-assign]
-
-    def told() -> dict[int, list[set[int]]]:
-        found = {step: [{s for s, _ in seat.book[step].lies} for seat in mesh.seats] for step in mesh.seats[0].book}
-        return {step: slots for step, slots in found.items() if any(slots)}
-
-    return told
-
-
-def paid_passes(mesh: Mesh) -> list[dict[int, list[tuple[int, int]]]]:
-    """Seat -> step -> (slot, passes) as they go into the receipts."""
-    found: list[dict[int, list[tuple[int, int]]]] = [{} for _ in range(mesh.spec.seats.num)]
-    start = mesh.start_seats
-
-    async def starting() -> None:
-        await start()
-        for index, seat in enumerate(mesh.seats):
-            close = seat.payroll.close_step
-
-            def closing(step: int, units: dict[int, int], barred: set[int], index: int = index, close=close) -> object:
-                found[index][step] = sorted(units.items())
-                return close(step, units, barred)
-
-            seat.payroll.close_step = closing  # type: ignore[method-assign,assignment]
-
-    mesh.start_seats = starting  # type: ignore[method-assign]
-    return found
 
 
 # ---- lies
@@ -185,12 +140,10 @@ def test_a_sum_of_nan_is_convicted(tmp_path: Path) -> None:
 def test_a_lie_too_large_to_show_costs_its_pay_and_no_stake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("verifier.work.stage_gradient.MAX_BUNDLE_BYTES", 1000)
     mesh, told = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
-    lied = lies(mesh)
     hostile(mesh, {3: in_sum(1, lambda w, _, g: resign_sum(w, g, -decode(g.gradient)), told)})
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     assert 3 not in multisets(mesh)[told[0]][1]
-    assert lied() == {told[0]: [{3}] * 3}
     equals_plain(mesh)
 
 
@@ -226,9 +179,8 @@ def test_a_driver_that_lies_about_a_sketch_convicts_and_excludes_nobody(tmp_path
 
 
 def test_where_a_driver_serves_nothing_a_suspect_is_left_out_without_penalty(tmp_path: Path) -> None:
-    """Nobody can say whose lie the sketch is: the driver's or the worker's. So it is paid."""
+    """Nobody can say whose lie the sketch is: the driver's or the worker's."""
     mesh, told = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
-    lied = lies(mesh)
     hostile(mesh, {3: in_sum(1, lambda w, _, g: resign_sum(w, g, -decode(g.gradient)), told)})
     start = mesh.start_seats
 
@@ -242,7 +194,6 @@ def test_where_a_driver_serves_nothing_a_suspect_is_left_out_without_penalty(tmp
     nobody_is_accused(mesh)
     assert 3 not in multisets(mesh)[told[0]][1]
     assert {v["verdict"] for v in wholes(mesh)} == {"INCONCLUSIVE"}
-    assert lied() == {}
     equals_plain(mesh)
 
 
@@ -256,7 +207,6 @@ def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_
     """Seat 2 sends an incoming gradient at the end of fp32's range and vouches for what comes back: the honest sum
     holds Inf or NaN, and no seat can be shown where that gradient came from."""
     mesh, sent = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
-    lied = lies(mesh)
     start = mesh.start_seats
 
     async def starting() -> None:
@@ -289,7 +239,6 @@ def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_
     assert len(sent) == 1
     assert sent[0] not in multisets(mesh)[2][0], "its sum is of no use"
     assert any(v["slot"] == sent[0] and v["verdict"] == "INCONCLUSIVE" for v in wholes(mesh))
-    assert lied() == {}, "and it is paid"
     equals_plain(mesh)
 
 
@@ -308,12 +257,6 @@ def test_honest_gradients_that_are_all_recomputed_are_all_cleared(
 
 
 # ---- pay
-
-
-def test_only_the_backwards_of_a_dropped_lie_are_unpaid() -> None:
-    accepted = [(3, 9), (3, 9), (4, 7), (3, 8)]
-    assert paid_units({3: 9, 4: 2, 5: 0}, accepted, {(3, 9)}) == {3: 7, 4: 2, 5: 0}
-    assert paid_units({3: 9, 4: 2}, accepted, set()) == {3: 9, 4: 2}
 
 
 def other_set(worker: Worker, link: SeatLink, given: pb.GradientSum) -> None:
@@ -345,86 +288,32 @@ def other_sequence(worker: Worker, link: SeatLink, given: pb.GradientSum) -> Non
 
 
 @pytest.mark.parametrize(
-    ("change", "policy", "is_lie"),
+    ("change", "policy"),
     [
-        (other_set, CONFIRM, True),
-        (other_count, CONFIRM, True),
-        (flip, "screen", True),
-        (swallow, CONFIRM, False),
-        (unsign, CONFIRM, False),
-        (garbage, CONFIRM, False),
-        (other_sequence, CONFIRM, False),
+        (other_set, CONFIRM),
+        (other_count, CONFIRM),
+        (flip, "screen"),
+        (swallow, CONFIRM),
+        (unsign, CONFIRM),
+        (garbage, CONFIRM),
+        (other_sequence, CONFIRM),
     ],
 )
-def test_a_sum_dropped_for_a_lie_is_unpaid_and_one_dropped_by_accident_is_paid(
+def test_the_pay_of_a_dropped_sum_goes_to_those_who_make_it_again(
     tmp_path: Path,
     change: Callable[[Worker, SeatLink, pb.GradientSum], object],
     policy: str,
-    is_lie: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("verifier.work.reducer.SUM_SECONDS", 5.0)
     mesh, told = small(tmp_path, policy=policy, steps=7), list[int]()
     hostile(mesh, {3: in_sum(1, change, told)})
-    paid = paid_passes(mesh)
-    had: list[dict[int, tuple[int, int]]] = [{} for _ in mesh.events]
-    start = mesh.start_seats
-
-    async def starting() -> None:
-        await start()
-        for index, seat in enumerate(mesh.seats):
-            finish = seat._finish
-
-            async def finishing(state: Any, updates: Any, index: int = index, seat: Any = seat, finish=finish) -> None:
-                backwards = sum(entry.slot == 3 for entry in seat.driver.accepted)
-                had[index][state.step] = (seat.driver.units.get(3, 0), backwards)
-                await finish(state, updates)
-
-            seat._finish = finishing  # type: ignore[method-assign]
-
-    mesh.start_seats = starting  # type: ignore[method-assign]
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     (step,) = told
     assert 3 not in multisets(mesh)[step][1]
-    assert sum(passes for _, passes in (had[i][step] for i in range(3))) > 0
-    for seat in range(3):
-        for at, (units, backwards) in had[seat].items():
-            lost = backwards if is_lie and at == step else 0
-            assert dict(paid[seat][at]).get(3, 0) == units - lost
+    assert mesh.holders[3].account not in {one.account for one in mesh.records()[step].work}
     equals_plain(mesh)
-
-
-def test_a_primary_that_shows_no_signed_sum_cannot_void_anybodys_pay(tmp_path: Path) -> None:
-    """Seat 1 is primary of slot 4 and says that it lied."""
-
-    def exclude(session: int, claim: bytes) -> pb.SeatMessage:
-        slot = pb.SlotSession(slot=4, session=session, reason="it lied")
-        return pb.SeatMessage(exclude=pb.Exclude(step=0, slot=slot, claim=claim))
-
-    async def story(c: Council) -> None:
-        account, word = c.hostile.context.account, bytes(32)
-
-        def signed_by(signer: HotKey, verifier: str = account, step: int = 0) -> bytes:
-            return to_wire(sign(signer, DOMAIN, StageGradient(JOB_ID, 4, 1, verifier, 9, 5, step, word, 1, word, word)))
-
-        worker = c.mesh.roster.worker_keys[4]
-        cases = [
-            b"",
-            b"garbage",
-            signed_by(key("a stranger")),
-            signed_by(c.hostile.context.key),
-            signed_by(worker, verifier=c.third.context.account),
-            signed_by(worker, step=1),
-        ]
-        for session, claim in enumerate(cases, start=20):
-            await c.tell(exclude(session, claim))
-            assert (4, session) in c.hearer.book[0].excluded, "it is left out"
-        assert not c.hearer.book[0].lies, "and paid"
-        await c.tell(exclude(9, signed_by(worker)))
-        assert c.hearer.book[0].lies == {(4, 9)}
-
-    council(tmp_path, story)
 
 
 # ---- co-signing
@@ -456,7 +345,6 @@ def guilty(tmp_path_factory: pytest.TempPathFactory) -> tuple[pb.Accuse, Path]:
         step=0,
         slot=3,
         nonce=1,
-        session=message.session,
         bundle=pack(directory, weights_directory=directory.parent / "weights"),
         commitment_hash=digest(DOMAIN, message),
         evidence_hash=blake3.blake3((directory / "manifest.json").read_bytes()).digest(),
@@ -476,10 +364,8 @@ def bench(tmp_path: Path) -> Bench:
 
 def test_a_false_sum_is_cosigned_and_kept(bench: Bench, guilty: tuple[pb.Accuse, Path]) -> None:
     accuse = guilty[0]
-    before = bench.judge.cosigner.recomputes
     found = bench.judged(accuse)
-    assert found.agrees, found.reason
-    assert bench.judge.cosigner.recomputes > before
+    assert found.signature and decode(found.work).any()
     (kept,) = bench.home.glob("seat-1/evidence/cosigned*")
     assert replay_bundle(kept).verdict.kind is VerdictKind.VIOLATION
 

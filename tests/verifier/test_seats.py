@@ -22,10 +22,8 @@ from sentinel_market.domain.messages import (
     SeatEnvelope,
     StepRecord,
     ViolationReport,
-    WorkReceipt,
 )
-from sentinel_market.errors import PeerGone, ProtocolError
-from sentinel_market.ports import SlotInfo
+from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.parts import CHANNEL_OPTIONS, TELL, Assembler, split
 from sentinel_market.wire.signed import to_wire
@@ -34,7 +32,7 @@ from tests.support.signed import changed
 from tests.support.signed import unsigned as unsigned_bytes
 from tests.verifier.rig import DOMAIN, small_mesh
 from verifier.agreement.step_state import sets_of
-from verifier.cases.accuser import BAD_COMPUTE
+from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.links.message_sizes import number_of
 from verifier.links.worker_server import listen
 from verifier.seat import Seat
@@ -130,11 +128,11 @@ class Council:
 
     def certificate(self, signers: list[Seat], slot: int = 4, **changes: object) -> pb.Quarantine:
         found = pb.Quarantine(
-            step=0, slot=slot, nonce=1, session=9, commitment_hash=WORD, evidence_hash=WORD, deadline=2**40
+            step=0, slot=slot, nonce=1, keep="0", commitment_hash=WORD, evidence_hash=WORD, deadline=2**40
         )
         case = self.mesh.court.case_id(JOB_ID, slot, 1, BAD_COMPUTE, WORD)
         for seat in signers:
-            report = ViolationReport(case, seat.context.account, BAD_COMPUTE, WORD, WORD, 2**40)
+            report = ViolationReport(case, seat.context.account, 0, WORD, 2**40)
             signature = seat.context.sign(report).signature
             found.signatures.add(verifier=seat.context.account, signature=signature)
         for name, value in changes.items():
@@ -266,7 +264,7 @@ def test_whatever_comes_to_the_door_is_answered_by_an_error_and_the_seat_lives(t
         await c.hearer.start(server, port)
         broken_root = c.done()
         broken_root.root = b"short"
-        nobody = c.certificate([c.hostile, c.third])
+        nobody = c.certificate([c.hearer, c.hostile, c.third])
         nobody.signatures[0].verifier = "nobody"
         said: list[pb.SeatMessage | bytes] = [
             b"\xff\xff\xff",
@@ -274,9 +272,8 @@ def test_whatever_comes_to_the_door_is_answered_by_an_error_and_the_seat_lives(t
             pb.SeatMessage(done=broken_root),
             pb.SeatMessage(quarantine=nobody),
             pb.SeatMessage(accuse=pb.Accuse(slot=2**32 - 1)),
-            pb.SeatMessage(settlement=pb.SettlementProposal()),
             pb.SeatMessage(weights_query=pb.WeightsQuery(stage=77, step=0)),
-            pb.SeatMessage(report_signature=pb.ReportSignature()),
+            pb.SeatMessage(cosignature=pb.Cosignature()),
             pb.SeatMessage(error=pb.Error(code="x")),
         ]
         streams: list[list[pb.Part]] = [[], [pb.Part(data=b"\xff\xff\xff")], [pb.Part()], [pb.Part(more=True)]]
@@ -453,7 +450,7 @@ def test_only_the_primary_of_a_stage_reduces_it(tmp_path: Path) -> None:
 def test_a_message_for_a_step_far_away_is_refused(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
         for step in (3, 2**64 - 1):
-            record = to_wire(c.hostile.context.sign(StepRecord(JOB_ID, step, 0, *([WORD] * 7))))
+            record = to_wire(c.hostile.context.sign(StepRecord(JOB_ID, step, 0, WORD, 0, False, WORD)))
             assert await c.refused(pb.SeatMessage(record_signature=pb.RecordSignature(record=record))) == "step"
             assert await c.refused(update(c.hostile, step, 1)) == "step"
             slot = pb.SlotSession(slot=4, session=9)
@@ -476,23 +473,12 @@ def test_who_is_a_step_ahead_may_ask_again_for_weights_that_are_not_made_yet(
     council(tmp_path, story)
 
 
-def test_only_the_lead_says_that_the_job_is_closed(tmp_path: Path) -> None:
-    async def story(c: Council) -> None:
-        c.hearer, lead = c.third, c.hearer
-        assert await c.refused(pb.SeatMessage(closed=pb.Closed(transaction="0x"))) == "closed"
-        assert not c.hearer.settlement._job_closed.is_set()
-        await c.tell(pb.SeatMessage(closed=pb.Closed(transaction="0x")), lead)
-        assert c.hearer.settlement._job_closed.is_set()
-
-    council(tmp_path, story)
-
-
 # ---- quarantines
 
 
 def test_a_certificate_of_a_quorum_quarantines(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
-        await c.tell(pb.SeatMessage(quarantine=c.certificate([c.hostile, c.third])))
+        await c.tell(pb.SeatMessage(quarantine=c.certificate([c.hearer, c.hostile, c.third])))
         assert set(c.hearer.accusations.quarantined) == {(4, 1)}
         assert c.hearer.accusations.barred(4)
         assert not c.hearer.accusations.barred(5)
@@ -501,23 +487,23 @@ def test_a_certificate_of_a_quorum_quarantines(tmp_path: Path) -> None:
 
 
 def doubled(c: Council) -> pb.Quarantine:
-    found = c.certificate([c.hostile])
+    found = c.certificate([c.hearer, c.hostile])
     found.signatures.append(found.signatures[0])
     return found
 
 
 def foreign(c: Council) -> pb.Quarantine:
-    found = c.certificate([c.hostile])
+    found = c.certificate([c.hearer, c.hostile])
     stranger = key("a stranger")
     case = c.mesh.court.case_id(JOB_ID, 4, 1, BAD_COMPUTE, WORD)
-    report = ViolationReport(case, stranger.address, BAD_COMPUTE, WORD, WORD, 2**40)
+    report = ViolationReport(case, stranger.address, 0, WORD, 2**40)
     court = replace(DOMAIN, name="ViolationCourt", verifying_contract=CONTRACTS["ViolationCourt"])
     found.signatures.add(verifier=stranger.address, signature=sign(stranger, court, report).signature)
     return found
 
 
 def borrowed(c: Council) -> pb.Quarantine:
-    found = c.certificate([c.hostile])
+    found = c.certificate([c.hearer, c.hostile])
     found.signatures.add(verifier=c.third.context.account, signature=found.signatures[0].signature)
     return found
 
@@ -526,15 +512,15 @@ def borrowed(c: Council) -> pb.Quarantine:
     "make",
     [
         lambda c: c.certificate([]),
-        lambda c: c.certificate([c.hostile]),
+        lambda c: c.certificate([c.hearer, c.hostile]),
         doubled,
         foreign,
         borrowed,
-        lambda c: c.certificate([c.hostile, c.third], slot=4, nonce=2),
-        lambda c: (q := c.certificate([c.hostile, c.third]), setattr(q, "slot", 5))[0],
-        lambda c: c.certificate([c.hostile, c.third], commitment_hash=bytes(32)),
-        lambda c: c.certificate([c.hostile, c.third], evidence_hash=bytes(32)),
-        lambda c: c.certificate([c.hostile, c.third], deadline=5),
+        lambda c: c.certificate([c.hearer, c.hostile, c.third], slot=4, nonce=2),
+        lambda c: (q := c.certificate([c.hearer, c.hostile, c.third]), setattr(q, "slot", 5))[0],
+        lambda c: c.certificate([c.hearer, c.hostile, c.third], commitment_hash=bytes(32)),
+        lambda c: c.certificate([c.hearer, c.hostile, c.third], evidence_hash=bytes(32)),
+        lambda c: c.certificate([c.hearer, c.hostile, c.third], deadline=5),
     ],
     ids=["none", "one", "one twice", "foreign", "borrowed", "nonce", "slot", "commitment", "evidence", "deadline"],
 )
@@ -554,7 +540,7 @@ def test_an_old_certificate_cannot_be_used_again_in_a_later_step(tmp_path: Path)
     """The step of a certificate is under no signature: replayed, it would bar whoever holds the slot by then."""
 
     async def story(c: Council) -> None:
-        certificate = c.certificate([c.hostile, c.third])
+        certificate = c.certificate([c.hearer, c.hostile, c.third])
         await c.tell(pb.SeatMessage(quarantine=certificate))
         c.hearer.accusations.prosecute(c.hearer.book[0])
         c.hearer.step = 2
@@ -564,57 +550,5 @@ def test_an_old_certificate_cannot_be_used_again_in_a_later_step(tmp_path: Path)
         done.quarantines.append(certificate)
         assert await c.refused(pb.SeatMessage(done=done)) == "quarantine"
         assert not c.hearer.book.get(2) or not c.hearer.book[2].quarantines
-
-    council(tmp_path, story)
-
-
-# ---- receipts
-
-
-def receipts(c: Council, **changes: object) -> pb.RecordSignature:
-    """The hostile seat's for one worker, signed as it stands, then changed where ``changes`` name ``units``."""
-    context, units = c.hostile.context, changes.pop("units", 2)
-    message = WorkReceipt(JOB_ID, 4, 1, context.account, 0, 2)
-    receipt = changed(to_wire(context.sign(replace(message, **changes))), WorkReceipt, units=units)  # type: ignore[arg-type]
-    record = to_wire(context.sign(StepRecord(JOB_ID, 0, 0, *([WORD] * 7))))
-    return pb.RecordSignature(record=record, receipts=[receipt])
-
-
-async def taken(c: Council, said: pb.RecordSignature) -> list[dict[str, object]]:
-    done = c.done()
-    done.leaf_digests.append(bytes(32))
-    await c.tell(pb.SeatMessage(done=c.sign_done(done, c.hostile.context.account, c.hostile.context.key)))
-    await c.hearer._take_receipts(c.hearer.book[0], c.hostile.context.account, said)
-    return c.mesh.events[0].verdicts
-
-
-def test_a_receipt_that_is_right_is_taken(tmp_path: Path) -> None:
-    async def story(c: Council) -> None:
-        assert await taken(c, receipts(c)) == []
-        assert c.hearer.payroll.receipts[c.hostile.context.account, 4, 1][-1].message.units == 2
-
-    council(tmp_path, story)
-
-
-def test_a_false_receipt_is_told_with_its_values(tmp_path: Path) -> None:
-    async def story(c: Council) -> None:
-        (told,) = await taken(c, receipts(c, units=3))
-        with pytest.raises(ProtocolError, match="signature"):
-            c.hearer.payroll.check(c.hostile.context.account, receipts(c, units=3))
-        assert (told["kind"], told["slot"], told["nonce"], told["units"]) == ("receipt refused", 4, 1, 3)
-        assert (told["step"], told["verifier"], told["false"]) == (0, c.hostile.context.account, True)
-        assert not c.hearer.payroll.receipts
-
-    council(tmp_path, story)
-
-
-def test_a_receipt_for_an_unknown_holder_stops_nothing_while_the_chain_is_away(tmp_path: Path) -> None:
-    async def story(c: Council) -> None:
-        def away() -> dict[int, SlotInfo]:
-            raise PeerGone("the RPC is down")
-
-        c.hearer.holders.read_slots = away
-        (told,) = await taken(c, receipts(c, nonce=9))
-        assert (told["nonce"], told["false"]) == (9, False)
 
     council(tmp_path, story)

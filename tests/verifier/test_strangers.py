@@ -182,8 +182,8 @@ def test_a_crowd_keeps_nobody_out_who_is_known(tmp_path: Path, monkeypatch: pyte
                 stranger.close()
         assert seat.worker_server.sessions[0] is session
         assert not session.closed
-        session.send(pb.ToWorker(receipt=b"one"))
-        await first.hear("receipt")
+        session.send(pb.ToWorker(record=pb.SignedRecord(previous=b"one")))
+        await first.hear("record")
         await first.close()
         await other.peers.close()
 

@@ -14,13 +14,13 @@ from sentinel_market.domain import step_record
 from sentinel_market.domain.messages import StepRecord
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.records import check_quorum
+from sentinel_market.wire.records import body_of, check_quorum, make_record, signed_record
 from sentinel_market.wire.signed import to_wire
 
 JOB = 3
 DOMAIN = Domain("JobMarket", "1", 31337, "0x" + "22" * 20)
 KEYS = {f"0x{index:040x}": HotKey(hashlib.sha256(b"seat%d" % index).digest()) for index in range(1, 4)}
-HOT = {key.address for key in KEYS.values()}
+HOT = [key.address for key in KEYS.values()]
 ACCOUNTS = sorted(KEYS)
 STRANGER = HotKey(hashlib.sha256(b"stranger").digest())
 
@@ -29,21 +29,22 @@ def word(n: int) -> bytes:
     return n.to_bytes(32, "big")
 
 
-WEIGHTS, STATES = [word(10), word(11)], [word(20), word(21)]
-RECORD = StepRecord(
-    JOB, 5, 0, word(1), word(2), word(3), word(4), step_record.aggregates_digest(WEIGHTS, STATES), word(6), word(7)
+PAY = {STRANGER.address: 7, HOT[0]: 2**96 - 1}
+BODY = step_record.StepBody(
+    work=(step_record.WorkDone(STRANGER.address, 1, (0, 2)),),
+    new_weights=(word(10), word(11)),
+    new_states=(word(20), word(21)),
 )
+RECORD = make_record(JOB, 5, BODY, PAY)
 
 
 def signed(signers: list[str] | None = None, record: StepRecord = RECORD, domain: Domain = DOMAIN) -> pb.SignedRecord:
     keys = [KEYS[account] for account in (ACCOUNTS if signers is None else signers)]
-    return pb.SignedRecord(
-        signed=[to_wire(sign(key, domain, record)) for key in keys], new_weights=WEIGHTS, new_states=STATES
-    )
+    return signed_record([to_wire(sign(key, domain, record)) for key in keys], BODY, PAY)
 
 
 def check(record: pb.SignedRecord, quorum: int = 2) -> StepRecord:
-    return check_quorum(DOMAIN, JOB, record, HOT, quorum)
+    return check_quorum(DOMAIN, JOB, record, HOT, quorum).record
 
 
 def refused(record: pb.SignedRecord, quorum: int = 2) -> str:
@@ -87,7 +88,7 @@ def test_a_record_of_another_job_is_refused() -> None:
 
 @pytest.mark.parametrize("name", [one.name for one in fields(StepRecord)])
 def test_signatures_of_different_records_are_no_quorum(name: str) -> None:
-    other = replace(RECORD, **{name: word(99) if isinstance(getattr(RECORD, name), bytes) else 99})
+    other = replace(RECORD, **{name: word(99) if isinstance(getattr(RECORD, name), bytes) else name == "last" or 99})
     record = signed(ACCOUNTS[:1])
     record.signed.extend(signed(ACCOUNTS[1:2], other).signed)
     assert refused(record) == "record"
@@ -100,9 +101,15 @@ def test_signatures_of_different_records_are_no_quorum(name: str) -> None:
         lambda r: r.new_states.__setitem__(1, word(99)),
         lambda r: (r.new_weights.append(word(1)), r.new_states.append(word(1))),
         lambda r: r.new_weights.reverse(),
+        lambda r: r.work[0].microbatches.append(1),
+        lambda r: setattr(r.work[0], "account", HOT[0]),
+        lambda r: setattr(r, "checkpoint", word(1)),
+        lambda r: r.leaves.pop(),
+        lambda r: r.leaves.__setitem__(0, b"x" * 20 + r.leaves[0][20:]),
+        lambda r: r.leaves.__setitem__(0, b"x" * 33),
     ],
 )
-def test_weights_that_were_changed_after_signing_are_refused(change: Callable[[pb.SignedRecord], object]) -> None:
+def test_what_was_changed_after_signing_is_refused(change: Callable[[pb.SignedRecord], object]) -> None:
     record = signed()
     change(record)
     assert refused(record) == "record"
@@ -131,3 +138,16 @@ def test_one_malformed_signature_cannot_spoil_a_quorum(spoiled: bytes) -> None:
 
 def test_an_empty_record_is_refused() -> None:
     assert refused(pb.SignedRecord()) == "record"
+
+
+def test_the_cheque_has_all_pay_and_the_signatures_by_seat() -> None:
+    record = signed(ACCOUNTS[:0:-1])
+    cheque = check_quorum(DOMAIN, JOB, record, HOT, 2)
+    assert (cheque.amounts, body_of(record)) == (PAY, BODY)
+    assert cheque.signatures == {2: record.signed[0][-65:], 1: record.signed[1][-65:]}
+
+
+def test_a_signed_record_that_the_escrow_would_not_take_is_refused() -> None:
+    assert refused(signed(record=replace(RECORD, total=1))) == "record"
+    nobody = {**PAY, "0x" + "00" * 20: 1}
+    assert refused(signed_record(signed(record=make_record(JOB, 5, BODY, nobody)).signed, BODY, nobody)) == "record"

@@ -21,7 +21,7 @@ def manifest(job_id: int, step: int, epoch: int, new_weights: Iterable[bytes]) -
 
 
 def manifest_hash(data: bytes) -> bytes:
-    """32 bytes: ``StepRecord.checkpoint`` and the blob's digest."""
+    """32 bytes: ``StepBody.checkpoint`` and the blob's digest."""
     return blake3.blake3(data).digest()
 
 

@@ -1,4 +1,4 @@
-"""What every seat keeps of every step: the signed record, the driver roots, the revealed secrets, the receipts.
+"""What every seat keeps of every step: the signed record, the driver roots, the revealed secrets.
 
 One line of JSON a step; bytes are hex.
 """
@@ -34,6 +34,5 @@ def line(signed: pb.SignedRecord, dones: dict[str, pb.Done], state: StepState) -
         "record": signed.SerializeToString(deterministic=True).hex(),
         "roots": [(done.root.hex(), said_of(done).digest().hex()) for done in dones.values()],
         "secrets": {account: one.secret.hex() for account, one in told},
-        "receipts": [receipt.hex() for _, one in told for receipt in one.receipts],
         "aggregates": [one.SerializeToString(deterministic=True).hex() for _, one in sorted(state.aggregates.items())],
     }

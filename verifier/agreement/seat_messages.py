@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from sentinel_market.domain.messages import StageGradient, WorkReceipt
+from sentinel_market.domain.messages import StageGradient
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import message_of
 from verifier.agreement.step_state import StepState, check_done, record_of, update_of
 from verifier.audits.findings import check_findings
-from verifier.work.reducer import is_lie
 
 if TYPE_CHECKING:
     from verifier.seat import Seat
@@ -49,19 +48,13 @@ class SeatMessages:
         elif kind == "record_signature":
             said = message.record_signature
             state = self._near(record_of(said).step)
-            for receipt in said.receipts:
-                message_of(receipt, WorkReceipt)
             seat.signed_numbers.hear([said.record, *said.heard[: 2 * len(seat.context.seats)]], seat.step)
             state.record_signatures.setdefault(sender, said)
             state.changed()
         elif kind == "accuse":
-            return pb.SeatMessage(committed=await seat.cosigner.judge(sender, message.accuse))
-        elif kind == "reveal_query":
-            return pb.SeatMessage(reveal=seat.cosigner.reveal(sender, message.reveal_query))
-        elif kind == "report_query":
-            return pb.SeatMessage(report_signature=await seat.cosigner.sign(sender, message.report_query))
-        elif kind == "canary_reveal":
-            seat.cosigner.canary(sender, message.canary_reveal)
+            return pb.SeatMessage(cosignature=await seat.cosigner.cosign(sender, message.accuse))
+        elif kind == "vote_query":
+            return pb.SeatMessage(vote=await seat.prosecution.vote(message.vote_query.case_id))
         elif kind == "equivocation":
             seat.equivocations.hear(message.equivocation)
         elif kind == "quarantine":
@@ -81,12 +74,6 @@ class SeatMessages:
             return pb.SeatMessage(held_answer=seat.stage_gradients.serve(message.held_query))
         elif kind == "eviction_query":
             return pb.SeatMessage(eviction_signature=await seat.slot_upkeep.cosign(sender, message.eviction_query))
-        elif kind == "counts_query":
-            return pb.SeatMessage(counts=seat.payroll.counts())
-        elif kind == "closed":
-            seat.settlement.job_closed(sender)
-        elif kind == "settlement":
-            return pb.SeatMessage(settlement_signature=await seat.settlement.cosign(sender, message.settlement))
         else:
             raise ProtocolError("message", f"a seat does not say {kind}")
         return seat.ping()
@@ -123,7 +110,7 @@ class SeatMessages:
         primary = context.primary(context.stage_of(slot.slot)).account
         if sender != primary:
             raise ProtocolError("exclude", f"only {primary} reduces slot {slot.slot}")
-        state.exclude(slot.slot, slot.session, slot.reason, lie=is_lie(context, sender, exclude))
+        state.exclude(slot.slot, slot.session, slot.reason)
 
     def take_aggregate(self, sender: str, aggregate: pb.Aggregate) -> None:
         """The update of a stage, from its primary."""

@@ -50,7 +50,7 @@ class SignedMarks:
             raise Fatal(
                 f"this seat has signed the record of step {self._record} already, and would sign another one of step "
                 f"{step}: that is equivocation and costs its whole stake. A run that was interrupted cannot begin anew "
-                "with the same seats; finished epochs stay payable, and the submitter can end the job "
+                "with the same seats; the last signed record is paid, and a seat or the submitter can end the job "
                 "(`sentinel job close`)"
             )
 

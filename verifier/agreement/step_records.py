@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from sentinel_market.domain import step_record
-from sentinel_market.domain.messages import StepRecord
+from sentinel_market.domain.cross_audit import Said
+from sentinel_market.domain.messages import Signed, StepRecord
+from sentinel_market.domain.step_record import StepBody, WorkDone
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.agreement import checkpoints
-from verifier.agreement.step_state import StepState, root_of, to_stage_sum, update_of
+from verifier.agreement.step_state import StepState, root_of, update_of
 from verifier.audits.findings import said_of
 from verifier.context import SeatContext
+
+log = logging.getLogger("verifier")
+
+
+@dataclass(frozen=True)
+class FinalRecord:
+    """A record that a quorum signed."""
+
+    step: int
+    digest: bytes
+    signed: pb.SignedRecord
 
 
 @dataclass(frozen=True)
 class BuiltRecord:
     """A record before it is signed. ``manifest``: the checkpoint's, at the end of an epoch."""
 
-    record: StepRecord
-    new_weights: list[bytes]
-    new_states: list[bytes]
+    body: StepBody
     manifest: bytes | None
     quarantines: dict[tuple[int, int], pb.Quarantine]
 
@@ -75,9 +87,9 @@ def build(
     dones: dict[str, pb.Done],
     previous: bytes,
     old_weights: list[bytes],
-    epoch: int | None,
+    work: Iterable[WorkDone],
 ) -> BuiltRecord:
-    """``previous``: hash of the record before. ``epoch``: its number where the step ends one. Raises ProtocolError."""
+    """``previous``: hash of the record before. Raises ProtocolError."""
     chosen = _convictions(quarantine for done in dones.values() for quarantine in done.quarantines)
     aggregates = [state.aggregates[stage] for stage in range(context.num_stages)]
     updates = [update_of(a) for a in aggregates]
@@ -85,23 +97,42 @@ def build(
     if [u.old_weights for u in updates] != old_weights:
         raise ProtocolError("aggregate", f"step {state.step} was reduced from other weights than the last record's")
     manifest = None
-    if epoch is not None:
+    if context.ends_epoch(state.step):
+        epoch = state.step // context.spec.training.epoch_steps + 1
         manifest = checkpoints.manifest(context.job_id, state.step, epoch, new_weights)
-    record = StepRecord(
-        context.job_id,
-        state.step,
-        0,
-        previous,
-        step_record.live_seats_digest(seat.account for seat in context.seats),
-        step_record.driver_roots_digest(
+    body = StepBody(
+        previous=previous,
+        live_seats=step_record.live_seats_digest(seat.account for seat in context.seats),
+        driver_roots=step_record.driver_roots_digest(
             (root.verifier, root.root, root.leaves, root.next_secret_hash, said_of(done).digest())
             for root, done in ((root_of(done), done) for done in dones.values())
         ),
-        step_record.multisets_digest([to_stage_sum(s) for s in a.sums] for a in aggregates),
-        step_record.aggregates_digest(new_weights, new_states),
-        step_record.quarantines_digest(
-            (q.slot, q.nonce, q.offence_step, q.commitment_hash, q.evidence_hash) for q in chosen.values()
+        work=tuple(work),
+        new_weights=tuple(new_weights),
+        new_states=tuple(new_states),
+        quarantines=step_record.quarantines_digest(
+            (q.slot, q.nonce, int(q.keep), q.commitment_hash, q.evidence_hash) for q in chosen.values()
         ),
-        checkpoints.manifest_hash(manifest) if manifest is not None else step_record.NONE,
+        checkpoint=checkpoints.manifest_hash(manifest) if manifest is not None else step_record.NONE,
     )
-    return BuiltRecord(record, new_weights, new_states, manifest, chosen)
+    return BuiltRecord(body, manifest, chosen)
+
+
+def without_work(said: Mapping[str, Said], last: FinalRecord) -> StepBody:
+    """The body of a record after the last step: it binds what the seats have found since."""
+    found = sorted((account, one.digest()) for account, one in said.items())
+    return StepBody(previous=last.digest, driver_roots=step_record.digest_rows("findings", found))
+
+
+def signed_alike(context: SeatContext, state: StepState, record: StepRecord) -> dict[int, Signed[StepRecord]]:
+    """The signatures under exactly this record, by seat."""
+    alike = {}
+    for seat in (seat for seat in context.seats if seat.account in state.record_signatures):
+        try:
+            theirs = context.from_seat(seat.account, state.record_signatures[seat.account].record, StepRecord)
+            if theirs.message != record:
+                raise ProtocolError("record", f"seat {seat.account} signed another record of step {state.step}")
+            alike[seat.index] = theirs
+        except ProtocolError as error:
+            log.warning("%s", error)
+    return alike

@@ -31,8 +31,6 @@ class StepState:
     """After the last step only: account -> what it found out; else a Done brings it."""
     excluded: dict[SlotSession, str] = field(default_factory=dict)
     """(slot, session) whose sum of this step is dropped whole -> why"""
-    lies: set[SlotSession] = field(default_factory=set)
-    """Of those, the sums that were dropped for a lie of the worker: its backwards of this step are not paid"""
     quarantines: dict[tuple[int, int], pb.Quarantine] = field(default_factory=dict)
     """(slot, nonce) -> certificate signed by q seats, first reached in this step"""
     barred: set[int] = field(default_factory=set)
@@ -66,19 +64,20 @@ class StepState:
         """How many sums of this slot were dropped in this step."""
         return sum(one == slot for one, _ in self.excluded)
 
-    def exclude(self, slot: int, session: int, reason: str, *, lie: bool = False) -> bool:
+    def exclude(self, slot: int, session: int, reason: str) -> bool:
         """Returns whether that was news."""
         if (slot, session) in self.excluded:
             return False
         self.excluded[slot, session] = reason
-        if lie:
-            self.lies.add((slot, session))
         self.changed()
         return True
 
 
 def sets_of(done: pb.Done) -> list[step_record.AcceptedSet]:
-    return [step_record.AcceptedSet(s.slot, s.session, tuple(s.commitments), tuple(s.microbatches)) for s in done.sets]
+    return [
+        step_record.AcceptedSet(s.slot, s.nonce, s.session, tuple(s.commitments), tuple(s.microbatches))
+        for s in done.sets
+    ]
 
 
 def root_of(done: pb.Done) -> DriverRoot:

@@ -9,13 +9,13 @@ SEAT_MESSAGE_BYTES = 512 << 20
 """No message between seats is larger: evidence holds at most 480 MiB of tensors."""
 ANSWER_BYTES = 4 << 20
 """The tensors of an update travel together up to this size. Larger ones travel one by one, to save memory."""
-WITH_TENSORS = frozenset({"accuse", "fault_claim", "weights_query", "update_query", "audit_query", "held_query"})
+WITH_TENSORS = frozenset({"accuse", "weights_query", "update_query", "audit_query", "held_query"})
 """Questions that bring tensors, or are answered with them."""
 
 
 def control_bytes(context: SeatContext) -> int:
     """No honest message is larger that carries no tensors: a Done names every accepted frame and backward (36 bytes
-    each) and up to 4096 audits (48 each), a record signature every worker, a certificate every seat."""
+    each) and up to 4096 audits (48 each), an aggregate every worker, a certificate every seat."""
     spec = context.spec
     backwards = context.num_stages * spec.training.microbatches
     slots = context.num_stages * context.num_replicas
@@ -23,9 +23,8 @@ def control_bytes(context: SeatContext) -> int:
 
 
 def question_bytes(context: SeatContext, kind: str | None) -> int:
-    """``kind``: which SeatMessage. Only accusations, of a worker or of a seat, bring tensors; whatever else does is
-    asked for."""
-    return SEAT_MESSAGE_BYTES if kind in ("accuse", "fault_claim") else control_bytes(context)
+    """``kind``: which SeatMessage. Only an accusation brings large tensors; all others are asked for."""
+    return SEAT_MESSAGE_BYTES if kind == "accuse" else control_bytes(context)
 
 
 def answer_bytes(context: SeatContext, question: str | None) -> int:

@@ -44,9 +44,6 @@ class SeatEvents:
     def verdict(self, data: Mapping[str, object]) -> None:
         self._jobs.put(("verdict", dict(data)))
 
-    def settlement(self, data: Mapping[str, object]) -> None:
-        self._jobs.put(("settlement", dict(data)))
-
     def seat(self, data: Mapping[str, object]) -> None:
         self._jobs.put(("seat", dict(data)))
 
@@ -74,10 +71,8 @@ class SeatEvents:
             self._publish_step(data)
         elif topic == "verdict":
             self._publish_verdict(data)
-        elif topic == "seat":
+        else:
             self._publish_seat(data)
-        elif data.get("transaction"):
-            self._publish_settlement(data)
 
     def _publish_step(self, data: dict[str, object]) -> None:
         self._quarantines = int(str(data.get("quarantines", self._quarantines)))
@@ -143,22 +138,6 @@ class SeatEvents:
             return
         told = {"job_id": self._job_id, "step": data["step"], "issued": _now(), "seats": data["seats"]}
         self._coordinator.post_seats_record(dto.SeatsRecord.model_validate(told))
-
-    def _publish_settlement(self, data: dict[str, object]) -> None:
-        amounts = data["amounts"]
-        assert isinstance(amounts, dict)
-        self._coordinator.post_settlement(
-            dto.SettlementProposal(
-                job_id=self._job_id,
-                epoch=int(str(data["epoch"])),
-                root=str(data["root"]),
-                total=str(data["total"]),
-                step_record_hash=str(data["record"]),
-                leaves=[
-                    dto.SettlementLeaf(account=account, cumulative=str(amount)) for account, amount in amounts.items()
-                ],
-            )
-        )
 
 
 def _number(value: object) -> float | None:

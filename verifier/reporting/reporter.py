@@ -7,10 +7,8 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import asdict
 
 from sentinel_market.check.verdict import Verdict, VerdictKind
-from sentinel_market.domain import assignment
 from sentinel_market.domain.cross_audit import AuditRecord, Draw, Fault, Outcome, Standing
 from sentinel_market.domain.verdict_text import in_words, with_numbers
 from sentinel_market.ports import Events
@@ -20,7 +18,6 @@ from verifier.agreement.step_state import StepState, to_stage_sum
 from verifier.audits.auditor import Found
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerSession
-from verifier.pay.payroll import Refused
 
 log = logging.getLogger("verifier")
 
@@ -82,15 +79,6 @@ class Reporter:
             self._events.verdict({"kind": "suspect", "reason": reason, **told, **_crossing(screened)})
         self._events.verdict({"kind": "whole gradient", "verdict": whole.kind.value, "reason": whole.reason, **told})
 
-    def receipts(self, step: int, verifier: str, refused: Iterable[Refused]) -> None:
-        """Receipts of another seat that are not counted here."""
-        for one in refused:
-            log.warning(
-                "step %d: seat %s, slot %d nonce %d: a receipt for %d passes is refused: %s",
-                step, verifier, one.slot, one.nonce, one.units, one.reason,
-            )  # fmt: skip
-            self._events.verdict({"kind": "receipt refused", "step": step, "verifier": verifier, **asdict(one)})
-
     def cross_audit(self, draw: Draw, found: Found) -> None:
         """This seat looked at what the seed drew."""
         log.log(
@@ -141,8 +129,8 @@ class Reporter:
             self.worker_costs[session.id] = (session.process_micros, session.overhead_micros)
 
     def step(self, state: StepState, dones: dict[str, pb.Done], quarantines: int) -> None:
-        """A finished step; the lead tells it for all."""
-        if self.context.me != assignment.lead_of(self.context.live):
+        """A finished step; the first seat tells it for all."""
+        if self.context.me != self.context.live[0]:
             return
         training = self.context.spec.training
         self._tokens += self.context.spec.step_tokens

@@ -20,12 +20,13 @@ def accepted_done(
     context: SeatContext, driver: Driver, state: StepState, round_: int, secrets: tuple[bytes, bytes]
 ) -> pb.Done:
     """A Done of round ``round_``, without findings and checkpoint. ``secrets``: of this step and of the next."""
-    sets: dict[tuple[int, int], pb.AcceptedSet] = {}
-    sketches: dict[tuple[int, int], torch.Tensor] = {}
+    sets: dict[tuple[int, int, int], pb.AcceptedSet] = {}
+    sketches: dict[tuple[int, int, int], torch.Tensor] = {}
     for entry in driver.valid():
-        key = (entry.slot, entry.session)
+        nonce = entry.signed.message.nonce
+        key = (entry.slot, nonce, entry.session)
         if key not in sets:
-            sets[key] = pb.AcceptedSet(slot=entry.slot, session=entry.session)
+            sets[key] = pb.AcceptedSet(slot=entry.slot, nonce=nonce, session=entry.session)
             sketches[key] = torch.zeros(64)
         sets[key].commitments.append(entry.digest)
         sets[key].microbatches.append(entry.microbatch)

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -215,19 +214,6 @@ class Offence:
     screened: Screened | None = None
     history: tuple[Happened, ...] = ()
     replays: tuple[Answer, ...] = ()
-
-
-@dataclass(frozen=True)
-class Upheld:
-    """A frame that this seat's own recompute cleared, with what an ``Offence`` would have held. ``screened``: by
-    direction; the last event of ``history`` is RECOMPUTE_AGREES."""
-
-    answer: Answer
-    held: Held
-    step: int
-    screening: Verdict | None
-    screened: Mapping[int, Screened]
-    history: tuple[Happened, ...]
 
 
 @dataclass

@@ -38,8 +38,6 @@ class Confirmer:
         self.context = context
         self.replay_micros = 0
         """Compute time of all replays of the run."""
-        self.spot_checks = 0
-        """Recomputes of single sequences, of the run: part of what relaying pays for, as the screen is."""
         self._choice = choice
         self._recomputer = recomputer
         self._work = work
@@ -75,7 +73,6 @@ class Confirmer:
         found = await self.recompute(held, answer, slice(sequence, sequence + 1))
         if found is None:
             return None
-        self.spot_checks += 1
         return against_sequence(answer.output, answer.gradient, found, sequence, self.context.tolerance)
 
     async def replay(self, held: Held, answer: Answer, others: list[WorkerSession]) -> Answer | None:

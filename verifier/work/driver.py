@@ -37,7 +37,6 @@ from verifier.work.answers import (
     Leaf,
     Offence,
     Screened,
-    Upheld,
     frames_of,
     open_answer,
 )
@@ -65,12 +64,10 @@ class Driver:
         on_verdict: Callable[[int, Verdict, dict[str, object]], None],
         barred: Callable[[int], bool],
         on_ban: Callable[[int, str], None],
-        on_upheld: Callable[[Upheld], None],
     ) -> None:
         """``on_offence`` starts an accusation.
         ``barred(slot)``: quarantined, in this step or before, or distrusted by this driver alone. ``on_ban(slot,
-        reason)``: statistics alone condemn a worker (policy ``screen``): that binds this driver only.
-        ``on_upheld`` hears of each frame that this seat's recompute cleared."""
+        reason)``: statistics alone condemn a worker (policy ``screen``): that binds this driver only."""
         self.context = context
         self._worker_server = worker_server
         self._weights = weights
@@ -81,7 +78,6 @@ class Driver:
         self._on_verdict = on_verdict
         self._barred = barred
         self._on_ban = on_ban
-        self._on_upheld = on_upheld
         self.engine = engine = Engine(context.policy, context.num_stages, context.spec.seed)
         self.secret = b""
         self._rules: Rules
@@ -94,7 +90,6 @@ class Driver:
         self._head: torch.Tensor | None = None
         self.held: list[Held] = []
         self.accepted: list[Accepted] = []
-        self.units: dict[int, int] = {}
         self.leaves: dict[bytes, Leaf] = {}
         self.counters = Counters()
 
@@ -114,7 +109,7 @@ class Driver:
             convict=lambda slot, _: self.engine.convict(slot),
             replays_left=audit.most_backward_replays(policy, frames=frames, in_warmup=in_warmup),
         )
-        self.held, self.accepted, self.units, self.leaves = [], [], {}, {}
+        self.held, self.accepted, self.leaves = [], [], {}
         self.counters = Counters()
         self.choice.begin(state)
         self._mean_targets = self._batches.mean_targets(state.step)
@@ -240,8 +235,6 @@ class Driver:
             task.input = held.inputs[stage]
         if operation != pb.FORWARD:
             task.incoming = held.incoming[stage]
-        # Every worker that is asked gets a receipt for the step, even for 0 units: without one it stops serving.
-        self.units.setdefault(session.slot.slot, 0)
         result = await session.task(task, self.time_limit())
         with self._meter.section("crypto"):
             return open_answer(self.context, session, stage, held, task, result)
@@ -345,8 +338,6 @@ class Driver:
                 )
             )
             return replay
-        if judge.cleared_by == "recompute":
-            self._on_upheld(Upheld(answer, held, step, suspicion, screened, history))
         self._accept(answer, held)
         return answer
 
@@ -355,9 +346,7 @@ class Driver:
         self._on_verdict(answer.slot, verdict, {**where, **more})
 
     def _accept(self, answer: Answer, held: Held) -> None:
-        """It counts. Units are passes: a forward 1, a backward 1, so a LOSS task 2. Each is a leaf, that somebody may
-        ask for."""
-        self.units[answer.slot] = self.units.get(answer.slot, 0) + len(answer.commitments)
+        """It counts. Each of its commitments is a leaf that an auditor may ask for."""
         self.leaves.update((c.digest, Leaf(c, answer, held)) for c in answer.commitments)
         backward = answer.backward
         if backward is not None:

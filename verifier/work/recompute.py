@@ -34,7 +34,6 @@ class Recomputer:
         # library keeps buffers for each thread.
         self._thread = ThreadPoolExecutor(1)
         self._stages: dict[int, Stage] = {}
-        self.count = 0
 
     async def run(
         self,
@@ -75,5 +74,4 @@ class Recomputer:
                 module.load_flat(weights)
                 return work(module)
 
-        self.count += 1
         return await asyncio.get_running_loop().run_in_executor(self._thread, run)

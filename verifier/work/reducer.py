@@ -29,8 +29,7 @@ from sentinel_market.models.layout import layout
 from sentinel_market.models.optimizer import decay_mask, step_
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.commit import SessionKey
-from sentinel_market.wire.signed import from_wire, to_wire
+from sentinel_market.wire.signed import from_wire, message_of, to_wire
 from sentinel_market.wire.spill import spilled_flat
 from sentinel_market.wire.tensors import all_finite, decode, encode, encoded_hash, pair_hash, tensor_hash
 from verifier.agreement.step_state import SlotSession, StepState, parts_of, to_stage_sum, update_of
@@ -75,14 +74,6 @@ class Update:
     aggregate: pb.Aggregate
     payload: bytes
     kept: KeptUpdate
-
-
-@dataclass(frozen=True)
-class Lost:
-    """Why there is no sum. ``claim``: what the worker signed, where that itself is the lie; else empty."""
-
-    reason: str
-    claim: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -131,10 +122,10 @@ class Reducer:
         driver: Driver,
         whole: StageGradients,
         reporter: Reporter,
-        exclude: Callable[[StepState, SlotSession, Lost], Awaitable[None]],
+        exclude: Callable[[StepState, SlotSession, str], Awaitable[None]],
         charge: Callable[[GradientOffence], Awaitable[bool]],
     ) -> None:
-        """``exclude(state, key, lost)`` drops a sum for everybody: it tells the other seats too. ``charge(offence)``
+        """``exclude(state, key, reason)`` drops a sum for everybody: it tells the other seats too. ``charge(offence)``
         accuses, and says whether a quorum agreed. ``driver``: this seat's, for its engine and its secret."""
         self.context = context
         self.stage = stage
@@ -171,7 +162,7 @@ class Reducer:
             )
             round_ = sum(d.round for d in dones.values())  # rises whenever any driver's round does
             found = await asyncio.gather(*(self._sum(state, dones, round_, key) for key in wanted))
-            lost = [(key, one) for key, one in zip(wanted, found, strict=True) if isinstance(one, Lost)]
+            lost = [(key, one) for key, one in zip(wanted, found, strict=True) if isinstance(one, str)]
             for key, one in lost:
                 await self._exclude(state, key, one)
             if lost:
@@ -210,14 +201,16 @@ class Reducer:
     def _fingerprint(self, dones: dict[str, pb.Done] | None) -> list[tuple[str, int]] | None:
         return None if dones is None else sorted((account, done.round) for account, done in dones.items())
 
-    async def _sum(self, state: StepState, dones: dict[str, pb.Done], round_: int, key: SlotSession) -> Handed | Lost:
+    async def _sum(self, state: StepState, dones: dict[str, pb.Done], round_: int, key: SlotSession) -> Handed | str:
         """One replica's sum, or why there is none."""
         slot, session_id = key
         parts = tuple(parts_of(self.context, dones, slot, session_id))
         commitments = [c for _, part in parts for c in part.commitments]
         session = self._worker_server.sessions.get(slot)
         if session is None or session.closed or session.session != session_id:
-            return Lost("the worker is gone, and its sum with it")
+            return "the worker is gone, and its sum with it"
+        if any(part.nonce != session.slot.nonce for _, part in parts):
+            return "the slot has changed hands"
         request = pb.SumRequest(step=state.step, round=round_, commitments=commitments, weights_hash=self._weights_hash)
         try:
             # A worker computes its sum again where a microbatch must be left out.
@@ -226,13 +219,13 @@ class Reducer:
                 signed, flat = self._open(answer, session)
             sketches = [decode(part.sketch, shape=(64,), dtype=torch.float32) for _, part in parts]
         except (PeerGone, ProtocolError, ValueError) as error:
-            return Lost(str(error)[:200])
+            return str(error)[:200]
         message = signed.message
         if number(message) != (*session.key, request.sequence) or message.step != state.step:
-            return Lost(f"a stage gradient numbered {message.sequence} of step {message.step}")
+            return f"a stage gradient numbered {message.sequence} of step {message.step}"
         due = (step_record.accepted_set_digest(commitments), len(commitments), self._weights_hash)
         if (message.accepted_set, message.count, message.weights_hash) != due:
-            return Lost("a signed sum over another set, or from other weights, than asked for", answer.signed)
+            return "a signed sum over another set, or from other weights, than asked for"
         with self._meter.section("check"):
             problem = self._problem(state.step, flat, sketches)
         entry = pb.StageSum(signed=answer.signed, microbatches=[m for _, part in parts for m in part.microbatches])
@@ -256,7 +249,7 @@ class Reducer:
             # Nobody recomputes under this policy: what contradicts itself is left out.
             wrong = [one for one in handed if one.problem]
             for one in wrong:
-                await self._exclude(state, one.key, Lost(one.problem, one.entry.signed))
+                await self._exclude(state, one.key, one.problem)
             return not wrong
         with self._meter.section("check"):
             sums = {one.slot: (one.flat, one.signed.message.count) for one in handed}
@@ -289,7 +282,7 @@ class Reducer:
             return True
         if whole.verdict.kind is VerdictKind.INCONCLUSIVE:
             if suspect:
-                await self._exclude(state, one.key, Lost(f"{screened.reason}; {whole.verdict.reason}"[:300]))
+                await self._exclude(state, one.key, f"{screened.reason}; {whole.verdict.reason}"[:300])
             return not suspect
         await self._convict(state, one, screened, whole)
         return False
@@ -298,13 +291,13 @@ class Reducer:
         reason = whole.verdict.reason[:200]
         if whole.backwards is None:
             # Nobody else can be shown it, so nobody is accused; the lie is not paid.
-            await self._exclude(state, one.key, Lost(f"{reason}; too large for evidence", one.entry.signed))
+            await self._exclude(state, one.key, f"{reason}; too large for evidence")
             return
         offence = GradientOffence(one.signed, whole.backwards, one.flat, screened, whole.verdict, state.step)
         if await self._charge(offence):
             self._driver.engine.convict(one.slot)
         else:
-            await self._exclude(state, one.key, Lost(f"{reason}; no quorum agreed"))
+            await self._exclude(state, one.key, f"{reason}; no quorum agreed")
 
     def _problem(self, step: int, flat: torch.Tensor, sketches: list[torch.Tensor]) -> str:
         """Finite, and its sketch is the sum of the accepted sketches."""
@@ -375,20 +368,6 @@ def _outside(verdict: Verdict) -> float:
     return worst
 
 
-def is_lie(context: SeatContext, sender: str, exclude: pb.Exclude) -> bool:
-    """Whether the primary ``sender`` shows a stage gradient that this slot signed in this step: without it an exclusion
-    is an accident, whatever the primary says."""
-    slot = context.slots.get(exclude.slot.slot)
-    if not exclude.claim or slot is None:
-        return False
-    try:
-        m = context.from_worker(exclude.claim, StageGradient).message
-    except ProtocolError:
-        return False
-    key = SessionKey(context.job_id, slot.slot, slot.nonce, sender, exclude.slot.session)
-    return number(m)[:-1] == key and m.step == exclude.step
-
-
 def check_aggregate(context: SeatContext, state: StepState, aggregate: pb.Aggregate) -> None:
     """What every seat checks before it signs a record: signature, and that each sum is over exactly the union of
     what the drivers say they accepted. Raises ProtocolError."""
@@ -403,8 +382,10 @@ def check_aggregate(context: SeatContext, state: StepState, aggregate: pb.Aggreg
     known = {account: done for account, done in dones.items() if done is not None}
     if len(known) != len(dones):
         raise ProtocolError("aggregate", f"stage {stage} was reduced from rounds that this seat has not")
-    for entry in sums:
+    for entry, sent in zip(sums, aggregate.sums, strict=True):
         parts = [part for _, part in parts_of(context, known, entry.slot, entry.session)]
+        if any(part.nonce != message_of(sent.signed, StageGradient).nonce for part in parts):
+            raise ProtocolError("aggregate", f"slot {entry.slot}: the sum is of another holder than the drivers name")
         commitments = [c for part in parts for c in part.commitments]
         microbatches = tuple(m for part in parts for m in part.microbatches)
         if entry.accepted_set != step_record.accepted_set_digest(commitments) or entry.count != len(commitments):

@@ -1,0 +1,147 @@
+"""Cheques in the mesh: who holds them, what they pay, and what one seat or the submitter can do to them."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.cashing import load_cheque
+from sentinel_market.domain.cheque import Cheque
+from sentinel_market.domain.pay import Payroll, last_step
+from sentinel_market.domain.quote import most_pay
+from sentinel_market.errors import Fatal
+from sentinel_market.wire import relay_pb2 as pb
+from tests.pipeline.test_faults import each_step, small
+from tests.support.mesh import Mesh, key
+from verifier.seat import Seat
+
+
+@pytest.fixture(autouse=True)
+def prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("verifier.cheques.LOOK_SECONDS", 0.05)
+
+
+def plain(home: Path, **options: object) -> Mesh:
+    return small(home, **{"steps": 3, "replicas": 1, "policy": "none", **options})
+
+
+def paid_in_full(mesh: Mesh, steps: int) -> Cheque:
+    """The newest posted cheque. It pays so many steps to the base unit, and everybody has it on disk."""
+    cheque, market = max(mesh.escrow.posted, key=lambda one: one.record.step), mesh.spec.market
+    workers = [worker.context for worker in mesh.workers.values()]
+    assert sum(cheque.amounts.get(one.account, 0) for one in workers) == steps * 6 * market.price_per_microbatch
+    for seat in mesh.seats:
+        c, audits = seat.context, seat.audits.ledger.audited.get(seat.context.account, 0)
+        assert cheque.amounts[c.account] == steps * c.share_of(c.me) * market.relay_price + audits * market.audit_price
+    for holder in (*workers, *(seat.outside for seat in mesh.seats)):
+        assert load_cheque(holder.cheque_path) == cheque
+    assert mesh.worker_errors == {}
+    return cheque
+
+
+def test_replayed_work_pays_once_and_the_last_record_completes_the_pay(tmp_path: Path) -> None:
+    mesh = small(tmp_path, steps=2, audit_ppm=10**6, warmup_audit_ppm=10**6)
+    asyncio.run(mesh.train())
+    assert sum(len(one.microbatches) for one in mesh.records()[0].work) > 2 * 6, "nothing was replayed"
+    assert mesh.seats[0].audits.ledger.audited == mesh.seats[0].audits.ledger.due != {}
+    record = paid_in_full(mesh, 2).record
+    assert record.last and record.step == last_step(mesh.spec)
+
+
+def test_each_seat_publishes_each_checkpoint_and_they_take_turns_to_validate(tmp_path: Path) -> None:
+    mesh = plain(tmp_path, epoch_steps=1)
+    asyncio.run(mesh.train())
+    for index, events in enumerate(mesh.events):
+        assert {one["step"] for one in events.steps if one.get("record") in mesh.blobs.blobs} == {0, 1, 2}
+        assert [one["step"] for one in events.steps if "validation_loss" in one] == [index]
+
+
+def test_a_checkpoint_that_cannot_be_read_back_is_not_paid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("verifier.seat.STORE_SECONDS", 0.0)
+    monkeypatch.setattr("verifier.work.reducer.Reducer.checkpoint", lambda _: ())
+    mesh = plain(tmp_path, steps=2)
+    with pytest.raises(Fatal, match="checkpoint of step 1 cannot be read back"):
+        asyncio.run(mesh.train())
+    assert [one.record.step for one in mesh.escrow.posted] == [0], "seats that stop post what they have"
+
+
+def test_no_step_begins_beyond_the_pace_cap_and_a_close_there_takes_no_pay(tmp_path: Path) -> None:
+    mesh = plain(tmp_path, steps=40)
+    mesh.escrow.allowance = most_pay(mesh.spec, 3) - 1
+
+    async def close() -> None:
+        while any(seat.step < 2 for seat in mesh.seats):
+            await asyncio.sleep(0.01)
+        mesh.escrow.closed = True
+
+    asyncio.run(mesh.train(close()))
+    paid_in_full(mesh, 2)
+
+
+@pytest.mark.parametrize("begun", [2, 3])
+def test_a_step_counts_if_all_seats_began_it_before_they_saw_the_close(tmp_path: Path, begun: int) -> None:
+    class Late(Seat):
+        async def _step_unless_closed(self, step: int) -> bool:
+            while step == 1 and self.context.me >= begun and not self.cheques.job_closed:
+                await asyncio.sleep(0.01)
+            return await super()._step_unless_closed(step)
+
+    mesh, began = plain(tmp_path, steps=40), set[int]()
+    mesh.seat_types = dict.fromkeys(range(3), Late)
+
+    async def before(seat: int, step: int) -> None:
+        while step == 1 and not mesh.seats[seat].cheques.job_closed:
+            began.add(seat)
+            mesh.escrow.closed = len(began) == begun
+            await asyncio.sleep(0.01)
+
+    each_step(mesh, before)
+    asyncio.run(mesh.train())
+    paid_in_full(mesh, 2 if begun == 3 else 1)
+
+
+class Greedy(Seat):
+    """It adds a friend to the pay of step 1."""
+
+    class payroll_type(Payroll):
+        def take(self, *entries: Any) -> dict[str, int]:
+            return super().take(*entries) | ({key("friend").address: 1} if self._step == 1 else {})
+
+
+class Withholding(Seat):
+    """It takes the others' signatures of step 1 and gives none."""
+
+    async def _agree(self, state: Any, *rest: Any) -> pb.SignedRecord:
+        if state.step == 1:
+            await asyncio.Event().wait()
+        return await super()._agree(state, *rest)
+
+
+@pytest.mark.parametrize("liar", [Greedy, Withholding])
+def test_one_seat_neither_changes_nor_withholds_the_cheque(tmp_path: Path, liar: type[Seat]) -> None:
+    mesh = plain(tmp_path, seats=4)
+    mesh.seat_types[3] = liar
+
+    async def story() -> None:
+        await mesh.start_seats()
+        for slot in (0, 1):
+            mesh.start_worker(slot)
+        runs = [asyncio.create_task(seat.run()) for seat in mesh.seats]
+        async with asyncio.timeout(120):
+            while any(len(seat.state_of(1).record_signatures) < 3 + (liar is Greedy) for seat in mesh.seats[:3]):
+                await asyncio.sleep(0.01)
+        for run in runs:
+            run.cancel()
+        await asyncio.gather(*runs, return_exceptions=True)
+        await mesh.close()
+
+    asyncio.run(story())
+    for cheque in (
+        max(mesh.escrow.posted, key=lambda one: one.record.step),
+        load_cheque(mesh.workers[0].context.cheque_path),
+    ):
+        assert cheque is not None and set(cheque.signatures) == {0, 1, 2}
+        assert cheque.record.total == 2 * 6 * mesh.spec.market.price_per_microbatch

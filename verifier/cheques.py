@@ -1,0 +1,86 @@
+"""A seat and the escrow: it keeps its newest cheque on disk, stays within the pace cap, and posts records."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from pathlib import Path
+
+from sentinel_market.cashing import store_cheque
+from sentinel_market.domain.cheque import Cheque
+from sentinel_market.errors import Rejected, SentinelError
+from sentinel_market.ports import Escrow, Money
+from sentinel_market.waiting import until_async
+from verifier.context import SeatContext
+
+log = logging.getLogger("verifier")
+
+LOOK_SECONDS = 1.0
+TURN_SECONDS = 15.0
+"""How long each seat has to post a record before the next one does. When it is urgent, it has ``LOOK_SECONDS``."""
+LAST_POST_SECONDS = 60.0
+
+
+class Cheques:
+    """One a seat. ``watch`` must run beside the steps: a step never reads the chain for pay."""
+
+    def __init__(self, context: SeatContext, escrow: Escrow, path: Path) -> None:
+        self._context, self._escrow, self._path = context, escrow, path
+        self._money = Money(steps_posted=0, allowance=0, closes_at=0, closed=False)
+        self._newest: Cheque | None = None
+        self._due: Cheque | None = None
+        self._waiting_since: float | None = None
+
+    @property
+    def job_closed(self) -> bool:
+        """As the chain said at the last look."""
+        return self._money.closed
+
+    def keep(self, cheque: Cheque) -> None:
+        """A record is final. Raises OSError."""
+        self._newest = cheque
+        if self._context.ends_epoch(cheque.record.step):
+            self._due = cheque
+        store_cheque(self._path, cheque)
+
+    async def may_promise(self, total: int) -> bool:
+        """Wait until the pace cap admits ``total`` base units. False when the job is closed."""
+        while not self.job_closed and total > self._money.allowance:
+            await asyncio.sleep(0.05)
+        return not self.job_closed
+
+    async def watch(self) -> None:
+        """Look until cancelled. Trouble with the chain is tried again."""
+
+        async def look() -> None:
+            await self.look()
+
+        await until_async(look, LOOK_SECONDS, trouble=(SentinelError, OSError))
+
+    async def post_newest(self) -> None:
+        """When the run is over. If that fails, the cheque is still on disk."""
+        try:
+            await until_async(lambda: self.look(stopping=True), LOOK_SECONDS / 4, seconds=LAST_POST_SECONDS)
+        except SentinelError as error:
+            log.warning("the newest record is not posted: %s", error)
+
+    async def look(self, *, stopping: bool = False) -> bool:
+        """Read the escrow, and post what is due if it is this seat's turn. Returns whether nothing is left to post."""
+        c = self._context
+        self._money = money = await asyncio.to_thread(self._escrow.money, c.job_id)
+        urgent = stopping or money.closed or money.closes_at
+        cheque = self._newest if urgent else self._due
+        if cheque is not None and cheque.record.step >= money.steps_posted:
+            self._waiting_since = self._waiting_since or time.monotonic()
+            # Posting costs gas. The record's hash spreads the first turn over the seats.
+            turn = (c.me - int.from_bytes(cheque.record.rest)) % len(c.seats)
+            if time.monotonic() < self._waiting_since + turn * (LOOK_SECONDS if urgent else TURN_SECONDS):
+                return False
+            try:
+                await asyncio.to_thread(self._escrow.post, cheque)
+            except Rejected as error:
+                if error.name != "RecordKnown":
+                    raise
+        self._waiting_since = None
+        return True

@@ -1,1 +1,0 @@
-"""What a job owes its workers and verifiers, up to the last pay root."""
