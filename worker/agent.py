@@ -12,6 +12,7 @@ from types import FrameType
 
 import torch
 
+from sentinel_market.cashing import Cashier, cheque_path
 from sentinel_market.chain.announcements import signed_endpoints
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.duties import attempt
@@ -20,6 +21,7 @@ from sentinel_market.chain.network import Network, network_in_use
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.config import Settings
 from sentinel_market.court.appeals import Appeals
+from sentinel_market.court.record_watch import RecordWatch
 from sentinel_market.data.job_start import StartBlobs, fetch_start, first_weights
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal, PeerGone, Rejected, SentinelError, UserError
@@ -30,13 +32,11 @@ from sentinel_market.models.device import use_device
 from sentinel_market.models.jobs import frame_shapes, require_trainable, worker_bytes
 from sentinel_market.ports import SeatInfo, SlotInfo
 from sentinel_market.readiness import require_ready
-from sentinel_market.waiting import until
+from sentinel_market.waiting import cycle, until
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from sentinel_market.wire.tensors import encode, encoded_hash
 from worker.compute import StageRunner
 from worker.context import WorkerContext
-from worker.pay import WorkerPay
-from worker.receipts import receipts_folder, worker_folder
 from worker.worker import Worker
 
 log = logging.getLogger("worker")
@@ -46,9 +46,6 @@ WAIT_SECONDS = 1.0
 INTERRUPTED = 130
 MADE_AGAIN = 8
 """Sums that a step may drop before a worker refuses to go on with it."""
-LOOKS_A_TAIL = 10
-"""How often a worker looks after its pay in the time in which receipts are taken."""
-MOST_LOOK_SECONDS = 300.0
 PATIENCE_SECONDS = 120.0
 """An evidence tail that ends sooner is waited for: the stake is free then, and the last pay comes."""
 
@@ -125,11 +122,11 @@ class _Agent:
             seats = self._wait_for_seats(roster, job_id)
             if seats is None:
                 return INTERRUPTED
-            folder = receipts_folder(self.settings.home, client.label)
-            pay = WorkerPay(client, coordinator, job_id, spec, slot.account, folder, self.say)
-            tail = client.params.get(client.market.job(job_id).params_version).evidence_tail
+            path = cheque_path(self.settings.home, client.label, job_id, slot.account)
+            cashier = Cashier(client, job_id, slot.account, path, self.say)
+            watch = RecordWatch(client, job_id, spec, slot.account, self.say, path)
             over = threading.Event()
-            paying = threading.Thread(target=self._look_after_pay, args=(pay, tail, over), name="pay", daemon=True)
+            paying = threading.Thread(target=self._look_after_pay, args=(cashier, watch, over), daemon=True)
             paying.start()
             try:
                 while True:
@@ -142,8 +139,11 @@ class _Agent:
                 if self.worker is not None and self.worker.finished:
                     self._leave(client, job_id, slot, paying)
             finally:
+                unfinished = paying.is_alive()
                 over.set()
                 paying.join()
+                if unfinished:
+                    self._secure_pay(cashier, job_id)
         return code
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -154,10 +154,14 @@ class _Agent:
         if self.worker is not None:
             self.worker.stop(signal.Signals(number).name)
 
-    def _look_after_pay(self, pay: WorkerPay, tail: int, over: threading.Event) -> None:
-        """Beside the work, and after it. ``tail``: seconds in which the chain takes receipts after the work."""
-        pause = min(MOST_LOOK_SECONDS, max(1.0, tail / LOOKS_A_TAIL))
-        done = until(pay.look, pause, stopping=over)
+    def _look_after_pay(self, cashier: Cashier, watch: RecordWatch, over: threading.Event) -> None:
+        """Beside the work, and after it."""
+
+        def look() -> bool:
+            cycle([watch.look])
+            return cycle([cashier.look])
+
+        done = until(look, cashier.pause, stopping=over)
         if done and self.worker is not None and not self.worker.finished:  # seats that are gone cannot say goodbye
             self.worker.finished = True
             self.worker.stop("finished")
@@ -190,7 +194,7 @@ class _Agent:
         if not held:
             memory, size = worker_bytes(spec)
             disk = {self.settings.home: size, store_folder(): missing_base_bytes(spec.model)}
-            require_ready(client, coordinator, job_id, memory, disk)
+            require_ready(roster, coordinator, job_id, memory, disk, committees=self.settings.committees, seat=False)
         self._downloading = True
         try:
             require_base(spec.model)
@@ -257,6 +261,8 @@ class _Agent:
         domain = self.network.domain("JobMarket")
         context = WorkerContext(
             job_id=job_id,
+            spec=spec,
+            account=slot.account,
             slot=slot.slot,
             nonce=slot.nonce,
             key=self.key,
@@ -264,7 +270,9 @@ class _Agent:
             seats=seats,
             quorum=roster.job(job_id).quorum,
             shapes=frame_shapes(spec),
-            state_dir=worker_folder(self.settings.home, roster.client.label),
+            state_dir=self.settings.home / "worker" / roster.client.label,
+            cheque_path=cheque_path(self.settings.home, roster.client.label, job_id, slot.account),
+            allowance=lambda: roster.client.escrow.allowance(job_id),
             passes_a_step=_most_passes(spec, len(seats)),
             is_over=lambda: _is_over(roster, job_id),
         )
@@ -309,6 +317,18 @@ class _Agent:
 
     # ---- after
 
+    def _secure_pay(self, cashier: Cashier, job_id: int) -> None:
+        """A worker that leaves may not be back before the job stops taking records."""
+        name = self.options.name
+        try:
+            cashier.post()
+        except SentinelError as error:
+            self.say(f"the last cheque is not posted, so claim its pay soon: {error}")
+        self.say(
+            f"job {job_id} is not over yet. Get your pay with `sentinel pay claim {name}`. Until then, "
+            f"`sentinel job watch {job_id} --complain {name}` protects it from false records"
+        )
+
     def _leave(self, client: ChainClient, job_id: int, slot: SlotInfo, paying: threading.Thread) -> None:
         """Get the lock and the rest of the pay where that takes seconds (local networks); else say when and how."""
 
@@ -320,8 +340,6 @@ class _Agent:
         else:
             self.say(f"the stake of slot {slot.slot} is free after the evidence tail: `sentinel slot release`")
         paying.join(0 if self.stopping.is_set() else PATIENCE_SECONDS)
-        if paying.is_alive():
-            self.say(f"job {job_id} is not over yet; `sentinel pay claim` sees to the rest of its pay")
 
 
 def _is_over(roster: ChainRoster, job_id: int) -> bool:
@@ -334,7 +352,7 @@ def _is_over(roster: ChainRoster, job_id: int) -> bool:
 
 
 def _most_passes(spec: JobSpec, num_seats: int) -> int:
-    """Several times what a seat can be made to pay a worker for a step: every pass of its microbatches made again by
+    """Several times what a seat can need of a worker in one step: every pass of its microbatches made again by
     every replica, and that for some sums that are dropped."""
     microbatches = -(-spec.training.microbatches // num_seats)
     return MADE_AGAIN * (5 + spec.parallelism.replicas) * microbatches

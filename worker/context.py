@@ -8,6 +8,7 @@ from pathlib import Path
 
 from sentinel_market.chain.eip712 import Domain
 from sentinel_market.chain.signing import HotKey
+from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.ports import SeatInfo
 
@@ -17,6 +18,8 @@ class WorkerContext:
     """All of it from the chain or the job's digest-checked specification."""
 
     job_id: int
+    spec: JobSpec
+    account: str
     slot: int
     nonce: int
     key: HotKey
@@ -25,6 +28,9 @@ class WorkerContext:
     quorum: int
     shapes: FrameShapes
     state_dir: Path
+    cheque_path: Path
+    allowance: Callable[[], int]
+    """Reads the job's pace cap from the chain: the highest total that a record may have now, in base units."""
     passes_a_step: int = 4096
     """The most that one seat may ask for: more than it could ever pay for would only fill this machine's memory."""
     is_over: Callable[[], bool] = field(default=lambda: False)

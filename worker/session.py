@@ -26,7 +26,7 @@ from sentinel_market.wire.commit import SessionKey
 from sentinel_market.wire.parts import CHANNEL_OPTIONS, WIRE_VERSION, WORK, Assembler, split
 from worker.backlog import Backlog
 from worker.context import WorkerContext
-from worker.owed_pay import OwedPay
+from worker.pay import UnlistedWork
 from worker.signing_protection import Watermark
 
 log = logging.getLogger("worker")
@@ -56,7 +56,7 @@ class SeatLink:
     outbox: Stream = field(default_factory=queue.SimpleQueue)
     open: bool = False
     forwards: dict[int, Forwarded] = field(default_factory=dict)
-    tab: OwedPay = field(default_factory=OwedPay)
+    unlisted: UnlistedWork = field(default_factory=UnlistedWork)
     passes: int = 0
     """Of this step that this seat asked for."""
     made_again: int = 0

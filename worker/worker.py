@@ -15,22 +15,18 @@ from collections.abc import Callable
 
 import torch
 
-from sentinel_market.chain.signing import check
 from sentinel_market.domain import assignment
-from sentinel_market.domain.messages import WorkReceipt
 from sentinel_market.errors import Fatal, ProtocolError, SentinelError
 from sentinel_market.machine import disk_trouble
 from sentinel_market.ports import SeatInfo
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import SessionKey
-from sentinel_market.wire.records import check_quorum
-from sentinel_market.wire.signed import from_wire
 from sentinel_market.wire.tensors import decode, encoded_hash
 from worker.answers import Answerer
 from worker.backlog import Backlog
 from worker.compute import StageRunner
 from worker.context import WorkerContext
-from worker.receipts import keep
+from worker.pay import PayCheck
 from worker.session import Dialler, Inbox, SeatLink, Stream
 from worker.signing_protection import Watermark
 
@@ -64,7 +60,7 @@ class Worker:
         self._inbox: Inbox = queue.SimpleQueue()
         self._parked: list[tuple[SeatLink, Stream, pb.ToWorker]] = []
         self._stopping = threading.Event()
-        self._hot_keys = {seat.hot_key for seat in context.seats}
+        self._pay = PayCheck(context, self._stopping)
         self._done_links: set[str] = set()
         self._turned_away: set[str] = set()
         self._dialler = Dialler(context, endpoint_of, self._inbox, self._stopping, self._opened, self._closed)
@@ -85,7 +81,7 @@ class Worker:
     # ---- life
 
     def run(self) -> None:
-        """Serve until the end. Raises Fatal with the reason where a seat turned this worker away for good."""
+        """Serve until the end. Raises Fatal if a quorum of seats turns this worker away, or withholds its pay."""
         threads = [threading.Thread(target=self._dialler.keep_open, args=(link,), daemon=True) for link in self.links]
         for thread in threads:
             thread.start()
@@ -134,11 +130,14 @@ class Worker:
                 self._sum(link, stream, message)
             elif kind == "weights":
                 self._weights(message.weights)
-            elif kind == "receipt":
-                self._receipt(link, message.receipt)
+            elif kind == "record":
+                self._pay.take(message.record)
             elif kind == "goodbye":
                 self._goodbye(link, message.goodbye)
             self._finish_if_done()
+        except Fatal as withheld:
+            self._fatal = withheld
+            self.stop("pay is withheld")
         except (SentinelError, ValueError, LookupError, RuntimeError, MemoryError, OSError) as broken:
             # Whatever one seat asks for, the others are served on: also with a full disk, or too little memory for it.
             text = f"{type(broken).__name__}: {str(broken)[:200]}"
@@ -172,13 +171,17 @@ class Worker:
             return
         if task.step < self.runner.step or task.weights_hash != self.runner.weights_hash:
             raise ProtocolError("weights", f"a task for step {task.step}; this worker is at {self.runner.step}")
-        link.tab.require_paid(task.step)
+        if link.unlisted.too_much:
+            raise ProtocolError(
+                "unpaid", "the records leave out the work for this seat; it is not served for some steps"
+            )
         passes = 2 if task.operation == pb.LOSS else 1
         if link.passes + passes > self.context.passes_a_step:
             raise ProtocolError("tasks", f"{link.passes} passes of step {task.step} are more than a seat can need")
         link.passes += passes
         result = self._result(link, task)
-        link.tab.answered(task.step, len(result.commitments))
+        if task.operation != pb.FORWARD and link.lives(stream):
+            link.unlisted.microbatches.add(task.microbatch)
         self._answer(link, stream, pb.ToSeat(result=result))
 
     def _result(self, link: SeatLink, task: pb.Task) -> pb.Result:
@@ -200,7 +203,8 @@ class Worker:
             return
         signed = weights.record
         joining = weights.step != self.runner.step + 1 or self.runner.step < 0
-        record = check_quorum(self.context.domain, self.context.job_id, signed, self._hot_keys, self.context.quorum)
+        cheque = self._pay.take(signed)
+        record = cheque.record
         if record.step + 1 != weights.step or len(signed.new_weights) <= self.runner.stage:
             raise ProtocolError("record", f"weights for step {weights.step} with the record of step {record.step}")
         payload = weights.payload
@@ -208,8 +212,12 @@ class Worker:
         if hashed != signed.new_weights[self.runner.stage]:
             raise ProtocolError("weights", "these are not the weights that the seats signed")
         flat = decode(payload, shape=self.runner.module.flat.shape, dtype=torch.float32, shared=True)
+        self._pay.require_paid(cheque, signed)
         self.runner.load(weights.step, flat, hashed)
+        own = [] if joining else [one for one in signed.work if one.account == self.context.account]
+        listed = {microbatch for one in own for microbatch in one.microbatches}
         for other in self.links:
+            other.unlisted.end_step(listed)
             other.forwards.clear()
             other.made_again = other.passes = 0
             if joining and other.open:
@@ -217,17 +225,6 @@ class Worker:
         parked, self._parked = self._parked, []
         for item in parked:
             self._handle(*item)
-
-    def _receipt(self, link: SeatLink, data: bytes) -> None:
-        c, signed = self.context, from_wire(self.context.domain, data, WorkReceipt)
-        receipt = check(signed, link.seat.hot_key)
-        if (receipt.job_id, receipt.slot, receipt.nonce, receipt.verifier) != link.session_key[:4]:
-            raise ProtocolError("receipt", f"a receipt for slot {receipt.slot} of job {receipt.job_id}")
-        if link.tab.acknowledged(receipt.step, receipt.units):
-            try:
-                keep(c.state_dir / "receipts", signed)
-            except OSError as error:  # the next one says as much, and more
-                log.error("a receipt of seat %s, which is pay, is not kept: %s", link.seat.account, disk_trouble(error))
 
     def _goodbye(self, link: SeatLink, goodbye: pb.Goodbye) -> None:
         log.info("seat %s says goodbye: %s %s", link.seat.account, goodbye.code, goodbye.message)
@@ -263,7 +260,7 @@ class Worker:
             link.begin_anew(self.session)
 
     def _finish_if_done(self) -> None:
-        """Every seat hands over its last receipt; wait for all of them, or for those that still live. Where these are
+        """Every seat hands over the last record; wait for all of them, or for those that still live. Where these are
         fewer than a quorum, one of them might only say so: then the chain has to."""
         if self.finished or not self._done_links:
             return

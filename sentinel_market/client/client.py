@@ -15,6 +15,7 @@ from sentinel_market.client.draft import post_job, with_base
 from sentinel_market.client.offer import Offer, duration, make_offer
 from sentinel_market.client.options import Options
 from sentinel_market.config import Settings, load_settings
+from sentinel_market.court.record_watch import RecordWatch
 from sentinel_market.domain.amounts import show_amount, use_decimals
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, Fatal, Recoverable
@@ -32,7 +33,7 @@ _RECENT_JOBS = 200
 class Progress:
     """A job after ``step`` of its ``steps``; ``saved`` of them are in a checkpoint. Losses are in nats a token, the
     held-out one is that of the checkpoint. ``money_left`` is an estimate in base units. ``notes``: sentences on who was
-    caught, and on what the job waits for."""
+    caught, on false pay records, and on what the job waits for."""
 
     steps: int
     money_left: int
@@ -122,13 +123,16 @@ class Client:
         network is down. Fatal if the job ends early or cannot begin. Leaving the loop does not stop the job."""
         spec = self.spec(job_id)
         progress = Progress(steps=spec.training.steps, money_left=spec.market.budget)
+        warnings: list[str] = []
+        records = RecordWatch(self.chain, job_id, spec, None, warnings.append)
         while True:
             try:
+                records.look()
                 progress = self._look(job_id, spec, progress)
             except (Recoverable, Refused) as error:
                 if getattr(error, "code", "") != "unknown-job":  # a new job is indexed a moment later
                     progress = replace(progress, notes=(f"No new figures: {error}",))
-            yield progress
+            yield replace(progress, notes=(*progress.notes, *warnings))
             if progress.saved == progress.steps:
                 return
             time.sleep(interval)
@@ -140,18 +144,21 @@ class Client:
 
     def _look(self, job_id: int, spec: JobSpec, known: Progress) -> Progress:
         job, view, training = self.chain.market.job(job_id), self.coordinator.job(job_id), spec.training
+        ended = job.state not in ("open", "active")
         step = 0 if view.last_step is None else view.last_step + 1
         # Earlier steps too: the checkpoint of a step is told later than its loss.
         since = max(known.saved, step - min(2 * training.epoch_steps, 1000))
         steps = self.coordinator.metrics(job_id, since).steps
-        checkpoint = newest_among(self.chain, self.coordinator, job_id, steps)
+        # Its held-out loss comes later still. That is waited for while the job goes on.
+        complete = [one for one in steps if one.validation_loss is not None or ended]
+        checkpoint = newest_among(self.chain, self.coordinator, job_id, complete)
         for one in steps:
             if one.loss is not None and one.tokens_per_second:
                 left = (training.steps - one.step - 1) * spec.step_tokens / one.tokens_per_second
                 known = replace(known, step=one.step + 1, loss=one.loss, seconds_left=left)
             if checkpoint is not None and checkpoint.steps == one.step + 1:
                 known = replace(known, saved=one.step + 1, held_out_loss=one.validation_loss)
-        if known.saved < known.steps and job.state not in ("open", "active"):
+        if known.saved < known.steps and ended:
             raise Fatal(f"job {job_id} ended after {known.step} of {known.steps} steps")
         notes = [f"Worker {one.slot}: {one.sentence}" for one in self.coordinator.workers(job_id) if one.sentence]
         if not step:

@@ -170,12 +170,11 @@ def _offer(
     cores = min(spec.parallelism.num_slots, _cores()) if local else spec.parallelism.num_slots
     seconds = int(found.train_flops / (CORE_FLOPS * cores) + _STEP_SECONDS * spec.training.steps)
     seconds += _START_AND_END_SECONDS
-    # The planned time slows pay down, and the deadline ends a slow job. A local run needs neither.
+    # The planned time limits the speed of pay and so of training, and the deadline ends a slow job.
+    # A local run needs neither.
     pace, patience = (10, 600 * _HOUR) if local else (seconds, _HOUR)
     spec = replace(spec, market=replace(spec.market, planned_seconds=pace, claim_deadline_seconds=patience))
-    no_repeats = replace(spec, market=replace(spec.market, reserve_bps=0))
-    cost = quote(no_repeats, replace(params, gas_report=0, gas_execute=0, gas_settle_bond=0)).minimum
-    return Offer(with_budget(spec, budget, params).checked(), cost, seconds, local, files, prepared)
+    return Offer(with_budget(spec, budget, params).checked(), found.expected, seconds, local, files, prepared)
 
 
 def _require_memory(spec: JobSpec, options: Options, local: bool) -> None:

@@ -41,9 +41,7 @@ _BODIES: Final = (
     dto.EndpointAnnouncement,
     dto.StepMetrics,
     dto.VerdictBatch,
-    dto.SettlementProposal,
     dto.SeatsRecord,
-    dto.PayStatementNote,
     dto.VerdictOfMember,
 )
 

@@ -6,18 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from sentinel_market.domain.violations import ViolationKind
+from sentinel_market.domain.violations import ViolationKind, accused_number
 
-CASE_STATES: Final = {
-    "CaseOpened": "Collecting",
-    "CaseQuorum": "Appealable",
-    "CaseArbitrating": "Arbitrating",
-    "CaseUpheld": "Upheld",
-    "CaseOverturned": "Overturned",
-    "CaseInconclusive": "Inconclusive",
-    "CaseExecuted": "Executed",
-    "CaseExpired": "Expired",
-}
 _SLOT_STATES: Final = {
     "SlotActivated": "active",
     "SlotExited": "exiting",
@@ -25,7 +15,9 @@ _SLOT_STATES: Final = {
     "SlotReleased": "released",
     "SlotTerminated": "terminated",
 }
-OUTCOMES: Final = ("Upheld", "Overturned", "Inconclusive")
+_OUTCOMES: Final = {3: "Upheld", 4: "Overturned", 5: "Inconclusive"}
+"""By the court's number of the state."""
+_RULED_UPHELD: Final = 1
 
 
 @dataclass(slots=True)
@@ -62,9 +54,10 @@ class CaseLine:
     """The number of a seat where ``kind.of_seat``."""
     nonce: int = 0
     accused: str = ""
-    state: str = "Collecting"
+    state: str = "Upheld"
+    """An equivocation is upheld at once. Other cases get their state from a further event."""
     outcome: str = ""
-    """One of OUTCOMES once it is decided."""
+    """Upheld, Overturned or Inconclusive once it is decided."""
     reporters: int = 0
     slashed: int = 0
     tx: str = ""
@@ -121,14 +114,19 @@ def _case(result: JobMembers, event: Mapping[str, Any]) -> None:
     name, args = event["name"], event["args"]
     case = result.cases.setdefault(args["caseId"], CaseLine(args["caseId"]))
     case.tx = event["tx"]
-    case.accused = args.get("accused", case.accused)
-    if name == "ReportFiled":
-        case.slot, case.nonce, case.kind = int(args["slot"]), int(args["nonce"]), ViolationKind(int(args["kind"]))
+    if name == "CaseOpened":
+        case.accused, case.kind = args["accused"], ViolationKind(int(args["kind"]))
+        case.slot, case.nonce = accused_number(int(args["accusedId"])), int(args["nonce"])
+    elif name == "ReportFiled":
         case.reporters += 1
-    case.state = CASE_STATES.get(name, case.state)
-    if case.state in OUTCOMES:
-        case.outcome = case.state
-    if name == "CaseExecuted":
+    elif name == "CaseQuorum":
+        case.state = "Appealable"
+    elif name == "CaseArbitrating":
+        case.state = "Arbitrating"
+    elif name == "CaseRuled":
+        case.state = case.outcome = "Upheld" if int(args["ruling"]) == _RULED_UPHELD else "Overturned"
+    elif name == "CaseExecuted":
+        case.state, case.outcome = "Executed", _OUTCOMES[int(args["outcome"])]
         case.slashed = int(args["slashed"])
         held = result.assignments.get((case.slot, case.nonce))
         if held is not None and not case.kind.of_seat:

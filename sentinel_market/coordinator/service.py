@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
@@ -18,7 +17,7 @@ from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.domain.cross_audit import LAG
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.ledger import JobMoney, Ledger
-from sentinel_market.domain.merkle import address_bytes, pay_tree
+from sentinel_market.domain.merkle import address_bytes
 from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import JobSpecError, ProtocolError
 from sentinel_market.store import BlobStore, Store, UnitOfWork
@@ -253,52 +252,6 @@ class Service:
             raise Refusal(409, "stale", f"a record of {seat.account} of step {record.step} or later is here already")
         return dto.Stored(new=True)
 
-    def put_settlement(self, job_id: int, seat: SeatState, proposal: dto.SettlementProposal) -> dto.Stored:
-        """Store a root with its leaves, after recomputing it."""
-        self._same_job(job_id, proposal.job_id)
-        amounts = {leaf.account: int(leaf.cumulative) for leaf in proposal.leaves}
-        if len(amounts) != len(proposal.leaves):
-            raise Refusal(400, "bad-root", "an account has two leaves")
-        try:
-            tree = pay_tree(job_id, amounts, eip712.keccak256)
-        except ValueError as error:
-            raise Refusal(400, "bad-root", str(error)) from None
-        if tree.root.hex() != proposal.root:
-            raise Refusal(400, "bad-root", f"these leaves have the root {tree.root.hex()}, not {proposal.root}")
-        if tree.total > int(proposal.total):
-            raise Refusal(400, "bad-root", f"the leaves add up to {tree.total}, more than the total {proposal.total}")
-        row = {
-            "job_id": job_id,
-            "epoch": proposal.epoch,
-            "root": proposal.root,
-            "total": proposal.total,
-            "step_record_hash": proposal.step_record_hash,
-            "verifier": seat.account,
-        }
-        leaves = [
-            {"account": leaf.account, "cumulative": str(leaf.cumulative), "proof": [one.hex() for one in leaf.proof]}
-            for leaf in tree.leaves
-        ]
-        with self.store.write() as unit:
-            if unit.settlements.count(job_id, seat.account) >= self.settings.max_settlements_a_seat:
-                raise Refusal(429, "too-many", f"{seat.account} has stored its share of roots for job {job_id}")
-            new = unit.settlements.put(row, leaves)
-        return dto.Stored(new=new, digest=proposal.root)
-
-    def put_pay_statement(self, job_id: int, seat: SeatState, note: dto.PayStatementNote) -> dto.Stored:
-        """Store where a seat shows how it counted a root that the chain has."""
-        self._same_job(job_id, note.job_id)
-
-        def find(unit: UnitOfWork) -> bool | None:
-            roots = unit.events.of_job(job_id, ["SettlementSubmitted"])
-            return any(int(one["args"]["epoch"]) == note.epoch for one in roots) or None
-
-        if self._freshly(find) is None:
-            raise Refusal(404, "unknown-root", f"job {job_id} has no root of epoch {note.epoch} on chain, as indexed")
-        with self.store.write() as unit:
-            new = unit.pay_statements.put(job_id, note.epoch, seat.account, note.statement)
-        return dto.Stored(new=new, digest=note.statement)
-
     def _domain(self, contract: str = "JobMarket") -> eip712.Domain:
         return eip712.Domain(contract, "1", self.settings.chain_id, self.settings.contracts[contract])
 
@@ -376,7 +329,8 @@ def _problem(record: dto.SeatsRecord, holders: Collection[str]) -> str | None:
 
 def money_view(job: JobMoney) -> dto.MoneyView:
     """The money of a job as it is answered."""
-    return dto.MoneyView(**{**asdict(job), "claimed": job.claimed_total})
+    values = {name: getattr(job, name) for name in dto.MoneyView.model_fields}
+    return dto.MoneyView(**{**values, "claimed": job.claimed_total})
 
 
 def merge_steps(rows: Sequence[Mapping[str, Any]]) -> list[dto.StepView]:

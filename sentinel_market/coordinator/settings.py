@@ -36,7 +36,6 @@ class CoordinatorSettings:
     """Over all blobs that no seat signed for: what was here longest goes first."""
     max_unposted_specs: int = 1000
     max_verdicts_a_seat: int = 200_000
-    max_settlements_a_seat: int = 20_000
     max_clock_skew: float = 600.0
     """How far in the future ``issued`` may lie."""
     clock: Callable[[], float] = time.time

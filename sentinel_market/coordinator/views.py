@@ -1,4 +1,4 @@
-"""Answers to questions about one job: list, detail, workers, settlements, ledger."""
+"""Answers to questions about one job: list, detail, workers, cases, ledger."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from sentinel_market.coordinator.progress import status
-from sentinel_market.coordinator.service import Refusal, Service, money_view
+from sentinel_market.coordinator.service import Service, money_view
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.verdict_text import ACQUITTED, Finding, in_words, punishment
 from sentinel_market.domain.violations import ViolationKind
@@ -109,55 +109,6 @@ def cases(service: Service, job_id: int) -> list[dto.CaseView]:
     return [dto.CaseView(**{**asdict(one), "kind": one.kind.label}) for one in people.cases.values()]
 
 
-def _on_chain(unit: UnitOfWork, job_id: int) -> dict[int, tuple[str, int]]:
-    """Epoch -> (root, active from second) of the roots that the escrow took."""
-    taken: dict[int, tuple[str, int]] = {}
-    for one in unit.events.of_job(job_id, ["SettlementSubmitted", "RootActiveFrom", "RootVoided"]):
-        args = one["args"]
-        epoch = int(args["epoch"])
-        if one["name"] == "SettlementSubmitted":
-            taken[epoch] = (str(args["root"]).removeprefix("0x"), int(args["activeAt"]))
-        elif one["name"] == "RootActiveFrom":
-            taken[epoch] = (taken[epoch][0], int(args["activeAt"]))
-        else:
-            taken[epoch] = ("", 0)  # found false: it promises nothing, whatever its leaves say
-    return taken
-
-
-def _settlement(row: dict[str, Any], taken: dict[int, tuple[str, int]]) -> dict[str, Any]:
-    root, active_at = taken.get(row["epoch"], ("", 0))
-    on_chain = root == row["root"]
-    return {**row, "on_chain": on_chain, "active_at": active_at if on_chain else None}
-
-
-def _shown(rows: list[dict[str, Any]], taken: dict[int, tuple[str, int]]) -> list[dict[str, Any]]:
-    """Once the chain has taken a root for an epoch, other proposals for it are not shown."""
-    return [row for row in rows if row["epoch"] not in taken or taken[row["epoch"]][0] == row["root"]]
-
-
-def settlements(service: Service, job_id: int) -> list[dto.SettlementView]:
-    """All roots of a job, without leaves."""
-    with service.store.read() as unit:
-        service.job_row(unit, job_id)
-        taken = _on_chain(unit, job_id)
-        rows = _shown(unit.settlements.of_job(job_id), taken)
-    return [dto.SettlementView(**_settlement(row, taken)) for row in rows]
-
-
-def settlement(service: Service, job_id: int, epoch: int, account: str | None) -> dto.SettlementDetail:
-    """The root of an epoch, that on chain if there is one, with leaves and proofs."""
-    with service.store.read() as unit:
-        service.job_row(unit, job_id)
-        taken = _on_chain(unit, job_id)
-        rows = [row for row in _shown(unit.settlements.of_job(job_id), taken) if row["epoch"] == epoch]
-        if not rows:
-            raise Refusal(404, "unknown-root", f"the leaves of epoch {epoch} of job {job_id} are not stored here")
-        leaves = unit.settlements.leaves(job_id, epoch, rows[0]["root"], account)
-    if account is not None and not leaves:
-        raise Refusal(404, "no-leaf", f"{account} has no leaf in epoch {epoch} of job {job_id}")
-    return dto.SettlementDetail(**_settlement(rows[0], taken), leaves=[dto.ProofView(**one) for one in leaves])
-
-
 def ledger(service: Service, job_id: int) -> dto.LedgerView:
     """Who earned, was promised, drew and lost what."""
     book, lock = service.ledger()
@@ -165,35 +116,16 @@ def ledger(service: Service, job_id: int) -> dto.LedgerView:
     with service.store.read() as unit:
         row = service.job_row(unit, job_id)
         people = service.members(unit, job_id)
-        taken = _on_chain(unit, job_id)
-        roots = unit.settlements.of_job(job_id)
         block = unit.events.cursor()
-        active_epoch = max((epoch for epoch, (root, at) in taken.items() if root and at <= now), default=0)
-
-        def leaves(epoch: int, root: str) -> dict[str, int]:
-            return {one["account"]: int(one["cumulative"]) for one in unit.settlements.leaves(job_id, epoch, root)}
-
-        active = leaves(active_epoch, taken[active_epoch][0]) if active_epoch else {}
-        stands = [epoch for epoch, (root, _) in taken.items() if root]
-        promised = leaves(max(stands), taken[max(stands)][0]) if stands else {}
-        proposed = leaves(roots[-1]["epoch"], roots[-1]["root"]) if roots else {}
-    roles = people.accounts()
-    for account in proposed:
-        if not any(account == known.lower() for known in roles):
-            roles[account] = "former"
-    roles.setdefault(row["submitter"], "submitter")
+    roles = {row["submitter"]: "submitter", **people.accounts()}
     lines = []
     with lock:
+        known = {account.lower() for account in roles}
+        paid = {f"0x{account.hex()}" for _, leaves in book.job(job_id).records for account in leaves}
+        roles |= dict.fromkeys(paid - known, "stranger")  # only a false record pays one
         for account, role in roles.items():
-            key = account.lower()
-            line = book.row(
-                job_id,
-                account,
-                earned=proposed.get(key, 0),
-                active=active.get(key, 0),
-                promised=promised.get(key, 0),
-            )
-            lines.append(dto.LedgerLine(**{**asdict(line), "account": account, "role": role}))
+            line = asdict(book.row(job_id, account, now))
+            lines.append(dto.LedgerLine(**{**line, "account": account, "role": role}))
         money = money_view(book.job(job_id))
         problems = book.problems()
     lines.sort(key=lambda one: (one.role, one.account.lower()))

@@ -13,6 +13,7 @@ from sentinel_market.cli.local.market import LocalMarket
 from sentinel_market.demo.claim import Claim
 from sentinel_market.demo.run import JobRun, evidence_dirs, verification_share
 from sentinel_market.domain.amounts import show_amount
+from sentinel_market.domain.pay import last_step
 from sentinel_market.web.report import Curve, DistanceSeries, ReportExtras, write_report
 
 UNBOND_PATIENCE_SECONDS = 90.0
@@ -90,12 +91,22 @@ def check(market: LocalMarket, run: JobRun, summary: dict[str, Any]) -> list[Cla
     """Every claim of the demo against the chain."""
     reader, cast = market.reader, run.cast
     money = reader.escrow.money(run.job_id)
+    last = max(reader.escrow.records(run.job_id), key=lambda record: record.step, default=None)
+    leaves = {name: last.amounts.get(one.account, 0) if last else 0 for name, one in market.people.items()}
+    price = run.spec.training.steps * run.spec.training.microbatches * run.spec.market.price_per_microbatch
     claims = [
         Claim(f"all {run.spec.training.steps} steps were trained", len(run.losses) == run.spec.training.steps),
         Claim("the job is settled", reader.market.job(run.job_id).state == "settled"),
         Claim("budget = paid + refunded + fee", money.budget == money.paid + money.refunded + money.fee),
         Claim("everything promised is claimed", money.claimed == money.paid),
+        Claim("the last signed record is on chain", last is not None and last.step == last_step(run.spec)),
+        Claim("each microbatch is paid exactly once", sum(leaves[name] for name in cast.workers) == price),
     ]
+    for name in (*cast.workers, *cast.verifiers):
+        account, due, what = market.people[name].account, leaves[name], "the last record says"
+        if name in [cast.workers[one.slot] for one in run.hostiles]:
+            due, what = min(due, reader.escrow.keep_of(run.job_id, account).keep), "it had earned before its offence"
+        claims.append(Claim(f"{name} got what {what}", reader.escrow.claimed(run.job_id, account) == due))
     for slot, name in enumerate(cast.workers):
         hostile, row = run.attack_of(slot), summary["workers"][slot]
         slashed = int(row["stake_before"]) - int(row["stake_after"])
@@ -106,7 +117,7 @@ def check(market: LocalMarket, run: JobRun, summary: dict[str, Any]) -> list[Cla
             claims.append(Claim(f"{name} ({hostile.attack}) is banned and slashed on chain", banned and slashed > 0))
     for name in cast.verifiers:
         claims.append(Claim(f"{name} keeps its stake", run.stake_before[name] == run.stake_after[name]))
-        claims.append(Claim(f"{name} is paid", reader.escrow.claimed(run.job_id, market.people[name].account) > 0))
+        claims.append(Claim(f"{name} is paid", leaves[name] > 0))
     return claims
 
 

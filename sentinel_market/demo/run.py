@@ -24,7 +24,6 @@ class JobRun:
     hostiles: tuple[Hostile, ...] = ()
     steps: list[dict[str, Any]] = field(default_factory=list)
     verdicts: list[dict[str, Any]] = field(default_factory=list)
-    settlements: list[dict[str, Any]] = field(default_factory=list)
     stake_after: dict[str, int] = field(default_factory=dict)
     banned: dict[str, bool] = field(default_factory=dict)
     exit_codes: dict[str, int | None] = field(default_factory=dict)
@@ -63,7 +62,7 @@ def collect(crew: Crew, run: JobRun) -> None:
         account = market.people[name].account
         run.stake_after[name] = market.reader.vault.stake_of(account).total
         run.banned[name] = market.reader.vault.is_banned(account)
-    topics = {"step": run.steps, "verdict": run.verdicts, "settlement": run.settlements}
+    topics = {"step": run.steps, "verdict": run.verdicts}
     for name in cast.verifiers:
         for path in (market.people[name].home / "verifier").glob(f"job-{run.job_id}-seat-*/costs.json"):
             run.costs.append(json.loads(path.read_text()))

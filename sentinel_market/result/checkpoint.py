@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from typing import TYPE_CHECKING
@@ -33,18 +33,20 @@ class Checkpoint:
     domain: Domain
     verifiers: tuple[str, ...]
     signed: SignedRecord
+    earned: Mapping[str, int]
+    """What the record pays each account, in base units."""
 
     @classmethod
-    def of(cls, job_id: int, spec: JobSpec, domain: Domain, verifiers: Collection[str], data: bytes) -> Checkpoint:
+    def of(cls, job_id: int, spec: JobSpec, domain: Domain, verifiers: Sequence[str], data: bytes) -> Checkpoint:
         """From the bytes of a signed record. ChainMismatch unless a quorum of ``verifiers`` signed it for this job."""
         try:
             signed = SignedRecord.FromString(data)
-            record = check_quorum(domain, job_id, signed, verifiers, spec.seats.quorum)
+            cheque = check_quorum(domain, job_id, signed, verifiers, spec.seats.quorum)
             if len(signed.new_weights) != spec.parallelism.stages:
                 raise ProtocolError("record", f"it names {len(signed.new_weights)} stages")
         except (DecodeError, ProtocolError) as error:
             raise ChainMismatch(f"the signed record of job {job_id} is not valid ({error})") from None
-        return cls(job_id, spec, record.step + 1, domain, tuple(sorted(verifiers)), signed)
+        return cls(job_id, spec, cheque.record.step + 1, domain, tuple(sorted(verifiers)), signed, cheque.amounts)
 
 
 def continued(checkpoint: Checkpoint, steps: int = 0) -> JobSpec:

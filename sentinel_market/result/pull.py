@@ -34,7 +34,6 @@ def pull(
         banned=len({one.account for one in workers if one.banned}),
     )
     # A pass is paid by its cost, so a share of the workers' pay is a share of the work.
-    accounts = {one.account for one in workers}
-    earned = {row.account: int(row.earned) for row in coordinator.ledger(job_id).rows if row.account in accounts}
+    earned = {one.account: checkpoint.earned.get(one.account, 0) for one in workers}
     shares = {account: amount * PPM // sum(earned.values()) for account, amount in earned.items() if amount > 0}
     return write_result(folder, checkpoint, coordinator, figures, shares, merge=merge, base=base)

@@ -72,7 +72,7 @@ class Figures(_Part):
 class Receipt(_Part):
     """See docs/result.md for what is signed, and what is only reported."""
 
-    version: Literal[1] = 1
+    version: Literal[2] = 2
     job_id: Count
     steps: Count
     merged: bool
@@ -114,6 +114,8 @@ def read_receipt(folder: Path) -> Receipt:
     try:
         return Receipt.model_validate_json(path.read_bytes())
     except ValidationError as error:
+        if error.errors()[0]["loc"] == ("version",):
+            raise ConfigError(f"{path} is of another version of this program; use the one that wrote it") from None
         raise ConfigError(f"{path} is damaged ({error.errors()[0]['msg']}); get the folder again") from None
 
 

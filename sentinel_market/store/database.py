@@ -26,10 +26,8 @@ from sentinel_market.store.repositories import (
     Endpoints,
     Jobs,
     Metrics,
-    PayStatements,
     Quarantines,
     SeatRecords,
-    Settlements,
     Specs,
     Verdicts,
 )
@@ -52,8 +50,6 @@ class UnitOfWork:
         self.quarantines = Quarantines(connection)
         self.events = ChainEvents(connection)
         self.blobs = BlobRows(connection)
-        self.settlements = Settlements(connection)
-        self.pay_statements = PayStatements(connection)
 
 
 class Store:
@@ -127,6 +123,6 @@ def open_store(path: Path) -> Store:
             raise trouble from None
         raise ConfigError(
             f"the database {path} cannot be used ({reason}). Move it away and start again: the chain is indexed "
-            "anew; what seats and submitters had posted here (progress, records, settlements) they have to post again"
+            "anew; what seats and submitters had posted here (progress, records) they have to post again"
         ) from None
     return Store(engine)

@@ -124,34 +124,3 @@ blobs = Table(
     Column("size", BigInteger, nullable=False),
     Column("received_at", BigInteger, nullable=False),
 )
-
-settlements = Table(
-    "settlements",
-    metadata,
-    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
-    Column("epoch", BigInteger, primary_key=True, autoincrement=False),
-    Column("root", String(64), primary_key=True),
-    Column("total", String(40), nullable=False),
-    Column("step_record_hash", String(64), nullable=False),
-    Column("verifier", String(42), nullable=False),
-)
-
-pay_statements = Table(
-    "pay_statements",
-    metadata,
-    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
-    Column("epoch", BigInteger, primary_key=True, autoincrement=False),
-    Column("verifier", String(42), primary_key=True),
-    Column("statement", String(64), nullable=False),
-)
-
-settlement_leaves = Table(
-    "settlement_leaves",
-    metadata,
-    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
-    Column("epoch", BigInteger, primary_key=True, autoincrement=False),
-    Column("root", String(64), primary_key=True),
-    Column("account", String(42), primary_key=True),
-    Column("cumulative", String(80), nullable=False),
-    Column("proof", JSON, nullable=False),
-)

@@ -17,11 +17,8 @@ from sentinel_market.domain.verdict_text import MAX_REASON, in_words
 
 SIGNATURE_HEADER: Final = "X-Sentinel-Signature"
 MAX_JSON_BYTES: Final = 64 * 1024
-"""Limit of a JSON body, settlements apart."""
-MAX_SETTLEMENT_BYTES: Final = 8 * 1024 * 1024
 MAX_EVENTS: Final = 128
 """Verdict events in one request."""
-MAX_LEAVES: Final = 50_000
 MAX_RECORD_BYTES: Final = 1024 * 1024
 """Limit of a record of all seats."""
 MAX_SEATS: Final = 64
@@ -32,7 +29,6 @@ _INT64: Final = 2**63 - 1
 
 Hex32 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 AddressText = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]
-AmountText = Annotated[str, Field(pattern=r"^(0|[1-9][0-9]{0,77})$")]
 Count = Annotated[int, Field(ge=0, le=_INT64)]
 Uint32 = Annotated[int, Field(ge=0, le=2**32 - 1)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
@@ -146,32 +142,6 @@ class VerdictBatch(Strict):
     events: Annotated[list[VerdictEvent], Field(min_length=1, max_length=MAX_EVENTS)]
 
 
-class SettlementLeaf(Strict):
-    """One account's cumulative pay, in base units."""
-
-    account: AddressText
-    cumulative: AmountText
-
-
-class SettlementProposal(Strict):
-    """A settlement root with all its leaves; the coordinator recomputes the root."""
-
-    job_id: Count
-    epoch: Annotated[int, Field(ge=1, le=_INT64)]
-    root: Hex32
-    total: AmountText
-    step_record_hash: Hex32
-    leaves: Annotated[list[SettlementLeaf], Field(min_length=1, max_length=MAX_LEAVES)]
-
-
-class PayStatementNote(Strict):
-    """Where a seat's statement of a pay root is: BLAKE3 of a blob (``wire.pay_statement``)."""
-
-    job_id: Count
-    epoch: Annotated[int, Field(ge=1, le=_INT64)]
-    statement: Hex32
-
-
 class SeatFault(Strict):
     """A fault: done in ``step``, named by the record of step ``recorded``."""
 
@@ -244,7 +214,7 @@ class SeatView(Answer):
 
 
 class MoneyView(Answer):
-    """The job's money, from the chain's events. Amounts in base units; ``promised`` is the total of the newest root."""
+    """The job's money, from the chain's events. Amounts in base units; ``promised`` is what posted records pay."""
 
     budget: str
     promised: str
@@ -434,40 +404,6 @@ class AccountRecordView(AuditCounts):
     jobs_left_out: int
 
 
-class PayStatementView(Answer):
-    """Who has shown how it counted a root, and where."""
-
-    verifier: str
-    statement: str
-
-
-class SettlementView(Answer):
-    """A settlement root. ``on_chain`` is True when the escrow took this very root."""
-
-    epoch: int
-    root: str
-    total: str
-    step_record_hash: str
-    verifier: str
-    on_chain: bool
-    active_at: int | None
-    """Second from which it can be claimed; None while it is not on chain."""
-
-
-class ProofView(Answer):
-    """What an account hands to ``JobEscrow.claim``."""
-
-    account: str
-    cumulative: str
-    proof: list[str]
-
-
-class SettlementDetail(SettlementView):
-    """A root with its leaves and proofs."""
-
-    leaves: list[ProofView]
-
-
 class LedgerLine(Answer):
     """One account in one job: earned = claimed + claimable + pending. Amounts in base units."""
 
@@ -499,11 +435,12 @@ class CaseView(Answer):
 
     case_id: str
     kind: str
-    """bad-compute, equivocation; of verifiers bad-aggregate, verifier-equivocation."""
+    """bad-compute, equivocation; of verifiers bad-aggregate, verifier-equivocation, false-record."""
     slot: int
-    """For a kind of verifiers, the number of the seat."""
+    """For a kind of verifiers, the number of the seat; 0 for a false record."""
     nonce: int
     accused: str
+    """The zero address for a false record: all its signers are accused."""
     state: str
     outcome: str = ""
     """Upheld, Overturned or Inconclusive once it is decided; it stays when the case is Executed."""

@@ -110,27 +110,6 @@ class CoordinatorClient:
         """The court's cases on a job."""
         return _parse_list(dto.CaseView, self._send("GET", f"/jobs/{job_id}/cases"))
 
-    def settlements(self, job_id: int) -> list[dto.SettlementView]:
-        """All roots, without leaves."""
-        return _parse_list(dto.SettlementView, self._send("GET", f"/jobs/{job_id}/settlements"))
-
-    def settlement(self, job_id: int, epoch: int, account: str | None = None) -> dto.SettlementDetail:
-        """The root of an epoch with its leaves and proofs, or those of one account only."""
-        query = {} if account is None else {"account": account}
-        return _parse(dto.SettlementDetail, self._send("GET", f"/jobs/{job_id}/settlements/{epoch}", params=query))
-
-    def pay_leaves(self, job_id: int, epoch: int) -> dict[str, int]:
-        """What the root of an epoch promises, account by account, in base units; empty where nobody has told. Hold it
-        against the root on chain."""
-        try:
-            return {leaf.account: int(leaf.cumulative) for leaf in self.settlement(job_id, epoch).leaves}
-        except (PeerGone, Refused):
-            return {}
-
-    def pay_statements(self, job_id: int, epoch: int) -> list[dto.PayStatementView]:
-        """Where seats show how they counted a root that somebody objects to."""
-        return _parse_list(dto.PayStatementView, self._send("GET", f"/jobs/{job_id}/settlements/{epoch}/statements"))
-
     def ledger(self, job_id: int) -> dto.LedgerView:
         """Who earned, was promised, drew and lost what."""
         return _parse(dto.LedgerView, self._send("GET", f"/jobs/{job_id}/ledger"))
@@ -199,15 +178,6 @@ class CoordinatorClient:
         for start in range(0, len(events), dto.MAX_EVENTS // 2):
             part = list(events[start : start + dto.MAX_EVENTS // 2])
             self._post(f"/jobs/{job_id}/verdicts", dto.VerdictBatch(job_id=job_id, events=part))
-
-    def post_settlement(self, proposal: dto.SettlementProposal) -> None:
-        """Publish a settlement root with its leaves, so that everybody can claim."""
-        self._post(f"/jobs/{proposal.job_id}/settlements", proposal)
-
-    def post_pay_statement(self, job_id: int, epoch: int, statement: str) -> None:
-        """Say under which digest this seat's statement of a pay root is stored."""
-        note = dto.PayStatementNote(job_id=job_id, epoch=epoch, statement=statement)
-        self._post(f"/jobs/{job_id}/settlements/{epoch}/statements", note)
 
     def post_seats_record(self, record: dto.SeatsRecord) -> None:
         """Publish the record of all seats as this one has it."""

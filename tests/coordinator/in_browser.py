@@ -32,8 +32,8 @@ def test_the_page_of_a_million_steps(app: FastAPI, chain: FakeChain, tmp_path: P
         event = verdict("quarantine", step=400_000, reason=confirmed(with_numbers(Finding.UNCHANGED, "<b>l1 9</b>"), 3))
         service.put_verdicts(1, seat, dto.VerdictBatch(job_id=1, events=[event]))
         case = {"caseId": bytes(32), "jobId": 1, "accused": WORKERS[4]}
-        chain.add("ViolationCourt", "ReportFiled", **case, slot=4, nonce=0, kind=2)
-        chain.add("ViolationCourt", "CaseExecuted", **case, slashed=50 * 10**18)
+        chain.add("ViolationCourt", "CaseOpened", **case, accusedId=4, nonce=0, kind=2)
+        chain.add("ViolationCourt", "CaseExecuted", **case, outcome=3, slashed=50 * 10**18)
         chain.add("StakeVault", "AccountBanned", account=WORKERS[4])
 
     def finish() -> None:

@@ -17,12 +17,11 @@ from fastapi.testclient import TestClient
 from sqlalchemy import event
 
 from sentinel_market.chain import eip712
-from sentinel_market.chain.eip712 import keccak256
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.coordinator import CoordinatorSettings, create_app, limits
 from sentinel_market.coordinator.service import Refusal
+from sentinel_market.domain.cheque import pack_leaves
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.merkle import pay_leaf, pay_tree, verify
 from sentinel_market.domain.messages import Endpoint
 from sentinel_market.wire import dto
 from tests.coordinator.conftest import (
@@ -150,7 +149,6 @@ def test_a_body_over_the_limit_is_refused_whatever_it_says_of_its_length(http: T
         "/jobs/2/workers",
         "/jobs/2/cases",
         "/jobs/2/ledger",
-        "/jobs/2/settlements",
         "/jobs/2/endpoints",
         "/jobs/2/metrics",
         "/jobs/2/verdicts",
@@ -371,138 +369,34 @@ def test_verdicts_that_are_refused(http: TestClient, app: FastAPI) -> None:
 # --- money
 
 
-def proposal(epoch: int = 1, amounts: dict[str, int] | None = None, **changes: Any) -> bytes:
-    chosen = amounts or {WORKERS[0]: 50, WORKERS[4]: 70, SEATS[0]: 30}
-    root = pay_tree(1, chosen, keccak256).root.hex()
-    leaves = [{"account": account, "cumulative": str(amount)} for account, amount in chosen.items()]
-    body = {
-        "job_id": 1,
-        "epoch": epoch,
-        "root": root,
-        "total": str(sum(chosen.values())),
-        "step_record_hash": "ab" * 32,
-        "leaves": leaves,
-    }
-    return json.dumps(body | changes).encode()
+def post_record(chain: FakeChain, step: int, amounts: dict[str, int], active_at: int) -> None:
+    args = {"recordId": bytes([step]) * 32, "step": step, "activeAt": active_at, "leaves": pack_leaves(amounts)}
+    chain.add("JobEscrow", "RecordPosted", jobId=1, **args)
 
 
-def submit_root(chain: FakeChain, app: FastAPI, epoch: int, amounts: dict[str, int], active_at: int) -> None:
-    chain.add(
-        "JobEscrow",
-        "SettlementSubmitted",
-        jobId=1,
-        epoch=epoch,
-        root=pay_tree(1, amounts, keccak256).root,
-        totalCumulative=sum(amounts.values()),
-        stepRecordHash=bytes(32),
-        activeAt=active_at,
-    )
-    app.state.service.indexer.tick()
-
-
-def test_settlements_with_proofs(http: TestClient, chain: FakeChain, app: FastAPI) -> None:
-    path = "/jobs/1/settlements"
-    assert post(http, path, proposal()).status_code == 201
-    assert post(http, path, proposal(), SEAT_KEYS[1]).json()["new"] is False
-    other = {WORKERS[0]: 51}
-    assert post(http, path, proposal(amounts=other), SEAT_KEYS[1]).json()["new"] is True
-    assert [row["on_chain"] for row in http.get(path).json()] == [False, False]
-    submit_root(chain, app, 1, {WORKERS[0]: 50, WORKERS[4]: 70, SEATS[0]: 30}, int(NOW) + 5)
-    (row,) = http.get(path).json()  # the proposal that the chain did not take is gone from sight
-    assert (row["on_chain"], row["total"], row["active_at"]) == (True, "150", int(NOW) + 5)
-    chain.add("JobEscrow", "RootActiveFrom", jobId=1, epoch=1, activeAt=int(NOW) + 60)
-    app.state.service.indexer.tick()
-    assert http.get(path).json()[0]["active_at"] == int(NOW) + 60, "somebody objected"
-    detail = http.get(f"{path}/1?account={WORKERS[4]}").json()
-    (leaf,) = detail["leaves"]
-    node = pay_leaf(1, leaf["account"], int(leaf["cumulative"]), keccak256)
-    assert verify(bytes.fromhex(detail["root"]), node, [bytes.fromhex(one) for one in leaf["proof"]], keccak256)
-    assert len(http.get(f"{path}/1").json()["leaves"]) == 3
-    assert code(http.get(f"{path}/2")) == (404, "unknown-root")
-    assert code(http.get(f"{path}/1?account={address(5)}")) == (404, "no-leaf")
-    assert code(http.get(f"{path}/1?account=0x12")) == (422, "bad-request")
-    chain.add("JobEscrow", "RootVoided", jobId=1, epoch=1, total=0)
-    app.state.service.indexer.tick()
-    assert http.get(path).json() == [], "a false root promises nothing"
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({"root": "00" * 32}, (400, "bad-root")),
-        ({"total": "149"}, (400, "bad-root")),
-        ({"total": "0150"}, (422, "bad-body")),
-        ({"epoch": 0}, (422, "bad-body")),
-        ({"leaves": []}, (422, "bad-body")),
-        (
-            {"leaves": [{"account": WORKERS[0], "cumulative": "1"}, {"account": WORKERS[0], "cumulative": "2"}]},
-            (400, "bad-root"),
-        ),
-        (
-            {
-                "leaves": [
-                    {"account": "0x" + "ab" * 20, "cumulative": "1"},
-                    {"account": "0x" + "AB" * 20, "cumulative": "2"},
-                ]
-            },
-            (400, "bad-root"),
-        ),
-        ({"leaves": [{"account": WORKERS[0], "cumulative": str(2**256)}]}, (400, "bad-root")),
-        ({"leaves": [{"account": WORKERS[0], "cumulative": 5}]}, (422, "bad-body")),
-    ],
-)
-def test_roots_that_do_not_add_up(http: TestClient, changes: dict[str, Any], expected: tuple[int, str]) -> None:
-    assert code(post(http, "/jobs/1/settlements", proposal(**changes))) == expected
-    assert http.get("/jobs/1/settlements").json() == []
-
-
-def test_the_ledger_follows_chain_and_roots(http: TestClient, chain: FakeChain, app: FastAPI) -> None:
-    one, two = {WORKERS[0]: 50, SEATS[0]: 30}, {WORKERS[0]: 90, SEATS[0]: 60}
-    for epoch, amounts in ((1, one), (2, two)):
-        assert post(http, "/jobs/1/settlements", proposal(epoch, amounts)).status_code == 201
-    assert post(http, "/jobs/1/settlements", proposal(3, {WORKERS[0]: 100, SEATS[0]: 60})).status_code == 201
-    submit_root(chain, app, 1, one, int(NOW) - 5)
-    submit_root(chain, app, 2, two, int(NOW) + 1)
+def test_the_ledger_follows_the_chain(http: TestClient, chain: FakeChain, app: FastAPI) -> None:
+    one, two = {WORKERS[0]: 50, SEATS[0]: 30}, {WORKERS[0]: 90, SEATS[0]: 55, address(5): 5}
+    post_record(chain, 1, one, int(NOW) - 5)
+    post_record(chain, 2, two, int(NOW) + 1)
     chain.add("JobEscrow", "PayClaimed", jobId=1, account=WORKERS[0], amount=20, cumulative=20)
     market, court, treasury = CONTRACTS["JobMarket"], address(77), address(78)
     case = bytes([5]) * 32
-    chain.add(
-        "ViolationCourt",
-        "ReportFiled",
-        caseId=case,
-        jobId=1,
-        verifier=SEATS[0],
-        accused=WORKERS[4],
-        slot=4,
-        nonce=0,
-        kind=2,
-        commitmentHash=bytes(32),
-        evidenceHash=bytes(32),
-        bondLockId=1,
-    )
+    chain.add("ViolationCourt", "CaseOpened", caseId=case, jobId=1, accused=WORKERS[4], accusedId=4, nonce=0, kind=2)
+    chain.add("ViolationCourt", "ReportFiled", caseId=case, jobId=1, reporter=SEATS[0])
+    chain.add("StakeVault", "Slashed", lockId=14, account=WORKERS[4], controller=market, amount=50)
     chain.add("StakeVault", "CreditAdded", account=court, source=market, amount=15)
     chain.add("StakeVault", "CreditAdded", account=treasury, source=market, amount=35)
-    chain.add("StakeVault", "Slashed", lockId=14, account=WORKERS[4], controller=market, amount=50)
     chain.add("StakeVault", "AccountBanned", account=WORKERS[4], controller=market)
     chain.add("JobMarket", "SlotTerminated", jobId=1, slot=4, account=WORKERS[4], nonce=0)
-    chain.add(
-        "ViolationCourt",
-        "CaseExecuted",
-        caseId=case,
-        jobId=1,
-        accused=WORKERS[4],
-        slashed=50,
-        toReporters=15,
-        toSubmitter=0,
-        toTreasury=35,
-    )
+    chain.add("ViolationCourt", "CaseExecuted", caseId=case, jobId=1, accused=WORKERS[4], slashed=50, outcome=3)
     app.state.service.indexer.tick()
     ledger = http.get("/jobs/1/ledger").json()
     assert ledger["problems"] == []
     assert ledger["money"]["promised"] == "150" and ledger["money"]["claimed"] == "20"
     rows = {row["account"]: row for row in ledger["rows"]}
     worker = rows[WORKERS[0]]
-    assert [worker[key] for key in ("earned", "claimed", "claimable", "pending")] == ["100", "20", "30", "50"]
+    assert [worker[key] for key in ("earned", "claimed", "claimable", "pending")] == ["90", "20", "30", "40"]
+    assert (rows[address(5)]["role"], rows[address(5)]["pending"]) == ("stranger", "5")
     banned = rows[WORKERS[4]]
     assert (banned["slashed"], banned["bonded"], banned["banned"]) == ("50", "150", True)
     assert rows[SUBMITTER]["role"] == "submitter" and rows[SEATS[0]]["role"] == "verifier"
@@ -619,7 +513,6 @@ def test_every_route_is_documented(http: TestClient) -> None:
         "StepMetrics",
         "VerdictBatch",
         "VerdictEvent",
-        "SettlementProposal",
         "SeatsRecord",
     } <= names
     for reference in set(json.dumps(schema).split("#/components/schemas/")[1:]):

@@ -16,10 +16,8 @@ from fastapi import FastAPI
 
 from sentinel_market.chain import eip712
 from sentinel_market.coordinator import CoordinatorSettings, serve
-from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import PeerGone, UserError
-from sentinel_market.wire import dto
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from tests.coordinator.conftest import (
     CHAIN_ID,
@@ -27,7 +25,6 @@ from tests.coordinator.conftest import (
     SEAT_KEYS,
     SEATS,
     SPEC,
-    WORKERS,
     fault,
     metrics,
     seats_record,
@@ -72,19 +69,6 @@ def test_all_that_a_seat_does(client: CoordinatorClient, tmp_path: Path) -> None
     assert client.account_record(SEATS[2]).faults == {"FALSE_ALARM": 1}
     client.post_verdicts(1, [verdict(step=step) for step in range(150)])
     assert len(client.verdicts(1)) == 150
-    tree_root = pay_tree(1, {WORKERS[0]: 5}, eip712.keccak256).root.hex()
-    client.post_settlement(
-        dto.SettlementProposal(
-            job_id=1,
-            epoch=1,
-            root=tree_root,
-            total="5",
-            step_record_hash="00" * 32,
-            leaves=[dto.SettlementLeaf(account=WORKERS[0], cumulative="5")],
-        )
-    )
-    assert client.settlement(1, 1, WORKERS[0]).leaves[0].cumulative == "5"
-    assert client.settlements(1)[0].root == tree_root
     assert client.health().ok and client.jobs().jobs[0].job_id == 1 and client.job(1).state == "Active"
     assert len(client.workers(1)) == 12 and client.cases(1) == [] and client.ledger(1).problems == []
     blob = bytes(range(256)) * 5000

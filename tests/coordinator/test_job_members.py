@@ -17,9 +17,9 @@ def event(name: str, **args: Any) -> dict[str, Any]:
 
 
 OPENED = [
-    event("CaseOpened", accused=WORKER),
-    event("ReportFiled", accused=WORKER, slot=4, nonce=0, kind=2),
-    event("ReportFiled", accused=WORKER, slot=4, nonce=0, kind=2),
+    event("CaseOpened", accused=WORKER, accusedId=4, nonce=0, kind=2),
+    event("ReportFiled"),
+    event("ReportFiled"),
     event("CaseQuorum", accused=WORKER),
 ]
 
@@ -29,11 +29,12 @@ OPENED = [
     [
         ([], "Appealable", ""),
         ([event("CaseArbitrating", party=WORKER)], "Arbitrating", ""),
-        ([event("CaseArbitrating", party=WORKER), event("CaseOverturned", accused=WORKER)], "Overturned", "Overturned"),
-        ([event("CaseUpheld", accused=WORKER), event("CaseExecuted", slashed=5)], "Executed", "Upheld"),
-        ([event("CaseOverturned", accused=WORKER), event("CaseExecuted", slashed=0)], "Executed", "Overturned"),
-        ([event("CaseInconclusive", accused=WORKER), event("CaseExecuted", slashed=0)], "Executed", "Inconclusive"),
-        ([event("CaseExpired", accused=WORKER)], "Expired", ""),
+        ([event("CaseRuled", ruling=1)], "Upheld", "Upheld"),
+        ([event("CaseRuled", ruling=2)], "Overturned", "Overturned"),
+        ([event("CaseRuled", ruling=3)], "Overturned", "Overturned"),
+        ([event("CaseExecuted", outcome=3, slashed=5)], "Executed", "Upheld"),
+        ([event("CaseExecuted", outcome=4, slashed=0)], "Executed", "Overturned"),
+        ([event("CaseExecuted", outcome=5, slashed=0)], "Executed", "Inconclusive"),
     ],
 )
 def test_a_case_keeps_its_outcome(events: list[dict[str, Any]], state: str, outcome: str) -> None:
@@ -94,14 +95,13 @@ def test_a_case_of_a_seat_is_not_its_slots() -> None:
         [
             event("SlotClaimed", slot=0, nonce=0, account=WORKER, hotKey=WORKER),
             event("SeatTaken", seat=0, account=seat, hotKey=seat),
-            event("ReportFiled", accused=seat, slot=0, nonce=0, kind=3),
-            event("CaseUpheld", accused=seat),
-            event("CaseExecuted", accused=seat, slashed=7),
+            event("CaseOpened", accused=seat, accusedId=1 << 16, nonce=0, kind=3),
+            event("CaseExecuted", accused=seat, outcome=3, slashed=7),
             event("SeatTerminated", seat=0, account=seat),
         ]
     )
     assert found.assignments[0, 0].slashed == 0
-    assert found.cases[CASE].slashed == 7
+    assert (found.cases[CASE].slot, found.cases[CASE].slashed) == (0, 7)
     assert found.cases[CASE].kind.label == "bad-aggregate"
     assert found.seats[0].released
     assert found.seat_of_key(seat) is None

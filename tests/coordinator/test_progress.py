@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
-
 from sentinel_market.chain.root_watch import RootWatch
+
 from sentinel_market.cli.common import App
 from sentinel_market.cli.main import cli
 from sentinel_market.coordinator import CoordinatorSettings

@@ -15,8 +15,11 @@ from sentinel_market.demo.play import exact
 from sentinel_market.demo.results import check, detections
 from sentinel_market.demo.run import JobRun, verification_share
 from sentinel_market.domain.job_spec import parse_job, template
+from sentinel_market.domain.pay import last_step
 
 SPEC = parse_job(template(training__steps=2, training__epoch_steps=2, parallelism__replicas=2))
+WORK = 2 * SPEC.training.microbatches * SPEC.market.price_per_microbatch
+DRAWN = {"worker-0": 6, "worker-1": WORK - 9, "verifier-0": 1, "verifier-1": 1, "verifier-2": 1}
 
 
 @dataclass
@@ -29,14 +32,23 @@ class FakeChain:
     refunded: int = 28
     fee: int = 2
     claimed_total: int = 70
+    posted_step: int = last_step(SPEC)
+    honest_leaf: int = WORK - 9
+    keep: int = 6
     banned: set[str] = field(default_factory=lambda: {"worker-0"})
 
     def market(self) -> Any:
         money = SimpleNamespace(
             budget=self.budget, paid=self.paid, refunded=self.refunded, fee=self.fee, claimed=self.claimed_total
         )
+        leaves = {**DRAWN, "worker-0": 9, "worker-1": self.honest_leaf}
         reader = SimpleNamespace(
-            escrow=SimpleNamespace(money=lambda _job: money, claimed=lambda _job, _account: 1),
+            escrow=SimpleNamespace(
+                money=lambda _job: money,
+                claimed=lambda _job, account: DRAWN[account],
+                records=lambda _job: [SimpleNamespace(step=self.posted_step, amounts=leaves)],
+                keep_of=lambda _job, _account: SimpleNamespace(keep=self.keep),
+            ),
             market=SimpleNamespace(job=lambda _job: SimpleNamespace(state=self.state)),
             vault=SimpleNamespace(is_banned=lambda account: account in self.banned),
         )
@@ -82,6 +94,10 @@ def test_a_true_run_passes() -> None:
         (FakeChain(paid=71, claimed_total=71), "budget"),
         (FakeChain(claimed_total=69), "claimed"),
         (FakeChain(banned=set()), "banned and slashed"),
+        (FakeChain(posted_step=1), "last signed record"),
+        (FakeChain(honest_leaf=WORK - 8), "exactly once"),
+        (FakeChain(honest_leaf=WORK - 8), "worker-1 got what the last record says"),
+        (FakeChain(keep=5), "worker-0 got what it had earned before"),
     ],
 )
 def test_what_the_chain_does_not_say_fails(chain: FakeChain, word: str) -> None:

@@ -1,4 +1,4 @@
-"""The demo on the tiny model, with all else real: a chain, a coordinator, 9 processes, money in and out."""
+"""The demo on the tiny model, with all else real: a chain, a coordinator, 10 processes, money in and out."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ def test_no_key_is_logged(finished: tuple[Path, str]) -> None:
 def test_ctrl_c_stops_everything_and_a_second_run_can_start_at_once(tmp_path: Path) -> None:
     process, rpc_port, port = start(tmp_path, "--steps", "5000")
     until_step_one(process)
-    assert len(process_ids(tmp_path)) == 9, "6 workers, 3 verifiers; chain and coordinator are known by their ports"
+    assert len(process_ids(tmp_path)) == 10, "6 workers, 4 verifiers; chain and coordinator are known by their ports"
     os.killpg(process.pid, signal.SIGINT)
     process.communicate(timeout=120)
     assert process.returncode == 130

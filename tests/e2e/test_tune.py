@@ -58,7 +58,7 @@ def test_ctrl_c_saves_the_checkpoint_and_other_workers_go_on_from_it(tmp_path: P
     os.killpg(process.pid, signal.SIGINT)
     printed, errors = process.communicate()
     assert process.returncode == 130 and "The job stops here" in printed and "Traceback" not in errors
-    assert len(process_ids(tmp_path / "home" / "runs")) == 6 and alive(tmp_path / "home" / "runs") == []
+    assert len(process_ids(tmp_path / "home" / "runs")) == 7 and alive(tmp_path / "home" / "runs") == []
 
     advice = shlex.split(printed.partition("To go on: sentinel ")[2])
     process = start(tmp_path, *advice, "--replicas", "2", "--steps", "5", "--out", "more", "--yes")

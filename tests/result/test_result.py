@@ -23,8 +23,7 @@ from sentinel_market.client import Options
 from sentinel_market.client.offer import offer_to_continue
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.domain.job_spec import parse_job
-from sentinel_market.domain.messages import StepRecord
-from sentinel_market.domain.step_record import NONE, aggregates_digest
+from sentinel_market.domain.step_record import NONE, StepBody
 from sentinel_market.errors import ChainMismatch, ConfigError
 from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.init import init_flat
@@ -34,7 +33,7 @@ from sentinel_market.result.checkpoint import Checkpoint
 from sentinel_market.result.folder import write_result
 from sentinel_market.result.receipt import RECEIPT, Figures, File, files_in, read_receipt
 from sentinel_market.result.verify import chain_confirms, changes
-from sentinel_market.wire.relay_pb2 import SignedRecord
+from sentinel_market.wire.records import make_record, signed_record
 from sentinel_market.wire.signed import to_wire
 from sentinel_market.wire.tensors import encode
 from tests.support.mesh import MARKET, MemoryBlobs, key
@@ -90,9 +89,9 @@ def make(home: Path, family: str, method: str, merge: bool) -> Made:
     for tensor in weights.trained_tensors(model, flats).values():
         tensor.add_(0.03 * torch.randn_like(tensor))
     hashes = [bytes.fromhex(blobs.put(encode(flat))) for flat in flats]
-    record = StepRecord(1, 49, 0, NONE, NONE, NONE, NONE, aggregates_digest(hashes, hashes), NONE, NONE)
-    signatures = [to_wire(sign(one, MARKET, record)) for one in KEYS[:2]]
-    data = SignedRecord(signed=signatures, new_weights=hashes, new_states=hashes).SerializeToString()
+    body = StepBody(new_weights=tuple(hashes), new_states=tuple(hashes))
+    signatures = [to_wire(sign(one, MARKET, make_record(1, 49, body, {}))) for one in KEYS[: spec.seats.quorum]]
+    data = signed_record(signatures, body, {}).SerializeToString()
     made = Made(home / "result", Checkpoint.of(1, spec, MARKET, [one.address for one in KEYS], data), blobs, flats)
     with pytest.MonkeyPatch.context() as patch:
         if family == "gemma-3":
@@ -216,7 +215,7 @@ def test_a_forged_receipt_hides_no_setting_file_or_record(folder: Path) -> None:
     signed = read_receipt(folder).checkpoint().signed
     signed.new_weights[0] = NONE
     forge_receipt(folder, record=signed.SerializeToString().hex())
-    assert "are not those it was signed for" in changes(folder)[0]
+    assert "were not signed" in changes(folder)[0]
 
 
 def test_only_the_verifiers_on_the_chain_count(folder: Path) -> None:
@@ -233,7 +232,7 @@ def test_only_the_verifiers_on_the_chain_count(folder: Path) -> None:
     assert chain_confirms(receipt, chain(receipt.spec.digest(), receipt.verifiers))
     assert not chain_confirms(receipt, chain(NONE, receipt.verifiers))
     assert not chain_confirms(receipt, chain(receipt.spec.digest(), others))
-    with pytest.raises(ChainMismatch, match="signed by 1 seats, 2 are needed"):
+    with pytest.raises(ChainMismatch, match="signed by 2 seats, 3 are needed"):
         Checkpoint.of(1, receipt.spec, MARKET, others, bytes.fromhex(receipt.record))
 
 

@@ -205,18 +205,6 @@ def test_chain_events_are_stored_once_and_in_order(store: Store) -> None:
         assert [(row["block"], row["log_index"]) for row in unit.events.after(2, 0)] == [(2, 1)]
 
 
-def test_settlements(store: Store) -> None:
-    key = {"job_id": 1, "epoch": 1, "root": "aa" * 32}
-    row = {**key, "total": "12", "step_record_hash": "00" * 32, "verifier": A}
-    leaves = [{"account": A, "cumulative": "5", "proof": ["bb"]}, {"account": B, "cumulative": "7", "proof": []}]
-    with store.write() as unit:
-        assert unit.settlements.put(row, leaves)
-        assert not unit.settlements.put(row, leaves)
-        assert [leaf["cumulative"] for leaf in unit.settlements.leaves(1, 1, "aa" * 32)] == ["5", "7"]
-        assert unit.settlements.leaves(1, 1, "aa" * 32, B.upper().replace("0X", "0x"))[0]["cumulative"] == "7"
-        assert len(unit.settlements.of_job(1)) == 1
-
-
 # --- blobs
 
 

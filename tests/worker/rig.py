@@ -14,14 +14,15 @@ import torch
 
 from sentinel_market.chain.eip712 import Domain, digest
 from sentinel_market.chain.signing import HotKey, recover, sign
-from sentinel_market.domain import step_record
 from sentinel_market.domain.job_spec import JobSpec, parse_job
-from sentinel_market.domain.messages import SessionHello, StepRecord, WorkReceipt
+from sentinel_market.domain.messages import SessionHello
+from sentinel_market.domain.step_record import StepBody, WorkDone
 from sentinel_market.errors import Fatal
 from sentinel_market.models.init import init_flat
 from sentinel_market.models.jobs import frame_shapes
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.parts import CHANNEL_OPTIONS, SERVICE, Assembler, split
+from sentinel_market.wire.records import make_record, signed_record
 from sentinel_market.wire.signed import to_wire
 from sentinel_market.wire.tensors import encode, encoded_hash
 from tests.support.mesh import CONTRACTS, JOB_ID, FixedRoster, job_toml
@@ -31,6 +32,7 @@ from worker.worker import Worker
 
 DOMAIN = Domain("JobMarket", "1", 31337, CONTRACTS["JobMarket"])
 PATIENCE = 30.0
+ACCOUNT = "0x" + "11" * 20
 
 
 def small_spec() -> JobSpec:
@@ -154,11 +156,6 @@ class FakeSeat:
             self._sequence = task.sequence  # it was not taken
         return answer
 
-    def receipt(self, step: int, units: int = 1, key: HotKey | None = None, account: str | None = None) -> bytes:
-        hello = self.hellos[-1]
-        message = WorkReceipt(hello.job_id, hello.slot, hello.nonce, account or self.account, step, units)
-        return to_wire(sign(key or self.key, DOMAIN, message))
-
 
 class Rig:
     """One worker of a job of 2 stages, dialling two fake seats (of which q = 2 sign records)."""
@@ -183,6 +180,8 @@ class Rig:
         self.crash: BaseException | None = None
         self.over = False
         """Whether the chain says that the job is."""
+        self.allowance = 2**96
+        self.cheque_path = home / "cheque.json"
         self.worker = self.make()
         self._thread: threading.Thread | None = None
 
@@ -190,6 +189,8 @@ class Rig:
         endpoints = {seat.account: f"127.0.0.1:{seat.port}" for seat in self.seats}
         context = WorkerContext(
             job_id=JOB_ID,
+            spec=self.spec,
+            account=ACCOUNT,
             slot=self.slot,
             nonce=1,
             key=self.key,
@@ -198,6 +199,8 @@ class Rig:
             quorum=self.quorum,
             shapes=self.shapes,
             state_dir=self.home,
+            cheque_path=self.cheque_path,
+            allowance=lambda: self.allowance,
             is_over=lambda: self.over,
         )
         flat = self.flats[self.stage]
@@ -280,18 +283,16 @@ class Rig:
         }
         return seat.task(**{**values, **fields})
 
-    def weights(self, step: int, seed: int = 1, signers: int | None = None, **changes: object) -> pb.Weights:
-        """Weights that ``step`` starts from, under a record that the first ``signers`` seats signed."""
+    def weights(
+        self, step: int, seed: int = 1, signers: int | None = None, *, leaf: int = 0, listed: tuple[int, ...] = ()
+    ) -> pb.Weights:
+        """Weights that ``step`` starts from, under a record that the first ``signers`` seats signed. It lists
+        these microbatches as the worker's, and gives it ``leaf`` in all."""
         flats = [torch.randn(f.shape, generator=torch.Generator().manual_seed(seed)) * 0.02 for f in self.flats]
         payloads = [encode(f) for f in flats]
-        hashes = [encoded_hash(p) for p in payloads]
-        states = [bytes(32) for _ in payloads]
-        none = bytes(32)
-        record = StepRecord(
-            JOB_ID, step - 1, 0, none, none, none, none, step_record.aggregates_digest(hashes, states), none, none
-        )
+        hashes, amounts = tuple(map(encoded_hash, payloads)), {ACCOUNT: leaf}
+        body = StepBody(work=(WorkDone(ACCOUNT, self.slot, listed),), new_weights=hashes, new_states=hashes)
+        record = make_record(JOB_ID, step - 1, body, amounts)
         accounts = [info.account for info in self.infos][: self.quorum if signers is None else signers]
         alike = [to_wire(sign(self.seat_keys[account], DOMAIN, record)) for account in accounts]
-        signed = pb.SignedRecord(signed=alike, new_weights=hashes, new_states=states)
-        values = {"record": signed, "payload": payloads[self.stage], "step": step}
-        return pb.Weights(**{**values, **changes})  # type: ignore[arg-type]
+        return pb.Weights(record=signed_record(alike, body, amounts), payload=payloads[self.stage], step=step)

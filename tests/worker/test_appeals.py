@@ -10,7 +10,6 @@ from typing import Any, cast
 import pytest
 
 from sentinel_market.court import appeals as appeals_module
-from sentinel_market.court import arbitrator as arbitrator_module
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.arbitrator import Arbitrator
 from sentinel_market.errors import ChainUnavailable, ConfigError, PeerGone
@@ -42,19 +41,17 @@ def test_trouble_does_not_end_the_appeal_of_an_accused(monkeypatch: pytest.Monke
         monkeypatch.setattr(appeals_module, name, 0.0)
     appeals, said = Appeals.__new__(Appeals), list[str]()
     appeals._say = said.append
-    log = SimpleNamespace(poll=lambda: None, against=troubled([b"c" * 32]), collecting={})
+    log = SimpleNamespace(poll=lambda: None, against=troubled([b"c" * 32]))
     appeals._examiner = cast(Any, SimpleNamespace(log=log))
     appeals._follow = troubled("overturned")  # type: ignore[method-assign]
     assert appeals.is_acquitted(1, cast(SlotInfo, SimpleNamespace(slot=0, nonce=0)), threading.Event())
     assert len([line for line in said if line.endswith("trying again")]) == 2 * len(TROUBLE)
 
 
-def test_an_arbitrator_comes_back_to_a_case_that_its_coordinator_did_not_know_yet(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(arbitrator_module, "find_dispute", lambda _, case_id: case_id)
+def test_an_arbitrator_comes_back_to_a_case_that_its_coordinator_did_not_know_yet() -> None:
+    client = SimpleNamespace(court=SimpleNamespace(case=lambda case_id: case_id))
     arbitrator, said = Arbitrator.__new__(Arbitrator), list[str]()
-    arbitrator._done, arbitrator._waits, arbitrator.client = set(), {}, cast(Any, None)
+    arbitrator._done, arbitrator._waits, arbitrator.client = set(), {}, cast(Any, client)
     log = SimpleNamespace(poll=lambda: None, disputes=[b"1" * 32])
     arbitrator.examiner = cast(Any, SimpleNamespace(log=log))
     arbitrator._advance = troubled(None)  # type: ignore[method-assign]

@@ -3,17 +3,15 @@ nobody who does not prove a seat, and goes on for the honest ones."""
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 import torch
 
-from sentinel_market.chain.signing import check, sign
-from sentinel_market.domain.messages import FrameCommitment, StageGradient, WorkReceipt
+from sentinel_market.chain.signing import check
+from sentinel_market.domain.messages import FrameCommitment, StageGradient
 from sentinel_market.domain.step_record import accepted_set_digest
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
@@ -25,7 +23,6 @@ from tests.worker.rig import DOMAIN, FakeSeat, Rig
 from worker import worker as worker_module
 from worker.answers import MAX_MADE_AGAIN
 from worker.backlog import Backlog
-from worker.receipts import keep, kept_receipts
 from worker.signing_protection import BLOCK, Watermark
 
 MakeRig = Callable[..., Rig]
@@ -437,77 +434,9 @@ def test_a_sum_with_a_passed_sequence_or_of_an_old_step_is_not_signed(rig: Rig) 
     assert seat.hear("refusal").refusal.code == "step"
 
 
-# ---- receipts
-
-
 def step_on(rig: Rig, step: int) -> None:
     rig.seats[1].say(pb.ToWorker(weights=rig.weights(step, seed=step)))
     eventually(lambda: rig.worker.runner.step == step)
-
-
-def test_a_seat_that_withholds_receipts_is_not_served_on(rig: Rig) -> None:
-    seat = rig.seats[0]
-    served(seat, rig.loss(seat))
-    step_on(rig, 1)
-    served(seat, rig.loss(seat, step=1))
-    step_on(rig, 2)
-    assert refused(seat, rig.loss(seat, step=2)) == "receipt"
-    assert refused(seat, rig.loss(seat, step=2)) == "receipt"
-    seat.say(pb.ToWorker(receipt=seat.receipt(1, 4)))
-    served(seat, rig.loss(seat, step=2))
-
-
-def test_a_seat_that_gives_receipts_is_served_on_and_they_are_kept(rig: Rig) -> None:
-    seat = rig.seats[0]
-    for step in range(5):
-        if step:
-            step_on(rig, step)
-            seat.say(pb.ToWorker(receipt=seat.receipt(step - 1, 2 * step)))
-        served(seat, rig.loss(seat, step=step))
-    files = list((rig.home / "receipts").iterdir())
-    assert [json.loads(f.read_text())["message"]["units"] for f in files] == [8]
-
-
-def test_a_receipt_for_steps_to_come_buys_no_service(rig: Rig) -> None:
-    seat = rig.seats[0]
-    served(seat, rig.loss(seat))
-    seat.say(pb.ToWorker(receipt=seat.receipt(2**63)))
-    for step in (1, 2):
-        step_on(rig, step)
-        served(seat, rig.loss(seat, step=step))
-    step_on(rig, 3)
-    assert refused(seat, rig.loss(seat, step=3)) == "receipt"
-
-
-def test_a_seat_that_acknowledges_little_of_what_it_got_is_not_served_on(rig: Rig) -> None:
-    """Signed, in time, and worth nothing: whoever drives for the submitter has the work done for nothing."""
-    seat = rig.seats[0]
-    for step in range(4):
-        served(seat, rig.loss(seat, step=step))
-        step_on(rig, step + 1)
-        seat.say(pb.ToWorker(receipt=seat.receipt(step, 0)))
-        if step == 1:
-            break
-    assert refused(seat, rig.loss(seat, step=2)) == "receipt"
-    seat.say(pb.ToWorker(receipt=seat.receipt(2, 4)))
-    served(seat, rig.loss(seat, step=2))
-
-
-@pytest.mark.parametrize("case", ["stranger", "other seat", "other account", "malformed", "fewer units"])
-def test_a_false_receipt_is_refused_and_not_kept(rig: Rig, case: str) -> None:
-    seat = rig.seats[0]
-    seat.say(pb.ToWorker(receipt=seat.receipt(1, 10)))
-    receipts = {
-        "stranger": lambda: seat.receipt(2, 20, key("a stranger")),
-        "other seat": lambda: seat.receipt(2, 20, rig.seats[1].key),
-        "other account": lambda: seat.receipt(2, 20, account=rig.seats[1].account),
-        "malformed": lambda: b"x",
-        "fewer units": lambda: seat.receipt(2, 9),
-    }
-    seat.say(pb.ToWorker(receipt=receipts[case]()))
-    assert seat.hear("refusal").refusal.code in {"message", "receipt", "signature"}
-    (kept,) = (rig.home / "receipts").iterdir()
-    assert json.loads(kept.read_text())["message"]["units"] == 10
 
 
 # ---- more than this machine can take
@@ -552,8 +481,6 @@ def test_with_a_full_disk_nothing_is_signed_and_the_worker_lives(rig: Rig, monke
 
     with monkeypatch.context() as broken:
         broken.setattr(Watermark, "_reserve", full)
-        broken.setattr(worker_module, "keep", full)
-        seat.say(pb.ToWorker(receipt=seat.receipt(0)))
         assert refused(seat, rig.loss(seat)) == "message"
     served(seat, rig.loss(seat))
 
@@ -569,16 +496,6 @@ def test_a_coordinator_that_refuses_to_say_where_a_seat_is_is_asked_again(rig_of
 
     rig.worker._dialler._endpoint_of = endpoint_of
     rig.ready()
-
-
-def test_a_damaged_receipt_takes_no_other_with_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    seat = key("a seat")
-    for nonce in (1, 2, 3):
-        keep(tmp_path, sign(seat, DOMAIN, WorkReceipt(7, 0, nonce, seat.address, 5, nonce)))
-    (tmp_path / f"7-0-1-{seat.address}.json").write_text("")
-    (tmp_path / f"7-0-2-{seat.address}.json").write_text('{"step": 5}')
-    assert [one.message.units for one in kept_receipts(tmp_path, 7, DOMAIN)] == [3]
-    assert f"7-0-1-{seat.address}.json is damaged" in caplog.text
 
 
 # ---- goodbyes
@@ -636,12 +553,12 @@ def test_a_notice_and_a_goodbye_to_try_again_end_nothing(rig: Rig) -> None:
 
 def test_the_work_is_over_when_every_seat_says_finished(rig: Rig) -> None:
     for seat in rig.seats:
-        seat.say(pb.ToWorker(receipt=seat.receipt(0, 3)))
+        seat.say(pb.ToWorker(record=rig.weights(1).record))
         seat.say(pb.ToWorker(goodbye=pb.Goodbye(code="finished", message="done")))
     rig.ended()
     assert rig.worker.finished
     assert rig.fatal is None
-    assert len(list((rig.home / "receipts").iterdir())) == 2
+    assert rig.cheque_path.exists()
 
 
 def test_a_seat_that_dies_does_not_keep_a_finished_worker_waiting(rig: Rig) -> None:

@@ -54,8 +54,8 @@ def test_tasks_of_a_broken_stream_make_no_room_scarce_in_the_new_one(rig: Rig, m
 
 
 def test_tasks_in_hand_when_a_stream_breaks_are_not_answered_in_the_next(rig: Rig) -> None:
-    """One is being computed, one is in the queue. The receipt that came with them counts: it is signed pay."""
-    seat, link = rig.seats[0], rig.worker.links[0]
+    """One is being computed, one is in the queue. The record that came with them counts: it is signed pay."""
+    seat = rig.seats[0]
     begun, go_on = threading.Event(), threading.Event()
     compute = rig.worker.runner.loss
 
@@ -68,11 +68,11 @@ def test_tasks_in_hand_when_a_stream_breaks_are_not_answered_in_the_next(rig: Ri
     seat.say(pb.ToWorker(task=rig.loss(seat)))
     assert begun.wait(30)
     seat.say(pb.ToWorker(task=rig.loss(seat)))
-    seat.say(pb.ToWorker(receipt=seat.receipt(0)))
+    seat.say(pb.ToWorker(record=rig.weights(1).record))
     eventually(lambda: rig.worker._inbox.qsize() == 2)
     reconnected(rig, seat)
     go_on.set()
-    eventually(lambda: link.tab.step == 0)
+    eventually(rig.cheque_path.exists)
     task = rig.loss(seat)
     assert served(seat, task).dispatch == task.dispatch
     assert len(rig.worker.runner.summed) == 2, "the one that was begun, and the new one"

@@ -43,9 +43,10 @@ class Crew:
 
     def __init__(self, market: LocalMarket, spec: JobSpec, cast: Cast) -> None:
         self.market, self.spec, self.cast = market, spec, cast
-        # More than the job locks: reports and appeals need bonds.
-        self.deposits = dict.fromkeys(cast.workers, spec.market.slot_stake * 6 // 5)
-        self.deposits |= dict.fromkeys(cast.verifiers, spec.market.seat_stake * 7 // 5)
+        # More than the stakes: a complaint needs a bond, and a seat locks a reserve for a vote against every slot.
+        slot_stake, seat_stake = spec.market.slot_stake, spec.market.seat_stake
+        self.deposits = dict.fromkeys(cast.workers, slot_stake * 3 // 2)
+        self.deposits |= dict.fromkeys(cast.verifiers, 2 * seat_stake + spec.parallelism.num_slots * slot_stake)
         self.workers: list[Child] = []
         self.verifiers: list[Child] = []
         market.enroll([cast.submitter, *self.deposits])

@@ -118,13 +118,14 @@ class LocalMarket:
         return ChainClient.connect(self.network, key=key, journal_dir=self.settings(person).journal_dir)
 
     def stake(self, deposits: dict[str, int]) -> None:
-        """Deposit and register the hot key, as `sentinel stake deposit` does."""
+        """Deposit, register the hot key, and let it lock the whole deposit."""
 
         def one(item: tuple[str, int]) -> None:
             name, amount = item
             client = self.client(name)
             client.vault.deposit(amount)
             client.vault.register_signer(Keystore(self.people[name].home / "keys").open_hot(name, PASSWORD))
+            client.vault.set_limits(amount, amount)
 
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(one, deposits.items()))

@@ -17,7 +17,6 @@ from sentinel_market.wire import dto
 router = APIRouter()
 Limit = Annotated[int, Query(ge=1, le=1000)]
 Step = Annotated[int, Query(ge=0, le=2**62)]
-Account = Annotated[str | None, Query(pattern=r"^0x[0-9a-fA-F]{40}$")]
 
 
 @router.post("/specs", status_code=201, openapi_extra=documented(None, media="application/json"), tags=["specs"])
@@ -78,26 +77,6 @@ def get_cases(job_id: JobIdPath, service: TheService) -> list[dto.CaseView]:
 def get_ledger(job_id: JobIdPath, service: TheService) -> dto.LedgerView:
     """Who earned, was promised, drew and lost what; replayed from the chain's events."""
     return views.ledger(service, job_id)
-
-
-@router.get("/jobs/{job_id}/settlements", tags=["money"])
-def get_settlements(job_id: JobIdPath, service: TheService) -> list[dto.SettlementView]:
-    """The settlement roots of the job, without leaves."""
-    return views.settlements(service, job_id)
-
-
-@router.get("/jobs/{job_id}/settlements/{epoch}", tags=["money"])
-def get_settlement(job_id: JobIdPath, epoch: int, service: TheService, account: Account = None) -> dto.SettlementDetail:
-    """The root of an epoch with leaves and proofs, or those of one account: what ``JobEscrow.claim`` takes."""
-    return views.settlement(service, job_id, epoch, account)
-
-
-@router.get("/jobs/{job_id}/settlements/{epoch}/statements", tags=["money"])
-def get_pay_statements(job_id: JobIdPath, epoch: int, service: TheService) -> list[dto.PayStatementView]:
-    """Where seats show how they counted the root of an epoch: blobs that arbitrators count again."""
-    with service.store.read() as unit:
-        service.job_row(unit, job_id)
-        return [dto.PayStatementView(**row) for row in unit.pay_statements.of_root(job_id, epoch)]
 
 
 @router.get("/jobs/{job_id}/endpoints", tags=["discovery"])

@@ -58,18 +58,6 @@ async def post_verdicts(job_id: JobIdPath, request: Request, service: TheService
     return await _signed(request, service, job_id, dto.VerdictBatch, Service.put_verdicts, dto.MAX_JSON_BYTES)
 
 
-@router.post(
-    "/jobs/{job_id}/settlements/{epoch}/statements",
-    status_code=201,
-    openapi_extra=documented(dto.PayStatementNote),
-    tags=["money"],
-)
-async def post_pay_statement(job_id: JobIdPath, epoch: int, request: Request, service: TheService) -> dto.Stored:
-    """Say where a seat shows how it counted a pay root. Signed with ``X-Sentinel-Signature``; its newest counts."""
-    del epoch  # the body names it, and the signature covers both
-    return await _signed(request, service, job_id, dto.PayStatementNote, Service.put_pay_statement, dto.MAX_JSON_BYTES)
-
-
 @router.post("/jobs/{job_id}/seats/record", status_code=201, openapi_extra=documented(dto.SeatsRecord), tags=["seats"])
 async def post_seats_record(job_id: JobIdPath, request: Request, service: TheService) -> dto.Stored:
     """Publish what the records say of every seat. Signed with ``X-Sentinel-Signature``; the newest step wins."""
@@ -86,13 +74,3 @@ def get_seats_record(job_id: JobIdPath, service: TheService) -> dto.JobRecordVie
 def get_account_record(account: Account, service: TheService) -> dto.AccountRecordView:
     """The same of one account, over the newest 100 jobs in which it took a seat."""
     return standings.account_record(service, account)
-
-
-@router.post(
-    "/jobs/{job_id}/settlements", status_code=201, openapi_extra=documented(dto.SettlementProposal), tags=["money"]
-)
-async def post_settlement(job_id: JobIdPath, request: Request, service: TheService) -> dto.Stored:
-    """Publish the leaves of a settlement root. Signed with ``X-Sentinel-Signature``; the root is recomputed."""
-    return await _signed(
-        request, service, job_id, dto.SettlementProposal, Service.put_settlement, dto.MAX_SETTLEMENT_BYTES
-    )
