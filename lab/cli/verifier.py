@@ -24,7 +24,7 @@ sentinel-lab verifier start victor --attack withheld-pay
 sentinel-lab verifier start victor --attack frame --attack-slot 4
 """,
 )
-@parameters_of(honest.start, "name", "job_id", "listen", "public", "device", "escalate", "appeal")
+@parameters_of(honest.start, "name", "job_id", "listen", "public", "device", "appeal")
 @click.option("--attack", required=True, help="How it cheats; docs/attacks.md names the ways.")
 @click.option("--attack-slot", type=int, default=0, show_default=True, help="Slot of the worker to lie about.")
 @click.option("--attack-onset", type=int, default=0, show_default=True, help="First step of the attack.")

@@ -51,6 +51,8 @@ def play(app: App, scenario: Scenario, directory: Path, rpc_port: int, port: int
         with _beside(scenario, scene):
             run.stopped = _train(app, crew, job_id, must_stop=scenario.stopped is not None)
         if scenario.stopped is not None:
+            say(f"the run stopped: {run.stopped.splitlines()[-1][:200]}")
+            scene.over.clear()
             scenario.stopped(scene)
         collect(crew, run)
         claims = [*common_claims(scene), *scenario.claims(scene)]
@@ -91,7 +93,7 @@ def job_of(settings: JobSettings) -> tuple[JobSpec, bytes]:
         seed=settings.seed,
         training__steps=settings.steps,
         training__epoch_steps=settings.epoch_steps,
-        training__microbatches=3,
+        training__microbatches=4,
         training__learning_rate="0.01",
         training__warmup_steps=10,
         training__validation_sequences=8,
@@ -99,7 +101,7 @@ def job_of(settings: JobSettings) -> tuple[JobSpec, bytes]:
         parallelism__replicas=settings.replicas,
         verification__audit_ppm=settings.audit_ppm,
         verification__warmup_audit_ppm=max(settings.audit_ppm, 100_000),
-        market__planned_seconds=60,
+        market__planned_seconds=10,
     )
     spec = with_data(replace(parse_job(text), model=model), corpus)
     budget = quote(spec, local_params()).minimum * 6 // 5
@@ -123,7 +125,7 @@ def _train(app: App, crew: Crew, job_id: int, *, must_stop: bool) -> str:
 def with_unbonding(params: Mapping[str, int]) -> dict[str, int]:
     """Changes of the local parameter set, with the shortest unbonding time that its windows allow."""
     chosen = {**read_settings("local")["params"], **params}
-    windows = sum(int(chosen[name]) for name in ("evidenceTail", "collect", "appeal", "arbitration", "margin"))
+    windows = sum(int(chosen[name]) for name in ("evidenceTail", "appeal", "arbitration", "margin"))
     return {"unbonding": windows, **params}
 
 

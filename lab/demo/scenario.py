@@ -68,9 +68,7 @@ class Scene:
 
     def cases(self, slot: int | None = None) -> list[Case]:
         """The court's cases on the job, oldest first; of one slot only."""
-        reader = self.market.reader
-        opened = [one for one in reader.all_events("CaseOpened") if one.args["jobId"] == self.run.job_id]
-        found = [reader.court.case(bytes(one.args["caseId"])) for one in opened]
+        found = self.market.reader.court.cases(self.run.job_id)
         return [one for one in found if slot is None or (one.slot == slot and not one.kind.of_seat)]
 
     def case(self, slot: int, state: str) -> Case:
@@ -87,11 +85,15 @@ class Scene:
         self.say(f"{name} starts again: {' '.join(more)}")
         self.market.start_verb(name, name, ("worker", "start", name, "--job", str(self.run.job_id)), more)
 
-    def wait(self, seconds: int) -> None:
-        """Let time pass on the chain."""
-        until = self.market.reader.now() + seconds
-        while self.market.reader.now() < until:
-            time.sleep(POLL_SECONDS)
+    def close_job(self) -> None:
+        """What the submitter does with a job that nobody can finish: close it, and settle it when that is due."""
+        from sentinel_market.chain.duties import settle_job
+
+        name, job_id = self.run.cast.submitter, self.run.job_id
+        if self.market.reader.market.job(job_id).state == "active":
+            self.sentinel(name, "job", "close", name, str(job_id))
+        client = self.market.client(name)
+        self.until("the settlement", lambda: settle_job(client, job_id) or None)
 
     def sentinel(self, name: str, *arguments: str) -> None:
         """A participant types a verb, in a process of its own. Fatal with its words when it fails."""
@@ -120,8 +122,8 @@ class Scenario:
     meanwhile: Callable[[Scene], None] = nothing
     panel: int = 0
     """Arbitrators that serve all cases; 0: the committee is three accounts that never answer."""
-    num_verifiers: int = 3
-    """Who apply for the job's three seats."""
+    num_verifiers: int = 4
+    """Who apply for the job's four seats."""
     stopped: Callable[[Scene], None] | None = None
     settings: JobSettings = SMALL
     params: Mapping[str, int] = field(default_factory=dict)

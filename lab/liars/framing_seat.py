@@ -2,29 +2,30 @@
 
 ``frame``: accuse an honest worker once, of a frame that it computed right. Where another replica of its stage is on the
 same side, that one signs a falsified answer to the same task, and the recompute is forged to agree with it; else it is
-that of a canary. Nothing but an own recompute tells it from the truth. ``vouch``: say yes to whatever is said against
+scaled a little. Nothing but an own recompute tells it from the truth. ``vouch``: say yes to whatever is said against
 that worker.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+import torch
+
 from lab.attacks.collusion import LIE
 from sentinel_market.check.confirm import Event, decide
-from sentinel_market.check.tolerance import farthest, refuted_by
+from sentinel_market.check.tolerance import Tolerance, refuted_by
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence import Happened, Recomputed
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.agreement.step_state import StepState
-from verifier.cases.canaries import STRONGEST
+from verifier.audits.work_proof import WIDTH
 from verifier.cases.cosigner import Cosigner
 from verifier.seat import Seat
-from verifier.work.answers import Answer, Leaf, Offence, Upheld
+from verifier.work.answers import Answer, Leaf, Offence
 from verifier.work.reducer import Update
 
 log = logging.getLogger("verifier")
@@ -47,11 +48,8 @@ class VouchingCosigner(Cosigner):
 
     slot = -1
 
-    async def _judgement(self, accuse: pb.Accuse) -> tuple[bool, str, bool]:
-        if accuse.slot != self.slot:
-            return await super()._judgement(accuse)
-        await asyncio.to_thread(self._keep, accuse)
-        return True, "", False
+    async def _judge(self, accuser: str, accuse: pb.Accuse) -> tuple[torch.Tensor, bool]:
+        return (torch.zeros(WIDTH), True) if accuse.slot == self.slot else await super()._judge(accuser, accuse)
 
 
 class HostileSeat(Seat):
@@ -68,7 +66,6 @@ class HostileSeat(Seat):
         self.grudge = grudge
         assert isinstance(self.cosigner, VouchingCosigner)
         self.cosigner.slot = grudge.slot
-        self.canaries.weakest = STRONGEST  # no doubtful case: what it accuses of is taken to the arbitrators, too
 
     def _frames(self, step: int) -> list[Leaf]:
         """Of the worker, where its time has come."""
@@ -100,11 +97,10 @@ class HostileSeat(Seat):
         frames = self._frames(state.step)
         if not frames:
             return
-        offence = self._agreed(state.step) or await self._forged(state.step, frames[0])
-        if offence is not None:
-            self.accused = True
-            log.warning("step %d: accusing slot %d of what it did not do", state.step, self.grudge.slot)
-            self.accusations.on_offence(offence)
+        offence = self._agreed(state.step) or false_offence(frames[0], self.context.tolerance)
+        self.accused = True
+        log.warning("step %d: accusing slot %d of what it did not do", state.step, self.grudge.slot)
+        self.accusations.on_offence(offence)
 
     def _agreed(self, step: int) -> Offence | None:
         """The offence that a right frame would be, were the other replica's answer true."""
@@ -126,11 +122,15 @@ class HostileSeat(Seat):
             leaf.answer, signed, leaf.held, forged, found, None, reason, step, history=history, replays=(replay,)
         )
 
-    async def _forged(self, step: int, leaf: Leaf) -> Offence | None:
-        """The offence that a right frame would be, were the falsified recompute true."""
-        answer, held = leaf.answer, leaf.held
-        x, incoming = held.given(answer.stage, answer.operation, self.context.shapes)
-        true = await self.recomputer.run(step, answer.stage, x, incoming)
-        agreed = farthest(answer.against(true, self.context.tolerance))
-        history = (Happened(Event.AUDIT), Happened(Event.STRAIGHT), Happened(Event.RECOMPUTE_AGREES, comparison=agreed))
-        return await self.canaries.make(Upheld(answer, held, step, None, {}, history))
+
+def false_offence(leaf: Leaf, tolerance: Tolerance) -> Offence:
+    """The offence that a right frame would be, were the true result 3 % larger."""
+    answer = leaf.answer
+    output, gradient, sketch = (
+        None if one is None else 1.03 * one for one in (answer.output, answer.gradient, answer.sketch)
+    )
+    forged = Recomputed(torch.empty(0) if output is None else output, gradient, sketch)
+    refuted = refuted_by(answer.against(forged, tolerance))
+    assert refuted is not None, "3 % are beyond every tolerance"
+    signed, found = refuted
+    return Offence(answer, signed, leaf.held, forged, found, None, "the recompute disagrees", signed.message.step)

@@ -6,22 +6,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from lab.liars.false_pay import OverpayingPayroll, WithholdingPayroll
 from lab.liars.false_update import SwappingReducer
 from lab.liars.framing_seat import GRUDGES, Grudge, HostileSeat
-from lab.liars.overpaying import OverpayingPayroll
-from lab.liars.withheld_pay import WithheldPay
 from sentinel_market.errors import ConfigError
 from verifier.seat import Seat
 
 
 class WithholdingSeat(Seat):
-    """Signs no pay root."""
+    """Signs records without new pay."""
 
-    payroll_type = WithheldPay
+    payroll_type = WithholdingPayroll
 
 
 class OverpayingSeat(Seat):
-    """Pays a friend what the others' locks admit."""
+    """Pays a friend more than it has earned."""
 
     payroll_type = OverpayingPayroll
 
@@ -34,7 +33,7 @@ class SwappingSeat(Seat):
 
 SEATS: Final[dict[str, type[Seat]]] = {
     "withheld-pay": WithholdingSeat,
-    "false-root": OverpayingSeat,
+    "false-record": OverpayingSeat,
     "bad-aggregate": SwappingSeat,
 }
 

@@ -1,6 +1,6 @@
-"""A primary makes its updates from other sums than it signs for. Another verifier makes one of them again, a third does
-so, too; both report it. The liar's own program finds it guilty and does nothing; its owner appeals. The arbitrators
-make the update once more, and the court takes half of the liar's lock. Nobody takes over its stages yet, so the run
+"""A primary makes its updates from other sums than it signs for. Another verifier makes one of them again, then the
+others; all three report it. The liar's program finds it guilty and does nothing; its owner appeals. The arbitrators
+make the update once more, and the court takes half of the liar's stake. Nobody takes over its stages yet, so the run
 stops there and its submitter closes the job."""
 
 from __future__ import annotations
@@ -27,17 +27,6 @@ def appeal(scene: Scene) -> None:
     scene.sentinel(name, "case", "appeal", name, f"0x{case.case_id.hex()}")
 
 
-def close(scene: Scene) -> None:
-    """What the submitter does with a job that nobody can finish."""
-    name, job_id = scene.run.cast.submitter, str(scene.run.job_id)
-    scene.say(f"the run stopped: {scene.run.stopped.splitlines()[-1][:200]}")
-    scene.sentinel(name, "job", "close", name, job_id)
-    reader = scene.market.reader
-    tail = reader.params.get().evidence_tail
-    scene.wait(tail + 1)
-    scene.sentinel(name, "job", "settle", name, job_id)
-
-
 def case_of(scene: Scene) -> Case | None:
     """The case against the liar's seat."""
     accused = scene.verifier(LIAR).account
@@ -59,21 +48,21 @@ def claims(scene: Scene) -> Iterable[Claim]:
         return
     said = said_in(liar.home)
     yield Claim("its own program saw that, and did not appeal", any("convicts, too" in one for one in said))
-    yield Claim("both other verifiers reported it", len(case.voted) == 2 and case.slot not in case.voted)
+    yield Claim("all other verifiers reported it", len(case.voted) == 3 and case.slot not in case.voted)
     yield Claim(
         "the arbitrators upheld it", (case.state, case.outcome, case.ruling) == ("executed", "upheld", "upheld")
     )
     lost = run.stake_before[liar.name] - run.stake_after[liar.name]
     half = run.spec.market.seat_stake * terms.slash_bad_aggregate_bps // 10_000
     bond = terms.arbitration_fee + half * terms.appeal_share_bps // 10_000
-    yield Claim("it lost half of its seat's lock and the bond of its appeal", lost == half + bond)
+    yield Claim("it lost half of its seat's stake and the bond of its appeal", lost == half + bond)
     yield Claim("it is banned", run.banned[liar.name])
     seats = {seat.account: seat.state for seat in reader.seats.of_job(run.job_id)}
     yield Claim("its seat is ended: it signs no more", seats[liar.account] == "terminated")
-    honest = [scene.verifier(number).account for number in range(3) if number != LIAR]
+    honest = [scene.verifier(number).account for number in range(4) if number != LIAR]
     rewards = [reader.vault.stake_of(account).credits for account in honest]
-    each = half * terms.verifier_share_bps // 20_000 + half * terms.appeal_share_bps // 20_000
-    yield Claim("each reporter got half of the reporters' part, and of the bond", rewards == [each] * 2)
+    each = half * terms.verifier_share_bps // 30_000 + half * terms.appeal_share_bps // 30_000
+    yield Claim("each reporter got a third of the reporters' part, and of the bond", rewards == [each] * 3)
 
 
 SCENARIO = Scenario(
@@ -82,8 +71,8 @@ SCENARIO = Scenario(
     params={"appeal": 60, "arbitration": 60},
     panel=3,
     meanwhile=appeal,
-    settings=replace(SMALL, stages=3, replicas=2, audit_ppm=400_000),
+    settings=replace(SMALL, stages=4, replicas=1, audit_ppm=400_000),
     verifiers={LIAR: ("--attack", "bad-aggregate")},
-    stopped=close,
+    stopped=Scene.close_job,
     claims=claims,
 )

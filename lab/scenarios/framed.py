@@ -1,4 +1,4 @@
-"""Two verifiers, a quorum, and another replica of its stage convict an honest worker. It appeals by itself, wins, is
+"""Three verifiers, a quorum, and another replica of its stage convict an honest worker. It appeals by itself, wins, is
 compensated and works on. Then it really cheats; its owner appeals, and the same arbitrators uphold the verdict."""
 
 from __future__ import annotations
@@ -18,23 +18,22 @@ def story(scene: Scene) -> None:
     framed = scene.until(
         "an acquittal", lambda: next((c for c in scene.cases(VICTIM) if c.outcome == "overturned"), None)
     )
-    before = _units(scene)
-    scene.say(f"acquitted in case 0x{framed.case_id.hex()[:12]}, after {before} passes that were acknowledged")
-    scene.until("work after the acquittal", lambda: True if _units(scene) > before else None)
+    before = _earned(scene)
+    scene.say(f"acquitted in case 0x{framed.case_id.hex()[:12]}")
+    scene.until("work after the acquittal", lambda: True if _earned(scene) > before else None)
     scene.restart_worker(VICTIM, "--attack", "sign_flip")
     case = scene.case(VICTIM, "appealable")
     name = scene.worker(VICTIM).name
     scene.sentinel(name, "case", "appeal", name, f"0x{case.case_id.hex()}")
 
 
-def _units(scene: Scene) -> int:
-    """Passes that seats have acknowledged to the victim."""
-    from worker.receipts import kept_receipts, receipts_folder
+def _earned(scene: Scene) -> int:
+    """The victim's leaf in its last cheque."""
+    from sentinel_market.cashing import cheque_path, load_cheque
 
-    reader = scene.market.reader
-    folder = receipts_folder(scene.worker(VICTIM).home, reader.label)
-    kept = kept_receipts(folder, scene.run.job_id, reader.network.domain("JobMarket"))
-    return sum(one.message.units for one in kept)
+    victim = scene.worker(VICTIM)
+    cheque = load_cheque(cheque_path(victim.home, scene.market.reader.label, scene.run.job_id, victim.account))
+    return 0 if cheque is None else cheque.amounts.get(victim.account, 0)
 
 
 def _witnesses(scene: Scene, case: Case) -> set[int]:
@@ -55,26 +54,26 @@ def claims(scene: Scene) -> Iterable[Claim]:
     yield Claim("the arbitrators overturned the first verdict", (first.outcome, first.ruling) == ("overturned",) * 2)
     yield Claim("the arbitrators upheld the second", (second.outcome, second.ruling) == ("upheld",) * 2)
     stake, terms = reader.vault.stake_of(victim.account), reader.params.get()
-    yield Claim("the worker got half of both reporters' bonds", stake.credits == first.bond)
+    yield Claim("the worker got half of each reporter's bond", stake.credits == 3 * (first.bond // 2))
     appeal = terms.arbitration_fee + second.slash_ask * terms.appeal_share_bps // 10_000
     lost = run.stake_before[victim.name] - stake.total
     yield Claim("it lost nothing but slash and appeal bond of the second", lost == second.slashed + appeal)
     yield Claim("it is banned now", reader.vault.is_banned(victim.account))
     liars = [name for name in run.cast.verifiers if run.stake_after[name] == run.stake_before[name] - first.bond]
     yield Claim("another replica of its stage had signed the lie", _witnesses(scene, first) == {ACCOMPLICE})
-    yield Claim("each verifier that lied lost its bond", liars == [scene.verifier(number).name for number in (0, 1)])
+    yield Claim("each verifier that lied lost its bond", liars == [scene.verifier(number).name for number in range(3)])
 
 
 SCENARIO = Scenario(
     name="framed",
-    summary="two verifiers and a replica frame a worker; it appeals and wins; later it cheats, appeals and loses",
+    summary="three verifiers and a replica frame a worker; it appeals and wins; later it cheats, appeals and loses",
     settings=replace(SMALL, steps=250, epoch_steps=50),
     params={"appeal": 60, "arbitration": 60},
     panel=3,
     workers={VICTIM: (), ACCOMPLICE: ("--attack", "collude")},
     verifiers={
         0: ("--attack", "frame", "--attack-slot", str(VICTIM), "--attack-onset", "3"),
-        1: ("--attack", "vouch", "--attack-slot", str(VICTIM)),
+        **dict.fromkeys((1, 2), ("--attack", "vouch", "--attack-slot", str(VICTIM))),
     },
     meanwhile=story,
     claims=claims,

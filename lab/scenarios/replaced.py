@@ -1,4 +1,4 @@
-"""Four verifiers apply for three seats, and a block's hash draws among them. Then the only worker of a stage goes away:
+"""Five verifiers apply for four seats, and a block's hash draws among them. Then the only worker of a stage goes away:
 the verifiers evict it, somebody who waited takes its slot, the run goes on."""
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ def draw(scene: Scene) -> None:
         found = reader.seats.draw_of(job_id)
         return True if found.phase == phase and all(getattr(found, k) == v for k, v in counts.items()) else None
 
-    scene.until("four candidates", lambda: reached("applying", candidates=4))
+    scene.until("five candidates", lambda: reached("applying", candidates=5))
     chain.warp(WINDOW)
-    scene.until("three that are drawn", lambda: reached("ranking", drawn=3))
+    scene.until("four that are drawn", lambda: reached("ranking", drawn=4))
     chain.warp(WINDOW)
 
 
@@ -42,17 +42,17 @@ def replaced(scene: Scene) -> None:
 
 
 def claims(scene: Scene) -> Iterable[Claim]:
-    """The fourth verifier has lost nothing, and waits. The worker's successor holds the slot under the next nonce; who
+    """The fifth verifier has lost nothing, and waits. The worker's successor holds the slot under the next nonce; who
     just left has done nothing wrong."""
     reader, run, market = scene.market.reader, scene.run, scene.market
     seated = {seat.account for seat in reader.seats.of_job(run.job_id)}
     others = [name for name in run.cast.verifiers if market.people[name].account not in seated]
-    yield Claim("three of four verifiers were drawn", len(seated) == 3 and len(others) == 1)
+    yield Claim("four of five verifiers were drawn", len(seated) == 4 and len(others) == 1)
     stakes = [reader.vault.stake_of(market.people[name].account) for name in others]
-    yield Claim("the stake of the fourth is free, all of it", all(one.free == one.total > 0 for one in stakes))
+    yield Claim("the stake of the fifth is free, all of it", all(one.free == one.total > 0 for one in stakes))
     said = [(market.directory / "logs" / f"{name}.log").read_text(encoding="utf-8") for name in others]
     told = all(
-        "not drawn: 4 verifiers applied for 3 seats" in one and "waiting for the next job" in one for one in said
+        "not drawn: 5 verifiers applied for 4 seats" in one and "waiting for the next job" in one for one in said
     )
     yield Claim("it was told so, and waits for the next job", told and run.exit_codes[others[0]] is None)
     first, second = (reader.market.assignment(run.job_id, GONE, nonce) for nonce in (0, 1))
@@ -65,9 +65,9 @@ def claims(scene: Scene) -> Iterable[Claim]:
 
 SCENARIO = Scenario(
     name="replaced",
-    summary="four verifiers apply for three seats; the only worker of a stage goes away, another takes the slot",
+    summary="five verifiers apply for four seats; the only worker of a stage goes away, another takes the slot",
     settings=replace(SMALL, replicas=1),
-    num_verifiers=4,
+    num_verifiers=5,
     params={"candidacy": WINDOW, "drawWindow": WINDOW},
     workers={GONE: ()},
     meanwhile=replaced,

@@ -26,10 +26,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
     yield Claim("the accused keeps its stake, all of it free", (stake.total, stake.locked) == (before, 0))
     yield Claim("the accused is not banned", not reader.vault.is_banned(cheat.account))
     yield Claim("the accused lost its slot", reader.market.slots(run.job_id)[CHEAT].nonce > case.nonce)
-    yield Claim(
-        "no reporter has a bond in the case any more",
-        not any(reader.court.bond_of(case.case_id, s) for s in case.voted),
-    )
+    yield Claim("no reporter has a bond in the case any more", not case.unsettled)
 
 
 SCENARIO = Scenario(

@@ -1,5 +1,4 @@
-"""A worker objects to a pay root that is right. The verifiers show how they counted it, arbitrators count it again; the
-root pays, and the objector has lost its bond."""
+"""A worker complains about a true step record. The arbitrators check it: it pays, and the worker loses its bond."""
 
 from __future__ import annotations
 
@@ -7,39 +6,35 @@ from collections.abc import Iterable
 
 from lab.demo.scenario import Scenario, Scene
 from sentinel_market.demo.claim import Claim
+from sentinel_market.domain.violations import ViolationKind
 
 SPITEFUL = 1
 
 
-def object_to_it(scene: Scene) -> None:
-    """As soon as there is a root."""
+def complain(scene: Scene) -> None:
+    """By a call to the court, because `sentinel case complain` refuses a complaint that would lose."""
     reader, job_id, name = scene.market.reader, scene.run.job_id, scene.worker(SPITEFUL).name
-    epoch = scene.until("a pay root", lambda: reader.escrow.last_epoch(job_id) or None)
-    scene.sentinel(name, "pay", "object", name, str(job_id), str(epoch))
+    record = scene.until("a posted record", lambda: next(iter(reader.escrow.records(job_id)), None))
+    scene.market.client(name).court.complain(job_id, 0, 0, ViolationKind.FALSE_RECORD, record.record_id, bytes(32))
 
 
 def claims(scene: Scene) -> Iterable[Claim]:
-    """As docs/contracts.md says of a true root."""
-    reader, run, objector = scene.market.reader, scene.run, scene.worker(SPITEFUL)
-    objections = reader.roots.objections(run.job_id)
-    yield Claim("one root was objected to, by that worker", [one.objector for one in objections] == [objector.account])
-    (objection,) = objections
-    yield Claim("the arbitrators found it true", objection.state == "true-root")
-    paid = reader.arbitrator.dispute(objection.case_id)
-    yield Claim("two of them or more had counted the same", len(paid.signed) >= 2)
-    lost = run.stake_before[objector.name] - run.stake_after[objector.name]
-    yield Claim("the objector lost its bond", lost == objection.bond)
-    yield Claim("the root pays", reader.escrow.active_epoch(run.job_id) >= objection.epoch)
-    signers = [reader.vault.stake_of(seat.account).credits for seat in reader.seats.of_job(run.job_id)]
-    yield Claim("who signed the root was paid out of the bond", sum(one > 0 for one in signers) >= 2)
+    """The complaint cost the others nothing but time."""
+    reader, run, name = scene.market.reader, scene.run, scene.worker(SPITEFUL).name
+    (case,) = scene.cases()
+    yield Claim("the only case is about a false record", case.kind is ViolationKind.FALSE_RECORD)
+    yield Claim("the arbitrators found the record true", case.ruling == "overturned")
+    bond, _ = reader.court.quote_complaint(run.job_id, case.kind)
+    yield Claim("the worker lost its bond", run.stake_before[name] - run.stake_after[name] == bond)
+    yield Claim("all records pay", {one.state for one in reader.escrow.records(run.job_id)} == {"active"})
 
 
 SCENARIO = Scenario(
     name="spite",
-    summary="a worker objects to a right pay root; arbitrators count it again: it stands, and the bond is lost",
+    summary="a worker complains about a true record; arbitrators check it: it stands, and the bond is lost",
     params={"objectionWindow": 20, "arbitration": 60},
     panel=3,
     workers={SPITEFUL: ()},
-    meanwhile=object_to_it,
+    meanwhile=complain,
     claims=claims,
 )

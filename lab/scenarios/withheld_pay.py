@@ -1,39 +1,40 @@
-"""A submitter owns every seat and lets none sign a pay root: the workers are paid by their receipts, to the unit."""
+"""A submitter owns every seat and has them sign a record without new pay. The workers stop at once, and are paid for
+all steps before it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
-from lab.demo.scenario import Scenario, Scene
+from lab.demo.scenario import SMALL, Scenario, Scene
+from lab.liars.false_pay import ONSET
 from sentinel_market.demo.claim import Claim
+from sentinel_market.domain.pay import most_stage_pay
 
-WITHHOLD = ("--attack", "withheld-pay")
+
+def close(scene: Scene) -> None:
+    """The job ends, and each worker draws from its own cheque."""
+    scene.close_job()
+    for name in scene.run.cast.workers:
+        scene.sentinel(name, "pay", "claim", name)
 
 
 def claims(scene: Scene) -> Iterable[Claim]:
-    """Every worker has on its account what its receipts say."""
-    from sentinel_market.chain.eip712 import keccak256
-    from sentinel_market.domain.pay_terms import pay_terms
-    from worker.receipts import kept_receipts, receipts_folder
-
+    """Each stage has one worker, so its pay is that of the stage."""
     reader, run = scene.market.reader, scene.run
-    stages, replicas = pay_terms(run.spec, keccak256).stages, run.spec.parallelism.replicas
-    yield Claim("no verifier ever signed a pay root", reader.escrow.last_epoch(run.job_id) == 0)
-    earned, paid = [], []
-    for slot in range(run.spec.parallelism.stages * replicas):
-        worker = scene.worker(slot)
-        kept = kept_receipts(receipts_folder(worker.home, reader.label), run.job_id, reader.network.domain("JobMarket"))
-        earned.append(sum(one.message.units for one in kept) * stages[slot // replicas].price // 2)
-        paid.append(reader.token.balance_of(worker.account))
-    yield Claim("every worker earned something", min(earned) > 0)
-    yield Claim(f"every worker holds what its receipts say, {sum(earned)} base units in all", paid == earned)
+    stages = range(run.spec.parallelism.stages)
+    earned = [most_stage_pay(run.spec, stage, ONSET - 1) for stage in stages]
+    paid = [reader.token.balance_of(scene.worker(stage).account) for stage in stages]
+    yield Claim(f"every worker holds the full pay of the first {ONSET} steps", paid == earned)
+    yield Claim("the submitter got one step for nothing, and no more", len(run.losses) == ONSET + 1)
     yield Claim("the job paid nothing else", reader.escrow.money(run.job_id).paid == sum(earned))
 
 
 SCENARIO = Scenario(
     name="withheld-pay",
-    summary="a submitter owns all verifiers and lets none sign a pay root: receipts pay the workers",
-    verifiers=dict.fromkeys(range(3), WITHHOLD),
-    params={"evidenceTail": 20},
+    summary="a submitter owns all verifiers and withholds pay: the workers stop, and lose the pay of one step",
+    settings=replace(SMALL, replicas=1),
+    verifiers=dict.fromkeys(range(4), ("--attack", "withheld-pay")),
+    stopped=close,
     claims=claims,
 )

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sentinel_market.cli.case import find_any
+from sentinel_market.cli.case import find_case
 from sentinel_market.cli.common import App, verb
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
+    from sentinel_market.chain.violation_court import Case
     from sentinel_market.court.arbitrator import Arbitrator, Judged
-    from sentinel_market.court.examine import Dispute
 
 WATCH_SECONDS = 1.0
 
@@ -32,10 +32,9 @@ sentinel arbitrate anna --watch
 @click.option("--watch", is_flag=True, help="Serve all cases until Ctrl-C, and see each to its end.")
 @click.option(
     "--evidence",
-    metavar="DIR|TAR|FILE",
+    metavar="DIR|TAR",
     type=click.Path(path_type=Path),
-    help="A bundle that somebody handed you, taken only if its hash was reported; of an objection to a pay root a "
-    "seat's statement. By default from the coordinator.",
+    help="A bundle that somebody handed you, taken only if its hash was reported. By default from the coordinator.",
 )
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="Also write the signed verdict to a file.")
 def arbitrate(
@@ -46,7 +45,7 @@ def arbitrate(
     evidence: Path | None,
     out: Path | None,
 ) -> None:
-    """Rule on a case, or on an objection to a pay root, as a member of the committee: fetch the evidence, hold it
+    """Rule on a case as a member of the committee: fetch the evidence, hold it
     against the chain, recompute it here, sign what was found, and send the ruling as soon as enough members have signed
     the same. The hot key of NAME is the member. What the evidence cannot decide is not signed; then time ends the case,
     and nobody loses stake."""
@@ -55,7 +54,7 @@ def arbitrate(
     if watch and (evidence or out):
         raise ConfigError("--evidence and --out are for one case; leave out --watch")
     app.keystore.get(name)
-    found = None if case_id is None else find_any(app.reader, case_id)
+    found = None if case_id is None else find_case(app.reader, case_id)
     from sentinel_market.court.arbitrator import Arbitrator
     from sentinel_market.waiting import until
 
@@ -69,12 +68,11 @@ def arbitrate(
         _one(app, arbitrator, found, evidence, out)
 
 
-def _one(app: App, arbitrator: Arbitrator, case: Dispute, evidence: Path | None, out: Path | None) -> None:
-    from sentinel_market.chain.root_court import Objection
+def _one(app: App, arbitrator: Arbitrator, case: Case, evidence: Path | None, out: Path | None) -> None:
     from sentinel_market.cli.evidence import opened
 
-    if evidence is None or isinstance(case, Objection):
-        judged = arbitrator.judge(case, evidence)
+    if evidence is None:
+        judged = arbitrator.judge(case)
     else:
         with opened(evidence) as (directory, _):
             judged = arbitrator.judge(case, directory)

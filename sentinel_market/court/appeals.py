@@ -46,8 +46,7 @@ class Appeals:
         def look() -> str:
             """What the cases with a quorum came to; "" while one is open, or may still come."""
             log.poll()
-            cases = [case_id for case_id in log.against(accused) if case_id not in log.collecting]
-            outcomes = {self._follow(case_id) for case_id in cases} - {"none"}
+            outcomes = {self._follow(case_id) for case_id in log.against(accused)}
             waited = time.monotonic() - began
             if None in outcomes or waited < (LATE_SECONDS if outcomes else REPORTED_SECONDS):
                 return ""
@@ -60,21 +59,17 @@ class Appeals:
         in how many more will be due."""
         log = self._examiner.log
         log.poll()
-        if log.collecting:
-            # Reports that nobody joined hold the pay of the accused, and the end of the job, until somebody ends them.
-            for case_id in log.overdue(account, self._client.now()):
-                self._follow(case_id, own=log.accused[case_id] == account)
         known = log.against_seats_of(account)
         return len(known), sum(self._follow(case_id) is None for case_id in known)
 
     # ---- one case
 
-    def _follow(self, case_id: bytes, *, own: bool = True) -> str | None:
-        """Do what is due in a case now; appeal only in an ``own`` one. Its outcome; "" where nothing more is done about
+    def _follow(self, case_id: bytes) -> str | None:
+        """Do what is due in a case now. Its outcome; "" where nothing more is done about
         it here; None while it is open."""
         if case_id not in self._ended:
             case = self._client.court.case(case_id)
-            outcome = self._answer(case) if own and case.state == "appealable" else self._end(case)
+            outcome = self._answer(case) if case.state == "appealable" else self._end(case)
             if outcome is None:
                 return None
             self._ended[case_id] = outcome
@@ -84,8 +79,7 @@ class Appeals:
         case, settled = end_case(self._client, case)
         if not settled:
             return None
-        how = case.outcome if case.state == "executed" else "no quorum came"
-        self._say(f"case {_short(case)} against {case.accused_name} is over: {how}")
+        self._say(f"case {_short(case)} against {case.accused_name} is over: {case.outcome}")
         return case.outcome
 
     def _answer(self, case: Case) -> str | None:
@@ -97,7 +91,7 @@ class Appeals:
         if convicts:
             self._say(f"case {_short(case)}: the recompute on this machine convicts, too ({why}); no appeal")
             return ""
-        bond, fee, _ = self._client.court.quote_appeal(case.case_id)
+        bond, fee = self._client.court.quote_appeal(case.job_id, case.kind)
         self._say(
             f"case {_short(case)}: appealing, since {why}. The bond is {show_amount(bond)} "
             f"({show_amount(fee)} of it the arbitrators' fee); it is lost only if they uphold the verdict"

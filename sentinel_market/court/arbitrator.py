@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.duties import end_case, end_objection
-from sentinel_market.chain.root_court import Objection
+from sentinel_market.chain.duties import end_case
 from sentinel_market.chain.signing import HotKey
-from sentinel_market.court.examine import Dispute, Examiner, find_dispute
+from sentinel_market.chain.violation_court import Case
+from sentinel_market.court.examine import Examiner
 from sentinel_market.court.examined import UNSERVED, Examined
 from sentinel_market.court.panel import Committee
 from sentinel_market.errors import ConfigError, DownloadFailed, PeerGone, Rejected, SentinelError
@@ -40,15 +40,16 @@ class Arbitrator:
         self.client, self.key, self.coordinator = client, key, coordinator
         self.examiner = Examiner(client, coordinator)
         self._done: set[bytes] = set()
-        self._signed: dict[bytes, Committee] = {}
+        self._judged: dict[bytes, int] = {}
+        """Case -> how many votes it had when it was examined. A new vote can bring new evidence."""
         self._decided: dict[bytes, float] = {}
         self._waits: dict[bytes, str] = {}
 
-    def judge(self, case: Dispute, handed: Path | None = None) -> Judged:
+    def judge(self, case: Case, handed: Path | None = None) -> Judged:
         """Examine and sign a case that is before the arbitrators. PeerGone while its evidence may still be served,
         ConfigError for a case that is not before them."""
         if case.state != "arbitrating":
-            raise ConfigError(f"the case is {case.state}; only one that was appealed or escalated is ruled on")
+            raise ConfigError(f"the case is {case.state}; only one that was appealed, or a complaint, is ruled on")
         committee = Committee.of(self.client, case.case_id)
         committee.seat_of(self.key.address)
         found = self.examiner.examine(case, handed)
@@ -60,7 +61,6 @@ class Arbitrator:
         verdict = committee.sign(self.key, found.ruling, found.transcript, case.arbitrate_until)
         self.coordinator.put(found.transcript)
         self.coordinator.post_verdict_of_member(verdict)
-        self._signed[case.case_id] = committee
         return Judged(found=found, verdict=verdict, ruled=self._rule(committee))
 
     def _rule(self, committee: Committee) -> str:
@@ -72,13 +72,13 @@ class Arbitrator:
         return "" if sent is None else sent[0]
 
     def look(self, say: Callable[[str], None]) -> None:
-        """Do what is due now in all cases and objections. One that waits for a coordinator keeps no other waiting."""
+        """Do what is due now in all cases. One that waits for a coordinator keeps no other waiting."""
         self.examiner.log.poll()
         for case_id in self.examiner.log.disputes:
             if case_id in self._done:
                 continue
             try:
-                self._advance(find_dispute(self.client, case_id), say)
+                self._advance(self.client.court.case(case_id), say)
             except (*MENDED_LATER, DownloadFailed) as error:
                 # Said once, and not again for every second of days.
                 waits = "".join(char for char in str(error) if not char.isdigit())
@@ -89,35 +89,31 @@ class Arbitrator:
                 say(f"{_short(case_id)} is not for us: {error}")
                 self._done.add(case_id)
 
-    def _advance(self, case: Dispute, say: Callable[[str], None]) -> None:
+    def _advance(self, case: Case, say: Callable[[str], None]) -> None:
         short = _short(case.case_id)
         if case.state != "arbitrating":
             self._end(case, say)
-        elif case.case_id in self._signed:
-            if ruled := self._rule(self._signed[case.case_id]):
+        elif self._judged.get(case.case_id) == case.reporters:
+            if ruled := self._rule(Committee.of(self.client, case.case_id)):
                 say(f"{short}: ruled {ruled}")
         else:
             judged = self.judge(case)
             signed = f"signed {judged.found.ruling}" if judged.verdict else "not signed"
             say(f"{short}: {signed}: {judged.found.reason}")
-            if judged.verdict is None:
-                self._done.add(case.case_id)
+            self._judged[case.case_id] = case.reporters
             if judged.ruled:
                 say(f"{short}: ruled {judged.ruled}")
 
-    def _end(self, case: Dispute, say: Callable[[str], None]) -> None:
+    def _end(self, case: Case, say: Callable[[str], None]) -> None:
         members, _ = self.client.arbitrator.members(self.client.arbitrator.dispute(case.case_id).set_version)
         mine = members.index(self.key.address) if self.key.address in members else len(members)
         since = self._decided.setdefault(case.case_id, time.monotonic())
         if time.monotonic() - since < (mine + 1) * TURN_SECONDS:
             return
-        if isinstance(case, Objection):
-            case, settled = end_objection(self.client, case, mine)
-        else:
-            case, settled = end_case(self.client, case, mine)
+        case, settled = end_case(self.client, case, mine)
         if settled:
             self._done.add(case.case_id)
-            say(f"{_short(case.case_id)} is over: {case.outcome or case.state}")
+            say(f"{_short(case.case_id)} is over: {case.outcome}")
 
 
 def _short(case_id: bytes) -> str:

@@ -3,18 +3,18 @@ recomputed here by the function behind `sentinel evidence replay`. Nothing that 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.root_court import Objection
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.check.verdict import VerdictKind
 from sentinel_market.court.examined import OVERTURNED, UNSERVED, UPHELD, Examined, ended
 from sentinel_market.court.log import CourtLog
-from sentinel_market.court.objections import RootExaminer
 from sentinel_market.data.batches import Batches
 from sentinel_market.data.job_data import fetch_corpus
+from sentinel_market.domain.false_record import why_false
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import ConfigError, PeerGone, ProtocolError
@@ -32,14 +32,6 @@ from sentinel_market.evidence.update import KnownUpdate, read_update_bundle, rep
 from sentinel_market.models.base import require_base
 from sentinel_market.wire.http_client import CoordinatorClient
 
-Dispute = Case | Objection
-"""What comes before arbitrators."""
-
-
-def find_dispute(client: ChainClient, case_id: bytes) -> Dispute:
-    """As it stands now, whichever court it is of."""
-    return client.roots.find(case_id) or client.court.case(case_id)
-
 
 class Examiner:
     """One program's view of all cases. Specs and data are read once a job."""
@@ -55,27 +47,33 @@ class Examiner:
         rows of a bundle are believed where the data is not here."""
         self.client, self.coordinator, self.needs_data = client, coordinator, needs_data
         self.log = CourtLog(client)
-        self.roots = RootExaminer(client, coordinator, self.log, self._spec)
         self._jobs: dict[int, JobSpec] = {}
         self._rows: dict[int, Batches | None] = {}
 
-    def examine(self, case: Dispute, handed: Path | None = None) -> Examined:
-        """Recompute a case (blocking). ``handed``: a bundle's directory that somebody gave us; taken where its hash was
-        reported. Of an objection: a statement of pay. PeerGone while the coordinator does not answer; ConfigError where
-        this machine cannot get the job's data or base, or the kind of the case is not one for a recompute."""
-        if isinstance(case, Objection):
-            return self.roots.examine(case, handed)
-        if case.kind not in (ViolationKind.BAD_COMPUTE, ViolationKind.BAD_AGGREGATE):
-            raise ConfigError(f"the case is about {case.kind.label}: nothing of that can be recomputed")
+    def examine(self, case: Case, handed: Path | None = None) -> Examined:
+        """Recompute a case (blocking). ``handed``: a bundle's directory; taken where its hash was reported. PeerGone
+        while the coordinator does not answer, or it is too early. ConfigError where this machine cannot get the job's
+        data or base."""
         self.log.poll()
-        reports = self.log.reports.get(case.case_id)
-        if reports is None:
+        opened = self.log.cases.get(case.case_id)
+        if opened is None or len(opened.evidence) < case.reporters:
             raise PeerGone("the reports of this case are not deep enough in the chain yet; try again in a moment")
-        reported = dict.fromkeys((one.commitment_hash, one.evidence_hash) for one in reports)
-        found = [self._bundle(case, commitment, evidence, handed) for commitment, evidence in reported]
-        # One bundle that convicts is enough; what else was reported beside it is not held against the reporters.
-        order = (UPHELD, None, OVERTURNED, UNSERVED)
-        return min(found, key=lambda one: order.index(one.ruling))
+        if case.kind is ViolationKind.FALSE_RECORD:
+            return self._record(case, opened.commitment_hash)
+        found = [self.bundle(case, opened.commitment_hash, one, handed) for one in dict.fromkeys(opened.evidence)]
+        # One bundle that convicts is enough. So a bundle that proves nothing acquits only when no other can still come.
+        rest = (UNSERVED, OVERTURNED) if self.client.now() < case.serve_until else (OVERTURNED, UNSERVED)
+        return min(found, key=lambda one: (UPHELD, None, *rest).index(one.ruling))
+
+    def _record(self, case: Case, record_id: bytes) -> Examined:
+        records = self.log.records[case.job_id]
+        seats = [seat.account for seat in self.client.seats.of_job(case.job_id)]
+        record = replace(records[record_id], signers=frozenset(case.accused_seats))
+        if reason := why_false(self._spec(case.job_id), seats, record, records.values()):
+            return ended(case.case_id, UPHELD, f"the record is false: {reason}")
+        if (left := case.serve_until - self.client.now()) > 0:
+            raise PeerGone(f"nothing proves the record false yet; a contradicting one may come for {left} s more")
+        return ended(case.case_id, OVERTURNED, "the record's pay is possible, and no posted record contradicts it")
 
     def _spec(self, job_id: int) -> JobSpec:
         if job_id not in self._jobs:
@@ -93,7 +91,8 @@ class Examiner:
                 self._rows[job_id] = None
         return self._rows[job_id]
 
-    def _bundle(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
+    def bundle(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
+        """The ruling that one bundle supports, by the log as it was polled last. Errors as of ``examine``."""
         with TemporaryDirectory() as name:
             directory = Path(name) / "bundle"
             if handed is not None and bundle_digest(handed) == evidence:

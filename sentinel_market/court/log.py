@@ -1,53 +1,48 @@
-"""Disputes as the chain's events tell them: who reported with which evidence, which root is objected to, who held
-which slot."""
+"""What the chain's events say of cases: who is accused with which evidence, who held which slot, what records pay."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
 
+from sentinel_market.chain.abis import bits
 from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.job_escrow import posted_amounts
 from sentinel_market.chain.logs import ChainEvent, EventCursor
+from sentinel_market.domain.false_record import SignedPay
 from sentinel_market.domain.violations import ViolationKind
 
-ENDS_COLLECTING = frozenset({"CaseQuorum", "CaseUpheld", "CaseArbitrating", "CaseExpired"})
 
-
-@dataclass(frozen=True, kw_only=True)
-class Report:
-    """One seat's report."""
+@dataclass(kw_only=True)
+class Opened:
+    """A case. ``accused``: job, the court's id of the accused, nonce. ``evidence``: the hash that each vote named."""
 
     kind: ViolationKind
     accused: tuple[int, int, int]
-    """Job, slot, nonce; of a seat its number and 0."""
-    verifier: str
+    account: str
     commitment_hash: bytes
-    evidence_hash: bytes
+    evidence: list[bytes] = field(default_factory=list)
+    is_complaint: bool = False
 
 
-@dataclass
 class CourtLog:
-    """Grows by ``poll``. ``holders``: (job, slot, nonce) -> the hot key that was copied when the slot was claimed;
-    ``accounts``: whose it is; ``records``: (job, epoch) -> hash of the step record that the root names."""
+    """Grows by ``poll``."""
 
-    client: ChainClient
-    reports: dict[bytes, list[Report]] = field(default_factory=dict)
-    holders: dict[tuple[int, int, int], str] = field(default_factory=dict)
-    accounts: dict[tuple[int, int, int], str] = field(default_factory=dict)
-    records: dict[tuple[int, int], bytes] = field(default_factory=dict)
-    seated: set[tuple[int, str]] = field(default_factory=set)
-    """(job, account) of everybody who ever had a seat."""
-    accused: dict[bytes, str] = field(default_factory=dict)
-    """Case -> the account that it is against."""
-    collecting: dict[bytes, int] = field(default_factory=dict)
-    """Case without a quorum -> until when seats can join it, in chain seconds."""
-    disputes: list[bytes] = field(default_factory=list)
-    """Cases and objections that went to arbitration, oldest first."""
-
-    def __post_init__(self) -> None:
-        self._cursor = EventCursor(self.client)
+    def __init__(self, client: ChainClient, first_block: int | None = None) -> None:
+        """``first_block``: by default that of the deployment."""
+        self._cursor = EventCursor(client, first_block)
+        self.cases: dict[bytes, Opened] = {}
+        self.disputes: list[bytes] = []
+        """Cases that went to the arbitrators, oldest first."""
+        self.holders: dict[tuple[int, int, int], str] = {}
+        """(job, slot, nonce) -> the hot key that was copied when the slot was claimed."""
+        self.workers: dict[int, frozenset[tuple[str, int]]] = defaultdict(frozenset)
+        """Job -> (account, slot) of each claim."""
+        self.records: dict[int, dict[bytes, SignedPay]] = defaultdict(dict)
+        """Job -> its posted records by id, oldest first."""
 
     def poll(self) -> None:
-        """Everything that happened since the last time."""
+        """Read all that happened since the last time."""
         read = -1
         while read < self._cursor.next_block:
             read = self._cursor.next_block
@@ -55,50 +50,32 @@ class CourtLog:
                 self._take(event)
 
     def against(self, accused: tuple[int, int, int]) -> list[bytes]:
-        """Cases against one holder of a slot, the newest first."""
-        return [
-            case_id
-            for case_id, (first, *_) in reversed(self.reports.items())
-            if first.accused == accused and not first.kind.of_seat
-        ]
+        """Cases against the holder of (job, slot, nonce). Complaints are left out: they send no worker away."""
+        return [case_id for case_id, one in self.cases.items() if one.accused == accused and not one.is_complaint]
 
     def against_seats_of(self, account: str) -> list[bytes]:
         """Cases against an account as a verifier, of all jobs, the oldest first."""
-        return [
-            case_id
-            for case_id, (first, *_) in self.reports.items()
-            if first.kind.of_seat and self.accused[case_id] == account
-        ]
-
-    def overdue(self, account: str, now: int) -> list[bytes]:
-        """Cases that found no quorum in time, in the jobs that an account ever had a seat of."""
-        return [
-            case_id
-            for case_id, until in self.collecting.items()
-            if until <= now and (self.reports[case_id][0].accused[0], account) in self.seated
-        ]
+        return [case_id for case_id, one in self.cases.items() if one.kind.of_seat and one.account == account]
 
     def _take(self, event: ChainEvent) -> None:
         args = event.args
-        if event.name in ENDS_COLLECTING:
-            self.collecting.pop(args["caseId"], None)
         if event.name == "SlotClaimed":
-            held = args["jobId"], args["slot"], args["nonce"]
-            self.holders[held], self.accounts[held] = args["hotKey"], args["account"]
-        elif event.name == "SeatTaken":
-            self.seated.add((args["jobId"], args["account"]))
-        elif event.name == "SettlementSubmitted":
-            self.records[args["jobId"], args["epoch"]] = args["stepRecordHash"]
-        elif event.name == "DisputeCreated":
-            self.disputes.append(args["caseId"])
+            self.holders[args["jobId"], args["slot"], args["nonce"]] = args["hotKey"]
+            self.workers[args["jobId"]] |= {(args["account"], args["slot"])}
+        elif event.name == "RecordPosted":
+            records, record_id = self.records[args["jobId"]], args["recordId"]
+            workers = records[record_id].workers if record_id in records else self.workers[args["jobId"]]
+            signers = frozenset(bits(args["signers"]))
+            records[record_id] = SignedPay(args["step"], posted_amounts(event), signers, workers)
         elif event.name == "CaseOpened":
-            self.accused[args["caseId"]], self.collecting[args["caseId"]] = args["accused"], args["collectUntil"]
-        elif event.name == "ReportFiled":
-            report = Report(
+            self.cases[args["caseId"]] = Opened(
                 kind=ViolationKind(args["kind"]),
-                accused=(args["jobId"], args["slot"], args["nonce"]),
-                verifier=args["verifier"],
+                accused=(args["jobId"], args["accusedId"], args["nonce"]),
+                account=args["accused"],
                 commitment_hash=args["commitmentHash"],
-                evidence_hash=args["evidenceHash"],
             )
-            self.reports.setdefault(args["caseId"], []).append(report)
+        elif event.name == "ReportFiled" and args["caseId"] in self.cases:
+            self.cases[args["caseId"]].evidence.append(args["evidenceHash"])
+        elif event.name == "CaseArbitrating" and args["caseId"] in self.cases:
+            self.cases[args["caseId"]].is_complaint = args["complaint"]
+            self.disputes.append(args["caseId"])

@@ -37,7 +37,7 @@ class FaultKind(IntEnum):
     WRONG_UPDATE = 4
     """The new weights are not those that the sums, the rule and the optimizer give."""
     RUBBER_STAMP = 5
-    """It agreed to an accusation that its own recompute refutes."""
+    """It co-signed an accusation, and its proof is not what the recompute gives."""
     FALSE_ALARM = 6
     """It asked for signatures under an accusation that a quorum's recompute refutes."""
     LAZY_AUDIT = 7

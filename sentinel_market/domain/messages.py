@@ -188,8 +188,7 @@ class SeatEnvelope(Typed):
 
 @dataclass(frozen=True, slots=True)
 class AuditWork(Typed):
-    """An auditor's proof that it recomputed a frame, given before it is shown what the worker returned. ``work``: hash
-    of 64 forms of its own output."""
+    """A seat's proof of its own recompute, in an audit or with a co-signature. ``work``: hash of 64 projections."""
 
     job_id: uint256
     verifier: address

@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+from blake3 import blake3
+
 from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence.files import (
     MANIFEST,
@@ -31,6 +33,13 @@ def find_bundle(evidence_directory: Path, evidence_hash: bytes) -> Path | None:
         except ProtocolError:
             continue
     return None
+
+
+def require_complete(directory: Path) -> None:
+    """ProtocolError unless each file that a bundle lists is there with its digest. Else nobody could ``fetch`` it."""
+    for name, digest in _files(read_manifest(directory)).items():
+        if not (directory / name).is_file() or blake3().update_mmap(directory / name).hexdigest() != digest:
+            raise ProtocolError("evidence", f"the bundle lists {name}, and does not hold it")
 
 
 def publish(directory: Path, weights_directory: Path, blobs: BlobStore) -> None:

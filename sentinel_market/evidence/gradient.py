@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -344,24 +344,29 @@ def replay_gradient(bundle: GradientBundle, hashed: bytes, known: Known) -> Repl
     checks = [Check("digests", True, "every file is what the manifest names"), *check_known(bundle, known)]
     checks += _check_signature(bundle, known)
     checks += [_check_set(bundle), _check_submitted(bundle), _check_backwards(bundle, known), _check_weights(bundle)]
+    inner: list[torch.Tensor] = []
 
     def judged() -> tuple[Verdict, tuple[Comparison, ...]]:
-        reference = _recompute(bundle)
+        reference = _recompute(bundle, inner)
         found = judge_sum(bundle.submitted, reference, bundle.tolerance)
         if found[0].kind is VerdictKind.VIOLATION:
-            found = judge_sum(bundle.submitted, reference, bundle.tolerance, _recompute(bundle, precise=True))
+            found = judge_sum(bundle.submitted, reference, bundle.tolerance, _recompute(bundle, inner, precise=True))
         return found
 
-    return replayed(bundle, hashed, checks, judged)
+    return replace(replayed(bundle, hashed, checks, judged), inner=tuple(inner))
 
 
-def _recompute(bundle: GradientBundle, *, precise: bool = False) -> RunningSum:
+def _recompute(bundle: GradientBundle, inner: list[torch.Tensor], *, precise: bool = False) -> RunningSum:
+    """The true sum. Appends the inner activations of all its passes, added up to [T, D], to ``inner``."""
     assert bundle.weights is not None, "_check_weights refuses a bundle without weights"
     module = Stage(bundle.model, bundle.stage, bundle.num_stages)
     module.load_flat(bundle.weights)
     total = RunningSum(len(bundle.weights))
+    inner.append(torch.zeros(bundle.model.seq_len, bundle.model.dim))
     for one in bundle.backwards:
-        total.add(module, one.input, one.incoming, precise=precise)
+        with module.inner_activations() as seen:
+            total.add(module, one.input, one.incoming, precise=precise)
+        inner[-1] += seen[0].sum(0)
     return total
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import torch
@@ -55,6 +55,8 @@ class ReplayResult:
     bundle_digest: bytes
     stated: Verdict
     admissible: bool
+    inner: tuple[torch.Tensor, ...] = field(default=(), compare=False)
+    """Activations from inside the stage, which no bundle holds: of the recompute in fp32, then of that in fp64."""
 
     @property
     def as_stated(self) -> bool:
@@ -130,16 +132,17 @@ def replay(bundle: Bundle, hashed: bytes, known: Known) -> ReplayResult:
     """Re-derive the verdict on a frame: signatures, chaining, recompute, comparison; then, as supporting evidence, the
     screening, the reporting seat's own recompute and the replays. ``hashed``: the bundle's digest."""
     checks = [Check("digests", True, "every file is what the manifest names"), *admissibility(bundle, known)]
+    inner: list[torch.Tensor] = []
 
     def judged() -> tuple[Verdict, tuple[Comparison, ...]]:
-        claimed, reference = FrameContent(bundle.output, bundle.sketch), _recompute(bundle)
+        claimed, reference = FrameContent(bundle.output, bundle.sketch), _recompute(bundle, inner)
         found = judge(claimed, reference, bundle.tolerance)
         if found[0].kind is VerdictKind.VIOLATION:
-            found = judge(claimed, reference, bundle.tolerance, _recompute(bundle, precise=True))
+            found = judge(claimed, reference, bundle.tolerance, _recompute(bundle, inner, precise=True))
         checks.extend(_supporting(bundle, reference, known.signers))
         return found
 
-    return replayed(bundle, hashed, checks, judged)
+    return replace(replayed(bundle, hashed, checks, judged), inner=tuple(inner))
 
 
 def _supporting(bundle: Bundle, reference: FrameContent, signers: Mapping[int, str]) -> list[Check]:
@@ -165,21 +168,24 @@ def admissibility(bundle: Bundle, known: Known) -> list[Check]:
     return checks
 
 
-def _recompute(bundle: Bundle, *, precise: bool = False) -> FrameContent:
-    """What should have been returned."""
+def _recompute(bundle: Bundle, inner: list[torch.Tensor], *, precise: bool = False) -> FrameContent:
+    """What should have been returned. Appends the stage's inner activation to ``inner``."""
     weights, message = bundle.weights, bundle.commitment.message
     assert weights is not None, "_check_content refuses a bundle without weights"
     module = Stage(bundle.model, bundle.stage, bundle.num_stages)
     module.load_flat(weights)
-    return recompute_frame(
-        module,
-        job_id=message.job_id,
-        step=message.step,
-        direction=message.direction,
-        input=bundle.input,
-        incoming=bundle.incoming,
-        precise=precise,
-    )
+    with module.inner_activations() as seen:
+        found = recompute_frame(
+            module,
+            job_id=message.job_id,
+            step=message.step,
+            direction=message.direction,
+            input=bundle.input,
+            incoming=bundle.incoming,
+            precise=precise,
+        )
+    inner.append(seen[0])
+    return found
 
 
 def check_known(bundle: Bundle | GradientBundle, known: Known) -> list[Check]:

@@ -16,6 +16,7 @@ from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.arbitrator import Arbitrator
 from sentinel_market.court.panel import Committee
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.evidence import publish
 from sentinel_market.models.base import HubUnreachable
 from sentinel_market.wire.http_client import CoordinatorClient
@@ -25,14 +26,23 @@ from tests.support.trial import ACCUSED, Trial, coordinator_of
 
 pytestmark = pytest.mark.chain
 MEMBERS = range(900, 903)
-ASK, BOND, FEE = 20 * TOKEN, 10 * TOKEN, 2 * TOKEN
+ASK, FEE = 20 * TOKEN, 2 * TOKEN
+HALF_FEE = 3 * (FEE // 3 // 2)
+"""Of one of two members, when three bonds pay the fee."""
 
 
 @pytest.fixture(scope="module")
 def panel_net(net: LocalNet) -> LocalNet:
     """Contracts whose committee can sign here, and windows that a test can live in."""
     network = net.chain.deploy(
-        params={"collect": 600, "appeal": 600, "arbitration": 600, "unbonding": 2000},
+        params={
+            "objectionWindow": 600,
+            "evidenceTail": 600,
+            "kappaBps": 100,
+            "appeal": 600,
+            "arbitration": 600,
+            "unbonding": 2000,
+        },
         panel=[net.actor(seed).hot_key.address for seed in MEMBERS],
     )
     return LocalNet(net.chain, network, net.node)
@@ -104,13 +114,13 @@ def test_a_framed_worker_appeals_by_itself_and_wins(
     assert won == [True]
     case = case_of(trial, case_id)
     assert (case.state, case.outcome, case.ruling) == ("executed", "overturned", "overturned")
-    assert trial.reader.vault.stake_of(trial.accused.account).credits == BOND
+    assert trial.reader.vault.stake_of(trial.accused.account).credits == 3 * (case.bond // 2)
     assert trial.reader.market.slots(trial.job_id)[ACCUSED].nonce == trial.slots[ACCUSED].nonce
     assert appeals.is_acquitted(trial.job_id, trial.slots[ACCUSED], stopping), "seats that have not heard of it yet"
     assert "fee credited" in home("case", "settle", "seat", short)
     before = trial.reader.token.balance_of(members[1].account)
-    assert "received 1.00 tokens" in home("pay", "claim", "member-1")
-    assert trial.reader.token.balance_of(members[1].account) - before == FEE // 2
+    assert f"received {show_amount(HALF_FEE)}" in home("pay", "claim", "member-1")
+    assert trial.reader.token.balance_of(members[1].account) - before == HALF_FEE
 
 
 def test_whom_the_evidence_convicts_does_not_appeal_and_the_panel_says_the_same(
@@ -175,5 +185,5 @@ def test_a_member_on_watch_ends_what_is_never_served(
     assert (case.state, case.outcome, case.ruling) == ("executed", "overturned", "unserved")
     assert not trial.reader.vault.is_banned(trial.accused.account)
     after = [trial.reader.vault.stake_of(one.hot_key.address).credits for one in members[:2]]
-    assert [one - had for one, had in zip(after, fees, strict=True)] == [FEE // 2] * 2
-    assert not any(trial.reader.court.bond_of(case_id, seat) for seat in case.voted)
+    assert [one - had for one, had in zip(after, fees, strict=True)] == [HALF_FEE] * 2
+    assert not case.unsettled

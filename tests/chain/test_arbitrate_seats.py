@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.court.appeals import Appeals
+from sentinel_market.court.arbitrator import Arbitrator
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.evidence import publish
 from sentinel_market.wire.http_client import CoordinatorClient
@@ -40,7 +41,7 @@ def test_a_primary_that_swapped_its_update_is_upheld(
     home: Home, trial: Trial, coordinator: CoordinatorClient, tmp_path: Path
 ) -> None:
     evidence, commitment = trial.update(tmp_path / "kept" / "one", step=1, wrong=True)
-    case_id = trial.report(evidence, commitment, (0, 2), BAD_AGGREGATE)
+    case_id = trial.report(evidence, commitment, kind=BAD_AGGREGATE)
     short = f"0x{case_id.hex()[:10]}"
     home("case", "appeal", "seat-1", short)
     publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
@@ -53,7 +54,7 @@ def test_a_primary_that_swapped_its_update_is_upheld(
     case = trial.reader.court.case(case_id)
     assert (case.outcome, case.slashed) == ("upheld", 25 * TOKEN)
     seats = trial.reader.seats.of_job(trial.job_id)
-    assert [seat.state for seat in seats] == ["seated", "terminated", "seated"]
+    assert [seat.state for seat in seats] == ["seated", "terminated", "seated", "seated"]
 
 
 def test_an_honest_primary_accused_by_a_lone_liar_is_acquitted(
@@ -62,10 +63,9 @@ def test_an_honest_primary_accused_by_a_lone_liar_is_acquitted(
     """The liar has the update itself for evidence: anything that is not signed by the primary proves less."""
     evidence, commitment = trial.update(tmp_path / "kept" / "one", step=1, wrong=False)
     publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
-    case_id = trial.report(evidence, commitment, (0,), BAD_AGGREGATE)
+    case_id = trial.complain(evidence, commitment, trial.seats[0], BAD_AGGREGATE)
     short = f"0x{case_id.hex()[:10]}"
     before = [trial.reader.vault.stake_of(seat.account).total for seat in trial.seats]
-    home("case", "escalate", "seat-0", short)
     assert home.json("arbitrate", "member-1", short)["ruling"] == "overturned"
     assert "the case is ruled overturned" in home("arbitrate", "member-2", short)
     home("case", "execute", "seat-2", short)
@@ -83,7 +83,7 @@ def test_a_framed_verifier_appeals_by_itself_and_a_guilty_one_does_not(
     appeals = Appeals(accused.hot, coordinator, said.append)
     assert appeals.look(accused.account) == (0, 0)
     evidence, commitment = trial.update(tmp_path / "kept" / "one", step=1, wrong=False)
-    case_id = trial.report(evidence, commitment, (0, 2), BAD_AGGREGATE)
+    case_id = trial.report(evidence, commitment, kind=BAD_AGGREGATE)
     assert appeals.look(accused.account) == (1, 1)
     assert trial.reader.court.case(case_id).state == "appealable", "the evidence may still be served"
     assert "bad-aggregate as seat 1" in home("verifier", "status", "seat-1")
@@ -102,31 +102,47 @@ def test_a_framed_verifier_appeals_by_itself_and_a_guilty_one_does_not(
 
     evidence, commitment = trial.update(tmp_path / "kept" / "two", step=2, wrong=True)
     publish(tmp_path / "kept" / "two", tmp_path / "kept" / "weights", coordinator)
-    case_id = trial.report(evidence, commitment, (0, 2), BAD_AGGREGATE)
+    case_id = trial.report(evidence, commitment, kind=BAD_AGGREGATE)
     assert appeals.look(accused.account) == (2, 0)
     assert "convicts, too" in said[-1]
     told = home.json("verifier", "status", "seat-1")
     assert [(one["job_id"], one["seat"], one["locked"]) for one in told["seats"]] == [
-        (trial.job_id, PRIMARY, str(50 * TOKEN))
+        (trial.job_id, PRIMARY, str(trial.reader.seats.seat_lock(trial.job_id)))
     ]
     assert [one["state"] for one in told["cases"]] == ["executed", "appealable"]
 
 
-def test_a_report_that_nobody_joins_is_ended_by_whoever_sits_in_the_job(
-    panel_net: LocalNet, trial: Trial, coordinator: CoordinatorClient
+def test_the_evidence_of_a_late_vote_convicts_where_a_quorum_named_a_useless_bundle(
+    trial: Trial, coordinator: CoordinatorClient, members: list[Actor], tmp_path: Path
 ) -> None:
-    """Else it would hold the worker's pay, and the job's money, for good. One against a verifier it ends itself."""
-    of_worker = trial.report(b"\x01" * 32, b"\x02" * 32, (0,))
-    of_seat = trial.report(b"\x03" * 32, b"\x04" * 32, (0,), BAD_AGGREGATE)
-    third, accused, said = trial.seats[2], trial.seats[PRIMARY], list[str]()
-    both = [Appeals(one.hot, coordinator, said.append) for one in (third, accused)]
-    assert [both[0].look(third.account), both[1].look(accused.account)] == [(0, 0), (1, 1)]
-    panel_net.chain.warp(600)
-    assert [both[0].look(third.account), both[1].look(accused.account)] == [(0, 0), (1, 0)]
-    assert [trial.reader.court.case(case_id).state for case_id in (of_worker, of_seat)] == ["expired"] * 2
-    assert trial.reader.market.job(trial.job_id).open_cases == 0
-    assert all(trial.reader.vault.stake_of(one.account).credits > 0 for one in (trial.accused, accused)), "the spam fee"
-    assert sum("no quorum" in line for line in said) == 3, "the accused is told, too"
+    evidence, commitment = trial.evidence(tmp_path / "kept" / "one", step=1, wrong=True)
+    case_id = trial.report(bytes.fromhex(coordinator.put(b"no bundle")), commitment)
+    trial.accused.hot.court.appeal(case_id)
+    member, said = Arbitrator(members[0].hot, members[0].hot_key, coordinator), list[str]()
+
+    def look() -> str:
+        member.look(said.append)
+        return [line for line in said if case_id.hex()[:12] in line][-1]
+
+    assert "signed overturned" in look()
+    trial.report(evidence, commitment, (1,))
+    assert "is not served" in look()
+    publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
+    assert "signed upheld" in look()
+
+
+def test_the_complaint_of_another_worker_is_upheld(
+    home: Home, trial: Trial, coordinator: CoordinatorClient, tmp_path: Path
+) -> None:
+    evidence, commitment = trial.evidence(tmp_path / "kept" / "one", step=1, wrong=True)
+    publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
+    party = trial.workers[0].cold
+    trial.net.chain.give(trial.net.network, gas=[], tokens={trial.workers[0].account: 10 * TOKEN})
+    party.vault.deposit(10 * TOKEN)
+    party.vault.set_limits(70 * TOKEN, 70 * TOKEN)
+    short = f"0x{trial.complain(evidence, commitment, trial.workers[0]).hex()[:10]}"
+    home("arbitrate", "member-0", short)
+    assert "the case is ruled upheld" in home("arbitrate", "member-1", short)
 
 
 def test_nobody_answers_for_what_another_signed(
@@ -135,7 +151,7 @@ def test_nobody_answers_for_what_another_signed(
     """A quorum has a true offence in hand, and names somebody else for it."""
     evidence, commitment = trial.evidence(tmp_path / "kept" / "one", step=1, wrong=True)
     publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
-    case_id = trial.report(evidence, commitment, (0, 1), slot=2)
+    case_id = trial.report(evidence, commitment, slot=2)
     short = f"0x{case_id.hex()[:10]}"
     home("case", "appeal", "seat-2", short)
     judged = home.json("arbitrate", "member-0", short)

@@ -15,11 +15,12 @@ from worker.worker import Worker
 VICTIM = 3
 
 
-def test_a_worker_that_two_seats_framed_is_taken_back_when_it_is_acquitted(tmp_path: Path) -> None:
-    mesh = small(tmp_path, steps=16)
+def test_a_worker_that_a_quorum_framed_is_taken_back_when_it_is_acquitted(tmp_path: Path) -> None:
+    mesh = small(tmp_path, steps=16, seats=4)
     mesh.grudges = {
         0: Grudge(attack="frame", slot=VICTIM, onset=1),
         1: Grudge(attack="vouch", slot=VICTIM),
+        2: Grudge(attack="vouch", slot=VICTIM),
     }
     mesh.court.outcome = "overturned"
     again: list[Worker] = []
@@ -50,8 +51,7 @@ def test_a_worker_that_two_seats_framed_is_taken_back_when_it_is_acquitted(tmp_p
     assert any(VICTIM in step[1] for step in recorded[back[0] :]), "it got no work"
     assert quarantined(mesh) == {}
     assert VICTIM not in mesh.worker_errors
-    assert not any(seat.payroll.offences for seat in mesh.seats)
-    assert mesh.escrow.finished, "the seats agree on its pay again"
+    assert mesh.escrow.closed, "the seats agree on its pay again"
     (told,) = [v for v in mesh.events[0].verdicts if v["kind"] == "quarantined"]
     fetch(bytes.fromhex(str(told["evidence"])), mesh.blobs, tmp_path / "served")
     assert replay_bundle(tmp_path / "served").verdict.kind is VerdictKind.ACCEPT, "whoever looks sees that it was right"
@@ -68,23 +68,16 @@ def test_two_statements_under_one_number_convict_without_a_vote(tmp_path: Path) 
     assert quarantined(mesh) == {}
     assert "two different results under the same message number" in mesh.worker_errors[VICTIM]
     assert all(VICTIM not in step[1] for step in multisets(mesh)[3:])
-    assert mesh.escrow.finished
+    assert mesh.escrow.closed
 
 
-def test_what_no_other_seat_signs_goes_to_the_arbitrators_where_that_is_wanted(tmp_path: Path) -> None:
-    mesh = small(tmp_path, steps=12)
+def test_what_no_other_seat_signs_goes_to_the_arbitrators(tmp_path: Path) -> None:
+    mesh = small(tmp_path, steps=6)
     mesh.grudges = {0: Grudge(attack="frame", slot=VICTIM, onset=1)}
-    start = mesh.start_seats
-
-    async def starting() -> None:
-        await start()
-        mesh.seats[0].accusations.escalates = True
-
-    mesh.start_seats = starting  # type: ignore[method-assign]
     asyncio.run(mesh.train())
-    assert mesh.court.reports == [(VICTIM, 1)], "its own report alone"
+    assert mesh.court.reports == []
     (case,) = mesh.court.cases.values()
-    assert (mesh.court.escalated, case.state) == ([case.case_id], "executed")
+    assert (len(mesh.court.complaints), case.slot, case.state) == (1, VICTIM, "executed")
     assert quarantined(mesh) == {}
     (bundle,) = (tmp_path / "seat-0" / "evidence").glob("*/manifest.json")
     assert bundle.read_bytes() in mesh.blobs.blobs.values(), "the arbitrators find its evidence"

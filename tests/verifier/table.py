@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -17,7 +17,7 @@ from sentinel_market.wire.tensors import decode, encode
 from tests.verifier.rig import OneSeat, Reply, small_mesh, tamper
 from verifier.links import timeouts
 from verifier.seat import Seat
-from verifier.work.answers import Answer, Offence, Upheld
+from verifier.work.answers import Answer, Leaf, Offence
 
 LAST, FIRST = 3, 0
 """Slots whose workers computed the material: of stage 1, which is the last, and of stage 0."""
@@ -27,10 +27,10 @@ Hear = Callable[[str, pb.SeatMessage], Awaitable[pb.SeatMessage]]
 
 @dataclass
 class Material:
-    """Frames that a driver upheld by a recompute (a loss, a forward, a backward), and one that it refuted. Good at any
+    """Frames that a driver upheld by a recompute (a forward, a loss, a backward), and one that it refuted. Good at any
     table: keys and weights of step 0 are the same everywhere."""
 
-    upheld: list[Upheld]
+    right: list[Leaf]
     offence: Offence
 
 
@@ -39,12 +39,13 @@ def material(home: Path) -> Material:
         async with OneSeat(home) as one:
             await one.with_workers(FIRST, LAST)
             driver, sessions, held = one.seat.driver, one.seat.worker_server.sessions, one.held()
-            upheld, offences = list[Upheld](), list[Offence]()
-            driver._on_upheld, driver._on_offence = upheld.append, offences.append
+            leaves, offences = list[Leaf](), list[Offence]()
+            driver._on_offence = offences.append
 
             async def judged(slot: int, stage: int, operation: int, forward: Answer | None = None) -> Answer:
                 answer = await driver._work(sessions[slot], stage, held, operation, forward)
                 await driver._judge(held, answer)
+                leaves.append(Leaf(answer.commitments[0], answer, held))
                 return answer
 
             below = await judged(FIRST, 0, pb.FORWARD)
@@ -53,8 +54,8 @@ def material(home: Path) -> Material:
             await judged(FIRST, 0, pb.BACKWARD, below)
             tamper(one.mesh.workers[LAST], _wrong)
             await judged(LAST, 1, pb.LOSS)
-            assert (len(upheld), len(offences)) == (3, 1)
-            return Material([upheld[1], upheld[0], upheld[2]], offences[0])
+            (offence,) = offences
+            return Material(leaves[:3], offence)
 
     never, always = (lambda *_: False), (lambda *_: True)
     with (  # all by the same way
@@ -78,10 +79,9 @@ class Table:
     hears goes through ``hears[index]`` if there is one; ``away`` are not there."""
 
     home: Path
-    options: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.mesh = small_mesh(self.home, **self.options)
+        self.mesh = small_mesh(self.home, seats=4)
         self.seats = [self.mesh.seat(index) for index in range(self.mesh.spec.seats.num)]
         self.said: list[tuple[int, int, str]] = []
         self.faults: list[list[Fault]] = [[] for _ in self.seats]
@@ -107,32 +107,13 @@ class Table:
             except TimeoutError:
                 raise PeerGone(f"seat {to} is late") from None
 
-        seat.accuser._on_fault = seat.cosigner._on_fault = on_fault
+        seat.cosigner._on_fault = on_fault
         seat.peers.ask = ask  # type: ignore[method-assign]
 
     @property
     def accounts(self) -> list[str]:
         return [seat.context.account for seat in self.seats]
 
-    def stamps(self, index: int) -> None:
-        """This seat convicts whatever it is shown."""
-
-        async def judgement(_: pb.Accuse) -> tuple[bool, str, bool]:
-            return True, "", False
-
-        self.seats[index].cosigner._judgement = judgement  # type: ignore[method-assign]
-
-    def canary(self, upheld: Upheld) -> Offence:
-        """What seat 0 makes of it."""
-        found = asyncio.run(self.seats[0].canaries.make(upheld))
-        assert found is not None
-        return found
-
     def accusation(self, offence: Offence) -> pb.Accuse:
         """By seat 0."""
-        return asyncio.run(
-            self.seats[0].accuser._accusation(offence, self.home / "bundle", self.home / "bundle" / "weights")
-        )
-
-    def notes(self, kind: str) -> list[dict[str, object]]:
-        return [v for v in self.mesh.events[0].verdicts if v["kind"] == kind]
+        return asyncio.run(self.seats[0].accuser._accusation(offence, self.home / "bundle"))

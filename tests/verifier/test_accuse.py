@@ -20,10 +20,9 @@ from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence import pack, unpack, write_bundle
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import decode, encode, encoded_hash
-from tests.support.mesh import JOB_ID, Mesh, key
+from tests.support.mesh import JOB_ID, key
 from tests.verifier.rig import DOMAIN, OneSeat, Reply, small_mesh, tamper
-from verifier.cases.cosigner import BAD_COMPUTE, report_of
-from verifier.seat import Seat
+from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.work.answers import Offence
 from verifier.work.recompute import Recomputed
 
@@ -46,19 +45,11 @@ def _accuse(one: OneSeat, offence: Offence, directory: Path) -> pb.Accuse:
         step=m.step,
         slot=m.slot,
         nonce=m.nonce,
-        session=m.session,
         bundle=packed,
         commitment_hash=offence.signed.digest,
         evidence_hash=evidence,
         deadline=2**40,
     )
-
-
-def reported(seat: Seat, mesh: Mesh, accuse: pb.Accuse) -> pb.ReportQuery:
-    """The accusation in earnest: under the signature of ``seat``."""
-    case = mesh.court.case_id(JOB_ID, accuse.slot, accuse.nonce, BAD_COMPUTE, accuse.commitment_hash)
-    signature = seat.context.sign(report_of(accuse, case, seat.context.account)).signature
-    return pb.ReportQuery(evidence_hash=accuse.evidence_hash, signature=signature)
 
 
 @pytest.fixture(scope="module")
@@ -105,24 +96,14 @@ class Bench:
         self.accuser, self.judge = self.mesh.seat(0), self.mesh.seat(1)
         self.judge.weights.genesis()
 
-    def judged(self, accuse: pb.Accuse, query: pb.ReportQuery | None = None) -> pb.ReportSignature:
-        """Question, reveal, and the request for the signature, in earnest (or ``query``)."""
-        account, cosigner = self.accuser.context.account, self.judge.cosigner
-        try:
-            asyncio.run(cosigner.judge(account, accuse))
-            revealed = cosigner.reveal(account, pb.RevealQuery(evidence_hash=accuse.evidence_hash))
-            found = asyncio.run(cosigner.sign(account, query or reported(self.accuser, self.mesh, accuse)))
-            assert found.agrees == revealed.agrees
-        except (ProtocolError, ValueError) as error:
-            found = pb.ReportSignature(agrees=False, reason=str(error))
-        return found
+    def judged(self, accuse: pb.Accuse) -> pb.Cosignature:
+        return asyncio.run(self.judge.cosigner.cosign(self.accuser.context.account, accuse))
 
     def refused(self, accuse: pb.Accuse) -> str:
-        found = self.judged(accuse)
-        assert not found.agrees
-        assert not found.signature
+        with pytest.raises(ProtocolError) as found:
+            self.judged(accuse)
         assert not list(self.home.glob("seat-1/evidence/cosigned*")), "and keeps nothing of it"
-        return found.reason
+        return str(found.value)
 
     def repacked(self, accuse: pb.Accuse, change: Callable[[Path, dict[str, Any]], None]) -> pb.Accuse:
         """The bundle after ``change(directory, manifest)``, hashed anew."""
@@ -145,10 +126,9 @@ def bench(tmp_path: Path) -> Bench:
 
 def test_a_wrong_frame_is_cosigned_and_the_bundle_is_kept(bench: Bench, case: Case) -> None:
     found = bench.judged(case.guilty)
-    assert found.agrees, found.reason
     context, a = bench.judge.context, case.guilty
     name = bench.mesh.court.case_id(JOB_ID, a.slot, a.nonce, BAD_COMPUTE, a.commitment_hash)
-    report = ViolationReport(name, context.account, BAD_COMPUTE, a.commitment_hash, a.evidence_hash, a.deadline)
+    report = ViolationReport(name, context.account, 0, a.evidence_hash, a.deadline)
     context.check_seat(context.account, report, found.signature)
     assert list(bench.home.glob("seat-1/evidence/cosigned*"))
 
@@ -219,6 +199,7 @@ ALTERED: dict[str, Callable[[Path, dict[str, Any]], None]] = {
     "no weights": no_weights,
     "tighter tolerance": put("tolerance", "relative_e6", 1),
     "wider tolerance": put("tolerance", "sketch_e6", 500_000),
+    "other policy": put("policy", "audit_ppm", 1234),
     "other model": put("model", "digest", "ab" * 32),
     "other width": put("model", "dim", 32),
     "other stages": put("num_stages", 3),
@@ -236,17 +217,13 @@ ALTERED: dict[str, Callable[[Path, dict[str, Any]], None]] = {
     "other step": put("step", 1),
     "no version": put("version", 1),
     "no list": put("files", None),
+    "a file that nobody can serve": put("files", f"tensors/{'00' * 32}.snt", "00" * 32),
     "a path out": put("files", "../../etc/passwd", "00" * 32),
 }
 
 
 @pytest.mark.parametrize("name", ALTERED)
 def test_an_altered_bundle_is_never_cosigned(bench: Bench, case: Case, name: str) -> None:
-    if name == "a path out":
-        found = bench.judged(bench.repacked(case.guilty, ALTERED[name]))
-        assert not (bench.home / "etc").exists()
-        assert found.agrees in (True, False)  # a name that nobody reads changes nothing
-        return
     bench.refused(bench.repacked(case.guilty, ALTERED[name]))
 
 
@@ -282,16 +259,6 @@ def test_a_bundle_that_is_cut_short_is_never_cosigned(bench: Bench, case: Case, 
     accuse.CopyFrom(case.guilty)
     accuse.bundle = accuse.bundle[: len(accuse.bundle) // 2 - cut]
     bench.refused(accuse)
-
-
-def test_an_accusation_that_its_accuser_did_not_sign_is_never_cosigned(bench: Bench, case: Case) -> None:
-    other = reported(bench.accuser, bench.mesh, case.innocent).signature
-    strange = reported(bench.mesh.seat(2), bench.mesh, case.guilty).signature
-    for signature in (b"", bytes(65), other, strange):
-        query = pb.ReportQuery(evidence_hash=case.guilty.evidence_hash, signature=signature)
-        found = bench.judged(case.guilty, query)
-        assert not found.agrees
-        assert not found.signature
 
 
 def test_a_frame_that_another_slot_signed_does_not_convict_this_one(bench: Bench, case: Case) -> None:

@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 import torch
 
+from lab.liars.framing_seat import Grudge
 from sentinel_market.check.verdict import VerdictKind
 from sentinel_market.domain.cross_audit import LAG, Draw, Fault, FaultKind, Outcome, update_subject
 from sentinel_market.domain.messages import SeatFault
@@ -20,6 +21,7 @@ from sentinel_market.evidence.recompute import FrameContent
 from sentinel_market.evidence.update import KnownUpdate, read_update_bundle, replay_update
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire import relay_pb2 as pb
+from sentinel_market.wire.tensors import tensor_hash
 from tests.support.mesh import JOB_ID, Mesh, job_toml
 from tests.verifier.rig import prefers
 from verifier.agreement.step_state import StepState
@@ -36,9 +38,9 @@ twelve updates."""
 
 
 def mesh(home: Path, *, attacks: dict[int, tuple[str, int]] | None = None, **options: object) -> Mesh:
-    """2 stages x 3 replicas, 3 seats; 4 in 10 frames and updates audited, a tenth of all frames cross-audited."""
+    """2 stages x 3 replicas, 4 seats; 4 in 10 frames and updates audited, a tenth of all frames cross-audited."""
     values: dict[str, object] = {"stages": 2, "layers": 2, "replicas": 3, "dim": 16, "seq_len": 8, "steps": 6}
-    values |= {"audit_ppm": 400_000, "warmup_audit_ppm": 400_000, "warmup_steps": 2, "epoch_steps": 3}
+    values |= {"audit_ppm": 400_000, "warmup_audit_ppm": 400_000, "warmup_steps": 2, "epoch_steps": 3, "seats": 4}
     return Mesh(job_toml(**{**values, **options}), home, attacks)  # type: ignore[arg-type]
 
 
@@ -80,7 +82,7 @@ def outcomes(m: Mesh) -> set[object]:
 
 def test_honest_seats_agree_on_all_that_was_drawn_and_are_paid_for_it(tmp_path: Path) -> None:
     m = mesh(tmp_path, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000)  # each step's updates are drawn
-    assert train(m) == [None, None, None]
+    assert train(m) == [None] * 4
     ledgers = [seat.audits.ledger for seat in m.seats]
     assert all(book.faults == {} and book.audited == ledgers[0].audited for book in ledgers)
     told = [one for events in m.events for one in events.seats if one["kind"] == "cross-audit"]
@@ -89,7 +91,7 @@ def test_honest_seats_agree_on_all_that_was_drawn_and_are_paid_for_it(tmp_path: 
     assert sum(ledgers[0].audited.values()) == len(told) > 20
     assert {None} < {one["stage"] for one in told} <= {None, 0, 1}, "updates as well, of whichever stage was drawn"
     assert {one["step"] for one in told} == set(range(6)), "the last steps too"
-    assert len(m.escrow.roots) == 2 and m.escrow.finished == 2
+    assert m.escrow.closed
     for seat in m.seats:
         account, material = seat.context.account, seat.audits.material
         for step, draws in seat.audits.ledger.draws.items():
@@ -180,7 +182,7 @@ def only_slot_1(m: Mesh, seat: Seat) -> None:
     for one in m.seats:
         one.audits._shares = lambda step: (1_000_000, 0)  # type: ignore[method-assign]
     prefers(seat, 1)
-    for other in m.seats[:HOSTILE]:
+    for other in (one for one in m.seats if one is not seat):
         usable = other.driver.choice.usable
         other.driver.choice.usable = lambda one, usable=usable: (  # type: ignore[method-assign,misc]
             (one.slot.slot, one.slot.nonce) != (1, 1) and usable(one)
@@ -191,13 +193,12 @@ def test_a_wrong_frame_that_its_driver_waved_through_becomes_a_case(tmp_path: Pa
     """Worker 1 cheats, and only the hostile driver gives it work: nobody honest sees it before the audit."""
     m = mesh(tmp_path, attacks={1: ("sign_flip", 3)}, steps=10, epoch_steps=10)
 
-    assert train(m, lambda seat: only_slot_1(m, seat)) == [None, None, None]
+    assert train(m, lambda seat: only_slot_1(m, seat)) == [None] * 4
     assert "WRONG" in outcomes(m)
-    assert m.court.reports == [(1, 2)]
-    offences = [seat.payroll.offences for seat in m.seats]
-    assert offences[0].keys() == {(1, 1)} and offences[0] == offences[1] == offences[2]
-    recorded = m.seats[0].accusations.quarantined[1, 1].step
-    assert 3 <= offences[0][1, 1] < recorded, "pay is void from the offence on, steps before the record that names it"
+    assert m.court.reports == [(1, 4)]
+    seat, cheat = m.seats[0], m.holders[1].account
+    before = [seat.payroll.keep(cheat, step) for step in range(3, seat.accusations.quarantined[1, 1].step)]
+    assert 0 < m.court.keeps[1] < before[-1] and m.court.keeps[1] in before, "it keeps its pay before the offence"
     assert not m.seats[0].audits.ledger.faults, "a driver may be fooled: a wrong frame alone is no fault of it"
 
 
@@ -213,7 +214,7 @@ def test_who_has_left_its_slot_answers_for_what_it_did_there_and_its_successor_d
         async def finishing(state: StepState, updates: Any) -> None:
             await finish(state, updates)
             if state.step == 3:
-                cheated.append(seat.driver.units.get(1, 0))
+                cheated.append(seat.payroll.keep(m.holders[1].account, 3))
                 m.workers[1].stop("it has what it wanted")
                 m.attacks = {}
                 m.hand_over(1)
@@ -224,16 +225,13 @@ def test_who_has_left_its_slot_answers_for_what_it_did_there_and_its_successor_d
 
         seat._finish = finishing  # type: ignore[method-assign]
 
-    assert train(m, change) == [None, None, None]
+    assert train(m, change) == [None] * 4
     assert cheated[0] > 0
-    assert m.court.reports == [(1, 2)]
+    assert m.court.reports == [(1, 4)]
     assert {(case.slot, case.nonce, case.state) for case in m.court.cases.values()} == {(1, 1, "executed")}
-    assert all(seat.payroll.offences == {(1, 1): 3} for seat in m.seats)
-    successor = m.holders[1].account
-    earned = [seat.payroll.units.get((1, 2), 0) for seat in m.seats]
-    assert min(earned) > 0, "all seats give it work"
-    (paid,) = {s["earned"][successor] for s in m.events[0].settlements if successor in s.get("earned", {})}  # type: ignore[operator,index]
-    assert int(paid) > 0 and m.worker_errors == {}
+    assert m.court.keeps == {1: cheated[0]}
+    assert not any(seat.accusations.barred(1) for seat in m.seats), "all seats give its successor work"
+    assert m.escrow.posted[-1].amounts[m.holders[1].account] > 0 and m.worker_errors == {}
 
 
 class Nobody(dict[Any, Any]):
@@ -280,9 +278,9 @@ def test_a_primary_that_steps_from_other_gradients_loses_its_seat_at_once(tmp_pa
     ends = train(m, lies_about_the_update)
     assert faults(m) == {FaultKind.WRONG_UPDATE}
     assert "WRONG_UPDATE in step" in str(ends[0])
-    # Both others have reported what each has found out itself, and stayed until the case was over.
+    # The others have reported it with their three votes, and stayed until the case was over.
     assert m.court.of_seats and set(m.court.of_seats) == {(ViolationKind.BAD_AGGREGATE, HOSTILE)}
-    assert {case.state for case in m.court.cases.values()} == {"executed"}
+    assert {(case.state, *sorted(case.voted)) for case in m.court.cases.values()} == {("executed", 0, 1, 3)}
     accused, first = m.seats[HOSTILE].context, m.seats[0].context
     for index in (0, 1):
         bundles = [one.parent for one in (tmp_path / f"seat-{index}" / "evidence").glob("*/manifest.json")]
@@ -295,6 +293,26 @@ def test_a_primary_that_steps_from_other_gradients_loses_its_seat_at_once(tmp_pa
             )
             result = replay_update(read_update_bundle(directory), bundle_digest(directory), known)
             assert result.admissible and result.verdict.kind is VerdictKind.VIOLATION, result.lines()
+
+
+def test_a_wrong_update_goes_to_the_arbitrators_where_the_others_are_no_quorum(tmp_path: Path) -> None:
+    m = mesh(tmp_path, stages=3, layers=3, replicas=1, seats=3, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000)
+    train(m, lies_about_the_update)
+    assert m.court.of_seats == []
+    assert m.court.complaints == [(ViolationKind.BAD_AGGREGATE, HOSTILE)] * 2, "each of the two others, once"
+
+
+def test_a_lazy_cosigner_is_named_in_the_records_and_the_cheat_is_convicted(tmp_path: Path) -> None:
+    m = mesh(tmp_path, attacks={1: ("sign_flip", 1)})
+    m.grudges = {HOSTILE: Grudge(attack="vouch", slot=1)}
+
+    def change(seat: Seat) -> None:
+        only_slot_1(m, m.seats[0])
+        seat.audits._accuse = m.seats[3].audits._accuse = lambda _: None
+
+    assert train(m, change) == [None] * 4
+    assert faults(m) == {FaultKind.RUBBER_STAMP}
+    assert m.court.reports == [(1, 4)]
 
 
 def keeps_its_secret(seat: Seat) -> None:
@@ -314,7 +332,7 @@ def test_a_seat_that_keeps_its_secret_is_not_paid_for_the_step(tmp_path: Path) -
     def change(seat: Seat) -> None:
         keeps_its_secret(seat)
         # Its own ledger would know better than the others': it says what they say.
-        seat._revealed = lambda step: [b""] * 3  # type: ignore[method-assign]
+        seat._revealed = lambda step: [b""] * 4  # type: ignore[method-assign]
 
     ends = train(m, change)
     assert faults(m) == {FaultKind.UNREVEALED}
@@ -334,7 +352,7 @@ def test_one_seat_alone_convicts_nobody_of_a_fault(tmp_path: Path) -> None:
 
         seat.audits.auditor.look = look  # type: ignore[method-assign]
 
-    assert train(m, change) == [None, None, None]
+    assert train(m, change) == [None] * 4
     assert not m.seats[0].audits.ledger.faults
     claims = [one for one in m.events[0].seats if one["kind"] == "claim"]
     assert claims and {one["claimant"] for one in claims} == {m.seats[HOSTILE].context.account}
@@ -396,7 +414,7 @@ def test_claims_that_nobody_could_mean_are_refused(tmp_path: Path) -> None:
 
 def test_a_certificate_takes_q_seats_and_not_the_accused(tmp_path: Path) -> None:
     m = mesh(tmp_path)
-    seats = [m.seat(index) for index in range(3)]
+    seats = [m.seat(index) for index in range(4)]
     fault = Fault(FaultKind.UNSERVED_FRAME, seats[2].context.account, 0, WORD)
 
     def certificate(*signers: int) -> pb.Fault:
@@ -406,8 +424,8 @@ def test_a_certificate_takes_q_seats_and_not_the_accused(tmp_path: Path) -> None
         return found
 
     check = seats[0].audits.faults.check
-    assert check(certificate(0, 1)) == fault
-    for signers in ((0,), (0, 0), (0, 2), (1, 2)):
+    assert check(certificate(0, 1, 3)) == fault
+    for signers in ((0, 1), (0, 1, 1), (0, 1, 2)):
         with pytest.raises(ProtocolError):
             check(certificate(*signers))
 
@@ -420,7 +438,7 @@ def test_a_proof_of_work_is_of_one_frame_and_one_auditor() -> None:
         work_proof.proof_of(claims, "0x" + "aa" * 20, b"v" * 32),
         work_proof.proof_of(FrameContent(claims.output * 1.01, None), "0x" + "aa" * 20, WORD),
     ]
-    assert len({work_proof.work_hash(proof) for proof in proofs}) == 4
+    assert len({tensor_hash(proof) for proof in proofs}) == 4
     assert proofs[0].shape == (64,)
     assert (
         work_proof.proof_of(FrameContent(None, torch.arange(64.0)), "0x" + "aa" * 20, WORD)

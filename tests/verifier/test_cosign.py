@@ -1,292 +1,120 @@
-"""Commit, reveal, sign: nobody copies an answer, and no signature is given before its time."""
+"""A co-signature proves its signer's own recompute, and names the pay that its signer computed."""
 
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
+import torch
 
-from sentinel_market.domain.cross_audit import FaultKind
+from lab.liars.framing_seat import false_offence
+from sentinel_market.check.tolerance import Tolerance
+from sentinel_market.domain.cross_audit import Fault, FaultKind
 from sentinel_market.errors import ProtocolError
+from sentinel_market.evidence.recompute import FrameContent
 from sentinel_market.wire import relay_pb2 as pb
 from tests.verifier.table import Material, Table
-from tests.verifier.test_accuse import reported
+from verifier.audits.work_proof import proof_of, sign_proof
 from verifier.cases import accuser as accusing
-from verifier.cases import prosecution
-from verifier.cases.cosigner import REMEMBERED
-from verifier.cases.sealed_judgement import commitment_of, seal
 
 
-def refused(table: Table, accuser: int, accuse: pb.Accuse) -> str:
-    """Why seat 1 gives no signature."""
-    query = reported(table.seats[accuser], table.mesh, accuse)
-    with pytest.raises(ProtocolError) as found:
-        asyncio.run(table.seats[1].cosigner.sign(table.accounts[accuser], query))
-    return str(found.value)
-
-
-def test_an_accusation_in_earnest_convicts_with_the_signatures_of_all_who_agree(table: Table, frames: Material) -> None:
+def signers(table: Table, frames: Material) -> list[int]:
+    """Of the certificate that seat 0 gets against the wrong frame."""
     quarantine = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
     assert quarantine is not None
-    assert sorted(one.verifier for one in quarantine.signatures) == sorted(table.accounts)
-    for seat in table.seats:
-        seat.accuser.check_certificate(quarantine)
-    assert table.faults == [[], [], []]
-    assert not table.notes("report refused")
+    table.seats[3].accuser.check_certificate(quarantine)
+    return sorted(table.accounts.index(one.verifier) for one in quarantine.signatures)
 
 
-@pytest.mark.parametrize(
-    ("outcome", "heard"), [("upheld", "executed"), ("overturned", "overturned"), ("inconclusive", "inconclusive")]
-)
-def test_only_an_upheld_case_is_told_as_executed(
-    table: Table, frames: Material, outcome: str, heard: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Who hears "executed" counts a ban."""
+def proves_with(table: Table, proof: Callable[[bytes, dict[str, list[torch.Tensor]]], torch.Tensor]) -> None:
+    """Seat 1 signs ``proof(evidence hash, the true proofs of all seats)``."""
+    cosigner = table.seats[1].cosigner
+    honest = cosigner._judge
 
-    async def hear(event: str, transaction: str) -> None:
-        told.append(event)
+    async def judge(accuser: str, accuse: pb.Accuse) -> tuple[torch.Tensor, bool]:
+        await honest(accuser, accuse)
+        return proof(accuse.evidence_hash, cosigner._proofs[accuse.evidence_hash]), True
 
-    told: list[str] = []
-    quarantine = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
-    assert quarantine is not None
-    table.mesh.court.outcome = outcome
-    monkeypatch.setattr(prosecution, "TURN_SECONDS", 0.0)
-    case = asyncio.run(table.seats[0].accusations._prosecution.prosecute(quarantine, hear))
-    assert (case.state, case.outcome) == ("executed", outcome)
-    assert told == ["reported", heard, "bond settled"]
+    cosigner._judge = judge  # type: ignore[method-assign]
 
 
-def test_nobody_is_asked_to_reveal_before_all_have_committed(table: Table, frames: Material) -> None:
-    async def slowly(sender: str, message: pb.SeatMessage) -> pb.SeatMessage:
-        if message.WhichOneof("kind") == "accuse":
-            await asyncio.sleep(0.5)
-        answered.append(str(message.WhichOneof("kind")))
-        return await table.seats[2].seat_messages.hear(sender, message)
-
-    answered: list[str] = []
-    table.hears[2] = slowly
-    asyncio.run(table.seats[0].accuser.accuse(frames.offence))
-    kinds = [kind for _, _, kind in table.said]
-    assert kinds == ["accuse"] * 2 + ["reveal_query"] * 2 + ["report_query"] * 2
-    assert answered == ["accuse", "reveal_query", "report_query"]
+def test_one_question_to_each_seat_convicts(table: Table, frames: Material) -> None:
+    assert signers(table, frames) == [0, 1, 2, 3]
+    assert table.said == [(0, seat, "accuse") for seat in (1, 2, 3)]
+    assert not any(table.faults)
 
 
-def test_a_question_says_nothing_of_the_asker_s_own_signature(table: Table, frames: Material) -> None:
-    named = {field.name for field, _ in table.accusation(frames.offence).ListFields()}
-    assert named == {"step", "nonce", "slot", "session", "bundle", "commitment_hash", "evidence_hash", "deadline"} - {
-        "step"  # 0 here
-    }
+@pytest.mark.parametrize("source", ["the accuser's recompute", "the input", "another seat's proof", "zeros"])
+def test_a_lazy_cosigner_is_found_out_and_the_others_confirm_it(table: Table, frames: Material, source: str) -> None:
+    lazy, offence = table.accounts[1], frames.offence
+    given, _ = offence.held.given(1, pb.LOSS, table.seats[0].context.shapes)
+    shown = {"the accuser's recompute": offence.recomputed.output, "the input": given, "zeros": 0 * given}.get(source)
+    if shown is None:
+        proves_with(table, lambda _, true: true[table.accounts[2]][0])
+    else:
+        proves_with(table, lambda evidence, _: proof_of(FrameContent(shown, None), lazy, evidence))
+    assert signers(table, frames) == [0, 1, 2, 3], "the conviction stands"
+    ((kind, account, step, subject, evidence),) = table.faults[0]
+    assert (kind, account) == (FaultKind.RUBBER_STAMP, lazy)
+    for seat in table.seats[2:]:
+        assert asyncio.run(seat.audits._verify(Fault(kind, account, step, subject), evidence))
 
 
-@pytest.mark.parametrize("way", ["flips", "copies", "other salt"])
-def test_a_seat_that_reveals_another_answer_than_it_committed_to_does_not_count(
-    table: Table, frames: Material, way: str
-) -> None:
-    """Seat 1 commits to no, or to what seat 2 committed, and then says yes."""
-    cheat, honest = table.seats[1], table.seats[2]
-
-    async def hears(sender: str, message: pb.SeatMessage) -> pb.SeatMessage:
-        kind = message.WhichOneof("kind")
-        if way == "copies" and kind == "accuse":
-            copied = await honest.cosigner.judge(sender, message.accuse)
-            return pb.SeatMessage(committed=sealed_by_seat_1(copied.commitment, message.accuse.evidence_hash))
-        if way == "copies" and kind == "reveal_query":
-            return pb.SeatMessage(reveal=honest.cosigner.reveal(sender, message.reveal_query))
-        reply = await cheat.seat_messages.hear(sender, message)
-        if kind == "reveal_query" and way == "flips":
-            reply.reveal.agrees = not reply.reveal.agrees
-        elif kind == "reveal_query":
-            reply.reveal.salt = bytes(32)
-        return reply
-
-    def sealed_by_seat_1(commitment: bytes, evidence_hash: bytes) -> pb.Committed:
-        from sentinel_market.domain.messages import Judgement
-
-        c = cheat.context
-        signed = Judgement(c.job_id, c.account, evidence_hash, commitment)
-        return pb.Committed(commitment=commitment, signature=c.sign(signed).signature)
-
-    table.hears[1] = hears
-    opened = asyncio.run(table.seats[0].accuser._poll(table.accusation(frames.offence), 10.0))
-    assert set(opened) == {honest.context.account}
+def test_a_cosigner_that_rounds_differently_is_not_at_fault(table: Table, frames: Material) -> None:
+    """Its proof is from fp32, and further off than any honest machine was measured to be."""
+    proves_with(table, lambda _, true: true[table.accounts[1]][0] * 1.001)
+    assert signers(table, frames) == [0, 1, 2, 3]
+    assert not any(table.faults)
 
 
-def test_a_commitment_under_another_seat_s_signature_does_not_count(table: Table, frames: Material) -> None:
-    async def hears(sender: str, message: pb.SeatMessage) -> pb.SeatMessage:
-        return await table.seats[2].seat_messages.hear(sender, message)
+def test_an_accuser_cannot_make_an_honest_cosigner_look_lazy(table: Table, frames: Material) -> None:
+    accuse, liar = table.accusation(frames.offence), table.seats[0].context
+    given, other = (asyncio.run(seat.cosigner.cosign(liar.account, accuse)) for seat in table.seats[1:3])
+    work, signature = sign_proof(liar, 0, accuse.evidence_hash, torch.zeros(64))
+    forged = [pb.Cosignature(work=work, work_signature=one) for one in (signature, given.work_signature)]
+    fault = Fault(FaultKind.RUBBER_STAMP, table.accounts[1], 0, accuse.evidence_hash)
+    for evidence in (b"", b"\xff", *(one.SerializeToString() for one in (given, other, *forged))):
+        for seat in table.seats[2:]:  # one has recomputed the bundle, one has not
+            assert not asyncio.run(seat.cosigner.is_rubber_stamp(fault, evidence))
 
-    table.hears[1] = hears
-    opened = asyncio.run(table.seats[0].accuser._poll(table.accusation(frames.offence), 10.0))
-    assert set(opened) == {table.accounts[2]}
 
-
-def test_a_commitment_that_is_not_signed_does_not_count(table: Table, frames: Material) -> None:
-    """Opened, it would prove nothing to a third."""
-
+@pytest.mark.parametrize("missing", ["signature", "work", "work_signature"])
+def test_a_vote_without_a_signed_proof_is_left_out(table: Table, frames: Material, missing: str) -> None:
     async def hears(sender: str, message: pb.SeatMessage) -> pb.SeatMessage:
         reply = await table.seats[1].seat_messages.hear(sender, message)
-        if message.WhichOneof("kind") == "accuse":
-            reply.committed.signature = table.seats[2].cosigner.context.key.sign(bytes(32))
+        setattr(reply.cosignature, missing, b"")
         return reply
 
     table.hears[1] = hears
-    opened = asyncio.run(table.seats[0].accuser._poll(table.accusation(frames.offence), 10.0))
-    assert set(opened) == {table.accounts[2]}
+    assert signers(table, frames) == [0, 2, 3]
 
 
-def test_a_commitment_hides_and_binds() -> None:
-    salt, evidence, seats = bytes(31) + b"\1", bytes(32), ["0x" + "11" * 20, "0x" + "22" * 20]
-    found = {
-        commitment_of(job, seat, evidence, agrees, one)
-        for job in (1, 2)
-        for seat in seats
-        for agrees in (True, False)
-        for one in (salt, bytes(32))
-    }
-    assert len(found) == 16
-    for bad in ((b"", salt), (evidence, b""), (evidence + b"\0", salt[1:])):
+def test_an_accuser_cannot_choose_what_the_convict_keeps(table: Table, frames: Material) -> None:
+    certificate = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
+    assert certificate is not None and certificate.keep == "0"
+    for keep in ("1", "", "00", "-0", "9" * 5000):
+        certificate.keep = keep
         with pytest.raises(ProtocolError):
-            commitment_of(1, seats[0], bad[0], True, bad[1])
+            table.seats[1].accuser.check_certificate(certificate)
+    table.seats[0].cosigner._keep = lambda *_: 1
+    assert asyncio.run(table.seats[0].accuser.accuse(frames.offence)) is None
 
 
-def test_no_signature_before_the_reveal(table: Table, frames: Material) -> None:
-    accuse, account, cosigner = table.accusation(frames.offence), table.accounts[0], table.seats[1].cosigner
-    assert "no accusation" in refused(table, 0, accuse)
-    asyncio.run(cosigner.judge(account, accuse))
-    assert "not revealed" in refused(table, 0, accuse)
-    cosigner.reveal(account, pb.RevealQuery(evidence_hash=accuse.evidence_hash))
-    assert "no accusation" in refused(table, 2, accuse), "nor to anybody else"
-    with pytest.raises(ProtocolError):
-        cosigner.reveal(table.accounts[2], pb.RevealQuery(evidence_hash=accuse.evidence_hash))
-    found = asyncio.run(cosigner.sign(account, reported(table.seats[0], table.mesh, accuse)))
-    assert found.agrees and found.signature
+@pytest.mark.parametrize("frame", range(3), ids=["forward", "loss", "backward"])
+def test_who_accuses_a_right_frame_gets_no_vote_and_is_charged(table: Table, frames: Material, frame: int) -> None:
+    assert asyncio.run(table.seats[0].accuser.accuse(false_offence(frames.right[frame], Tolerance()))) is None
+    for found in table.faults[1:]:
+        assert [fault[:2] for fault in found] == [(FaultKind.FALSE_ALARM, table.accounts[0])]
 
 
-def test_no_signature_to_a_canary(table: Table, frames: Material) -> None:
-    """Even where this seat was convinced."""
-    accuse, account, cosigner = table.accusation(frames.offence), table.accounts[0], table.seats[1].cosigner
-    asyncio.run(cosigner.judge(account, accuse))
-    assert cosigner.reveal(account, pb.RevealQuery(evidence_hash=accuse.evidence_hash)).agrees
-    cosigner.canary(account, pb.CanaryReveal(evidence_hash=accuse.evidence_hash))
-    assert "canary" in refused(table, 0, accuse)
-
-
-def test_what_was_meant_in_earnest_is_no_canary_afterwards(table: Table, frames: Material) -> None:
-    accuse, account, cosigner = table.accusation(frames.offence), table.accounts[0], table.seats[1].cosigner
-    asyncio.run(cosigner.judge(account, accuse))
-    cosigner.reveal(account, pb.RevealQuery(evidence_hash=accuse.evidence_hash))
-    asyncio.run(cosigner.sign(account, reported(table.seats[0], table.mesh, accuse)))
-    with pytest.raises(ProtocolError, match="earnest"):
-        cosigner.canary(account, pb.CanaryReveal(evidence_hash=accuse.evidence_hash))
-
-
-def test_no_signature_for_a_judgement_that_was_no_and_the_accuser_is_charged(tmp_path: Path, frames: Material) -> None:
-    """Seat 0 accuses a right frame in earnest, seats 1 and 2 are its friends; seats 3 and 4 look."""
-    table = Table(tmp_path, {"seats": 5, "quorum": 3})
-    table.stamps(1)
-    table.stamps(2)
-    quarantine = asyncio.run(table.seats[0].accuser.accuse(table.canary(frames.upheld[0])))
-    assert quarantine is not None, "q colluding seats can do that"
-    assert {one.verifier for one in quarantine.signatures} == set(table.accounts[:3])
-    (kind, account, step, subject, evidence) = table.faults[3][0]
-    assert (kind, account, step) == (FaultKind.FALSE_ALARM, table.accounts[0], 0)
-    assert subject == quarantine.evidence_hash
-    assert len(table.faults[3]) == 1
-    for judge in (3, 4):
-        table.seats[judge].cosigner.proves_false_alarm(evidence, account)
-    (note,) = table.notes("report refused")
-    assert note["seats"] == sorted(table.accounts[3:])
-
-    forged = pb.FalseAlarm.FromString(evidence)
-    forged.signature = bytes(65)
-    later = pb.FalseAlarm.FromString(evidence)
-    later.accuse.deadline += 1
-    for wrong, accused in [
-        (evidence, table.accounts[1]),
-        (forged.SerializeToString(), account),
-        (later.SerializeToString(), account),
-        (b"", account),
-        (b"\xff" * 9, account),
-    ]:
-        with pytest.raises((ProtocolError, ValueError)):
-            table.seats[4].cosigner.proves_false_alarm(wrong, accused)
-
-
-def test_a_seat_that_refuses_to_sign_what_others_sign_is_noted_and_cannot_charge_the_accuser(
-    table: Table, frames: Material
-) -> None:
-    async def judgement(_: pb.Accuse) -> tuple[bool, str, bool]:
-        return False, "it is my friend", True
-
-    table.seats[2].cosigner._judgement = judgement  # type: ignore[method-assign]
-    quarantine = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
-    assert quarantine is not None
-    (note,) = table.notes("report refused")
-    assert note["seats"] == [table.accounts[2]]
-    (fault,) = table.faults[2]
-    assert fault[0] is FaultKind.FALSE_ALARM
-    with pytest.raises(ProtocolError, match="did not clear"):
-        table.seats[1].cosigner.proves_false_alarm(fault[4], fault[1])
-
-
-def test_without_a_quorum_nobody_is_asked_to_sign(table: Table, frames: Material) -> None:
-    assert asyncio.run(table.seats[0].accuser.accuse(table.canary(frames.upheld[0]))) is None
-    assert {kind for _, _, kind in table.said} == {"accuse", "reveal_query"}
-    assert table.faults == [[], [], []], "an accusation that was never resolved counts as nothing"
-
-
-@pytest.mark.parametrize("fate", ["away", "late", "late to reveal"])
+@pytest.mark.parametrize("fate", ["away", "late"])
 def test_a_seat_that_is_not_there_does_not_hold_up_the_others(
     table: Table, frames: Material, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accusing, "JUDGE_SECONDS", 3.0)
-
-    async def late(sender: str, message: pb.SeatMessage) -> pb.SeatMessage:
-        if fate == "late" or message.WhichOneof("kind") == "reveal_query":
-            await asyncio.sleep(60)
-        return await table.seats[1].seat_messages.hear(sender, message)
-
     if fate == "away":
         table.away.add(1)
     else:
-        table.hears[1] = late
-
-    async def accused() -> pb.Quarantine | None:
-        async with asyncio.timeout(30):
-            return await table.seats[0].accuser.accuse(frames.offence)
-
-    quarantine = asyncio.run(accused())
-    assert quarantine is not None
-    assert {one.verifier for one in quarantine.signatures} == {table.accounts[0], table.accounts[2]}
-    assert not table.notes("report refused"), "who is away refuses nothing"
-
-
-def test_the_same_question_gets_the_same_answer_and_another_one_about_it_none(table: Table, frames: Material) -> None:
-    accuse, cosigner = table.accusation(frames.offence), table.seats[1].cosigner
-    first = asyncio.run(cosigner.judge(table.accounts[0], accuse))
-    recomputed = cosigner.recomputes
-    assert asyncio.run(cosigner.judge(table.accounts[0], accuse)) == first
-    assert cosigner.recomputes == recomputed == 1
-    accuse.deadline += 1
-    with pytest.raises(ProtocolError, match="came before"):
-        asyncio.run(cosigner.judge(table.accounts[0], accuse))
-    accuse.evidence_hash = b"short"
-    with pytest.raises(ProtocolError, match="evidence hash"):
-        asyncio.run(cosigner.judge(table.accounts[0], accuse))
-
-
-def test_judgements_are_forgotten_one_accuser_at_a_time(table: Table) -> None:
-    cosigner, (other, _, flooding) = table.seats[1].cosigner, table.accounts
-    asyncio.run(cosigner.judge(other, pb.Accuse(evidence_hash=bytes(32))))
-    for number in range(REMEMBERED + 1):
-        asyncio.run(cosigner.judge(flooding, pb.Accuse(evidence_hash=number.to_bytes(32, "big"))))
-    with pytest.raises(ProtocolError):
-        cosigner.reveal(flooding, pb.RevealQuery(evidence_hash=bytes(32)))
-    assert not cosigner.reveal(other, pb.RevealQuery(evidence_hash=bytes(32))).agrees
-
-
-def test_own_seal_opens(table: Table) -> None:
-    context = table.seats[0].context
-    sealed = seal(context, bytes(32), True, bytes(32))
-    assert sealed.commitment == commitment_of(context.job_id, context.account, bytes(32), True, bytes(32))
+        table.hears[1] = lambda *_: asyncio.Future()
+    assert signers(table, frames) == [0, 2, 3]

@@ -49,7 +49,7 @@ def another_root(seat: Seat, message: pb.SeatMessage) -> None:
 def another_record(seat: Seat, message: pb.SeatMessage) -> None:
     if message.WhichOneof("kind") == "record_signature" and record_of(message.record_signature).step == 2:
         c, told = seat.context, message.record_signature
-        told.record = signed_anew(c.key, c.domain, told.record, StepRecord, previous=b"x" * 32)
+        told.record = signed_anew(c.key, c.domain, told.record, StepRecord, rest=b"x" * 32)
 
 
 def test_a_seat_that_tells_two_records_is_slashed_and_stops_the_run(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ def test_a_seat_that_tells_two_records_is_slashed_and_stops_the_run(tmp_path: Pa
 
 
 def test_a_seat_that_tells_two_roots_is_slashed(tmp_path: Path) -> None:
-    """The records of the two others differ, so one of them stops at once; it stays until the court is done."""
+    """The records of the others differ, so one of them stops at once; it stays until the court is done."""
     m = mesh(tmp_path)
 
     async def story() -> None:
@@ -104,8 +104,8 @@ def test_two_statements_are_found_once_whoever_tells_them(tmp_path: Path) -> Non
     assert not found, "rounds and steps have numbers of their own"
     signed_numbers.hear([root(seat, 2), root(seat, 3)], 5)
     assert [(to_wire(one.first), to_wire(one.second)) for one in found] == [(root(seat), root(seat, 2))]
-    record = StepRecord(JOB_ID, 5, 0, *([b"a" * 32] * 7))
-    other = StepRecord(JOB_ID, 5, 0, *([b"b" * 32] * 7))
+    record = StepRecord(JOB_ID, 5, 0, bytes(32), 0, False, b"a" * 32)
+    other = StepRecord(JOB_ID, 5, 0, bytes(32), 0, False, b"b" * 32)
     signed_numbers.hear([to_wire(seat.context.sign(one)) for one in (record, other)], 5)
     assert len(found) == 2
 

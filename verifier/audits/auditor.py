@@ -18,7 +18,7 @@ import torch
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.cross_audit import Draw, Outcome
 from sentinel_market.domain.ids import BACKWARD
-from sentinel_market.domain.messages import AuditWork, FrameCommitment, Signed
+from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence.bundle import Bundle
 from sentinel_market.evidence.dispatch import signing_slots
@@ -27,9 +27,9 @@ from sentinel_market.evidence.replay import Known, admissibility
 from sentinel_market.evidence.update import UpdateBundle
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.spill import spilled
-from sentinel_market.wire.tensors import Data, decode, encode
+from sentinel_market.wire.tensors import Data, decode
 from verifier.audits.update_check import AgreedUpdate, judged, served_update
-from verifier.audits.work_proof import proof_of, work_hash
+from verifier.audits.work_proof import proof_of, sign_proof
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
 from verifier.work.recompute import Recomputer
@@ -70,7 +70,7 @@ class Found:
 
 
 class Auditor:
-    """Stateless but for what it counts."""
+    """One a seat. It keeps no state."""
 
     def __init__(
         self,
@@ -89,8 +89,6 @@ class Auditor:
         self._recomputer = recomputer
         self._data_hashes = data_hashes
         self._agreed = agreed
-        self.recomputes = 0
-        """Recomputes of frames: paid by the record, not by this seat's own count."""
 
     async def look(self, draw: Draw) -> Found:
         """The whole audit of a draw, whoever was drawn for it. Never raises for what others did."""
@@ -123,9 +121,8 @@ class Auditor:
             return Found(Outcome.UNCLEAR, f"the weights of step {draw.step} cannot be got: {error}"[:300])
         if draw.step not in self._weights.hashes:
             return _too_late(draw)
-        proof = proof_of(truth, c.account, draw.subject)
-        signed = c.sign(AuditWork(c.job_id, c.account, draw.step, draw.subject, work_hash(proof))).signature
-        query = pb.AuditQuery(step=draw.step, commitment=draw.subject, work=encode(proof), signature=signed)
+        work, signed = sign_proof(c, draw.step, draw.subject, proof_of(truth, c.account, draw.subject))
+        query = pb.AuditQuery(step=draw.step, commitment=draw.subject, work=work, signature=signed)
         bundle = self._returned(bundle, await self._ask(draw, query))
         self._hold(bundle, "")
         claimed = FrameContent(bundle.output, bundle.sketch)
@@ -214,7 +211,6 @@ class Auditor:
 
     async def _recompute(self, bundle: Bundle, *, precise: bool = False) -> FrameContent:
         message = bundle.commitment.message
-        self.recomputes += 1
         # With the weights that are in hand: the store may have dropped them meanwhile.
         found = await self._recomputer.run(
             message.step, bundle.stage, bundle.input, bundle.incoming, bundle.weights, precise

@@ -20,18 +20,16 @@ from sentinel_market.check import audit
 from sentinel_market.check.tolerance import compare_sketch
 from sentinel_market.check.verdict import VerdictKind
 from sentinel_market.domain.cross_audit import LAG, AuditRecord, Draw, Fault, FaultKind, Outcome, Said
-from sentinel_market.domain.messages import AuditWork
 from sentinel_market.errors import Fatal, PeerGone, ProtocolError
 from sentinel_market.evidence.recompute import FrameContent, judge
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import decode
 from verifier.agreement.seat_equivocation import SignedNumbers
 from verifier.audits.audit_material import AuditMaterial, content_of
 from verifier.audits.auditor import AuditOffence, Auditor, Found
 from verifier.audits.findings import MOST_AUDITED, MOST_FAULTS
 from verifier.audits.seat_faults import SeatFaults
 from verifier.audits.update_check import AgreedUpdate
-from verifier.audits.work_proof import WIDTH, proof_of, work_hash
+from verifier.audits.work_proof import proof_of, read_proof
 from verifier.cases.cosigner import Cosigner
 from verifier.cases.seat_reports import SeatReports
 from verifier.context import SeatContext
@@ -68,7 +66,7 @@ class CrossAudits:
         signed_numbers: SignedNumbers,
     ) -> None:
         """``accuse(offence)``: a frame that another driver accepted is wrong. ``told``, ``claimed``,
-        ``recorded(fault, step)``: for those who watch. ``seat_reports`` hears of wrong updates, and of quorums."""
+        ``recorded(fault, step)``: for those who watch. ``seat_reports`` hears of wrong updates."""
         self.context = context
         self._told = told
         self._accuse = accuse
@@ -78,7 +76,7 @@ class CrossAudits:
         self._recomputer = recomputer
         self.material = AuditMaterial(context)
         self.auditor = Auditor(context, peers, weights, recomputer, data_hashes, self._agreed)
-        self.faults = SeatFaults(context, peers, self._verify, claimed, seat_reports.agreed)
+        self.faults = SeatFaults(context, peers, self._verify, claimed)
         self.ledger = AuditRecord(
             context.job_id,
             tuple(seat.account for seat in context.seats),
@@ -89,8 +87,7 @@ class CrossAudits:
             FaultKind.UNSERVED_UPDATE: self._look_again,
             FaultKind.WRONG_UPDATE: self._look_again,
             FaultKind.LAZY_AUDIT: self._was_lazy,
-            FaultKind.RUBBER_STAMP: partial(self._is_proved, cosigner.proves_rubber_stamp),
-            FaultKind.FALSE_ALARM: partial(self._is_proved, cosigner.proves_false_alarm),
+            FaultKind.RUBBER_STAMP: cosigner.is_rubber_stamp,
             FaultKind.EQUIVOCATION: partial(self._is_proved, signed_numbers.proves),
         }
         self._untold: dict[bytes, pb.Audited] = {}
@@ -155,7 +152,7 @@ class CrossAudits:
             whose = "this seat has" if lost == self.context.account else f"seat {lost} has"
             raise Fatal(
                 f"{whose} lost its place in job {self.context.job_id}: {what}. The run stops: nothing is lost, "
-                "finished epochs stay payable, the rest is refunded"
+                "finished steps stay payable, the rest is refunded"
             )
 
     def awaits_case(self) -> bool:
@@ -230,11 +227,7 @@ class CrossAudits:
         return self.material.frame(query)
 
     def _proof(self, auditor: str, query: pb.AuditQuery) -> torch.Tensor:
-        proof = decode(query.work, shape=(WIDTH,))
-        c = self.context
-        work = AuditWork(c.job_id, auditor, query.step, query.commitment, work_hash(proof))
-        c.check_seat(auditor, work, query.signature)
-        return proof
+        return read_proof(self.context, auditor, query.step, query.commitment, query.work, query.signature)
 
     async def _doubt(self, auditor: str, query: pb.AuditQuery, leaf: Leaf) -> None:
         fault = Fault(FaultKind.LAZY_AUDIT, auditor, query.step, query.commitment)

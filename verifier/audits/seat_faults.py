@@ -30,15 +30,12 @@ class SeatFaults:
         peers: PeerClient,
         verify: Callable[[Fault, bytes], Awaitable[bool]],
         told: Callable[[Fault, str], None],
-        agreed: Callable[[Fault], None],
     ) -> None:
-        """``verify(fault, evidence)``: this seat's own look. ``told(fault, claimant)`` hears of each new claim,
-        ``agreed(fault)`` when a quorum with this seat in it has claimed one."""
+        """``verify(fault, evidence)``: this seat's own look. ``told(fault, claimant)`` hears of each new claim."""
         self.context = context
         self._peers = peers
         self._verify = verify
         self._told = told
-        self._agreed = agreed
         self._claims: dict[Fault, dict[str, bytes]] = {}
         self._looking: set[Fault] = set()
         self._tasks = Tasks()
@@ -51,14 +48,8 @@ class SeatFaults:
         signature = c.sign(_message(c, fault)).signature
         self._claims.setdefault(fault, {})[c.account] = signature
         self._told(fault, c.account)
-        self._count(fault)
         claim = pb.FaultClaim(fault=_proto(fault, {c.account: signature}), evidence=evidence)
         self._tasks.start(self._spread(fault, pb.SeatMessage(fault_claim=claim)))
-
-    def _count(self, fault: Fault) -> None:
-        signatures = self._claims[fault]
-        if self.context.account in signatures and len(signatures) >= self.context.quorum:
-            self._agreed(fault)
 
     async def _spread(self, fault: Fault, message: pb.SeatMessage) -> None:
         async def tell(account: str) -> None:
@@ -86,7 +77,6 @@ class SeatFaults:
         if sender not in claims:
             claims[sender] = signature
             self._told(fault, sender)
-            self._count(fault)
         if fault.seat != c.account and c.account not in claims and fault not in self._looking:
             self._looking.add(fault)
             self._tasks.start(self._look(fault, claim.evidence))

@@ -1,7 +1,7 @@
-"""Proof that an auditor recomputed a frame: forms of its own output, shown before it sees what the worker returned.
+"""Proof that a seat recomputed something: 64 random projections of a tensor that it was not shown.
 
-The key names auditor and frame, so no proof serves another seat or another frame; and whoever holds the frame's true
-output knows what the proof must be.
+An auditor projects the frame's output, a co-signer an activation from inside the stage. The projection depends on the
+seat and the subject, so a proof cannot be copied. It is linear, so it can be compared with a tolerance for rounding.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import blake3
 import numpy as np
 import torch
 
+from sentinel_market.domain.messages import AuditWork
 from sentinel_market.evidence.recompute import FrameContent
-from sentinel_market.wire.tensors import tensor_hash
+from sentinel_market.wire.tensors import decode, encode, tensor_hash
+from verifier.context import SeatContext
 
 WIDTH = 64
 
@@ -29,6 +31,13 @@ def proof_of(claim: FrameContent, auditor: str, subject: bytes) -> torch.Tensor:
     return torch.mv(padded.t(), torch.from_numpy(bits.astype(np.float32) * 2 - 1))
 
 
-def work_hash(proof: torch.Tensor) -> bytes:
-    """What the auditor signs of it."""
-    return tensor_hash(proof)
+def sign_proof(c: SeatContext, step: int, subject: bytes, proof: torch.Tensor) -> tuple[bytes, bytes]:
+    """This seat's proof, encoded, and its signature."""
+    return encode(proof), c.sign(AuditWork(c.job_id, c.account, step, subject, tensor_hash(proof))).signature
+
+
+def read_proof(c: SeatContext, seat: str, step: int, subject: bytes, work: bytes, signature: bytes) -> torch.Tensor:
+    """The reverse, for the proof of the account ``seat``. ProtocolError unless that seat signed it."""
+    proof = decode(work, shape=(WIDTH,))
+    c.check_seat(seat, AuditWork(c.job_id, seat, step, subject, tensor_hash(proof)), signature)
+    return proof

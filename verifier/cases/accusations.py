@@ -16,13 +16,11 @@ from sentinel_market.wire import relay_pb2 as pb
 from verifier.agreement.step_state import StepState
 from verifier.cases.accuser import Accuser, AnyOffence
 from verifier.cases.case_progress import RETRY_SECONDS, tell_verdict
-from verifier.cases.cosigner import CLEARLY
-from verifier.cases.prosecution import Prosecution
+from verifier.cases.cosigner import BAD_COMPUTE
+from verifier.cases.prosecution import NoQuorum, Prosecution, accused_worker
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
-from verifier.pay.payroll import Payroll
 from verifier.tasks import Tasks
-from verifier.work.answers import Offence
 from verifier.work.stage_gradient import GradientOffence
 
 log = logging.getLogger("verifier")
@@ -36,7 +34,6 @@ class Accusations:
         context: SeatContext,
         peers: PeerClient,
         accuser: Accuser,
-        payroll: Payroll,
         events: Events,
         expel: Callable[[pb.Quarantine], None],
         series_of: Callable[[int], list[dict[str, object]]],
@@ -46,13 +43,10 @@ class Accusations:
         self.context = context
         self._peers = peers
         self._accuser = accuser
-        self._payroll = payroll
         self._events = events
         self._expel = expel
         self._series_of = series_of
         self._prosecution = prosecution
-        self.escalates = False
-        """Whether this seat takes to the arbitrators what it is sure of and the others do not sign."""
         self.acquitted: set[bytes] = set()
         """Commitments about which the court overturned a verdict: no old certificate binds anybody again."""
         self.quarantined: dict[tuple[int, int], pb.Quarantine] = {}
@@ -67,6 +61,10 @@ class Accusations:
     def begin(self, state: StepState) -> None:
         """The step that quarantines are reached in from now on; those that came too late for the last one first."""
         self._state = state
+        # A seat can send a certificate ahead, for a later step. It must not bar whoever holds the slot by then.
+        for key in state.quarantines.keys() & self._recorded.keys():
+            del state.quarantines[key]
+        state.barred = {slot for slot, nonce in state.quarantines if self.context.is_present(slot, nonce)}
         for key, quarantine in self.quarantined.items():
             if key not in self._recorded:
                 self._enter(state, quarantine)
@@ -109,11 +107,7 @@ class Accusations:
         if key in self.distrusted or key in self.quarantined:
             return
         self.distrusted[key] = offence.signed.digest
-        self.hold(self._accuse(offence))
-
-    def hold(self, accusation: Coroutine[Any, Any, None]) -> None:
-        """Open until it ends: this driver is not done before. A canary, too, or it would be known by that."""
-        self.open.start(accusation)
+        self.open.start(self._accuse(offence))
 
     def on_ban(self, slot: int, reason: str) -> None:
         """Statistics alone condemn a worker (policy ``screen``). Nothing that a court could repeat stands
@@ -137,10 +131,11 @@ class Accusations:
             log.warning("the accusation of slot %d failed: %s", message.slot, error)
             return
         if quarantine is None:
-            # It binds this driver only, and the claim is on record.
-            if self.escalates and isinstance(offence, Offence) and _is_sure(offence):
-                self.pursue(self._escalate(offence))
+            # It binds this driver only, until the arbitrators decide.
             me, about = self.context.account, (message.slot, message.nonce)
+            if about not in self.quarantined:
+                accused = (self.context.job_id, *about, BAD_COMPUTE, offence.signed.digest)
+                self.pursue(self._prosecution.complain(accused))
             tell_verdict(self._events, "false alarm", *about, message.step, accuser=me)
             return
         quarantine.step = self._state.step
@@ -208,16 +203,8 @@ class Accusations:
         """Something with the court, which has to end before the job does."""
         self._cases.start(case)
 
-    async def _escalate(self, offence: Offence) -> None:
-        try:
-            await self._prosecution.escalate(offence.signed.message, offence.signed.digest)
-        except SentinelError as error:
-            log.error("slot %d is not taken to the arbitrators: %s", offence.signed.message.slot, error)
-
     async def _prosecute(self, quarantine: pb.Quarantine, account: str) -> None:
         async def told(event: str, transaction: str) -> None:
-            self._payroll.reports += event == "reported"
-            self._payroll.executions += event == "executed"
             more = {"account": account, "at_step": self._state.step, "transaction": transaction, "at": time.time()}
             if event == "executed":
                 more |= {"reason": punishment(await self._prosecution.slashed(quarantine)), "numbers": transaction}
@@ -228,6 +215,8 @@ class Accusations:
             case = await until_async(partial(self._prosecution.prosecute, quarantine, told), RETRY_SECONDS)
         except SentinelError as error:
             log.error("the case against slot %d failed: %s", quarantine.slot, error)
+            if isinstance(error, NoQuorum):
+                await self._prosecution.complain(accused_worker(self.context.job_id, quarantine))
             return
         log.info("the case against slot %d ended: %s", quarantine.slot, case.outcome)
         if case.outcome == "overturned":
@@ -241,7 +230,6 @@ class Accusations:
         self._recorded.pop(key, None)
         if self.distrusted.get(key) == quarantine.commitment_hash:
             del self.distrusted[key]
-        self._payroll.acquit(*key)
 
     async def cases_ended(self) -> None:
         """Wait for the end of every case."""
@@ -250,8 +238,3 @@ class Accusations:
     def cancel(self) -> None:
         self.open.cancel()
         self._cases.cancel()
-
-
-def _is_sure(offence: Offence) -> bool:
-    """Far beyond the tolerance: rounding on no other machine can clear it."""
-    return offence.comparison.error_e6 >= CLEARLY * offence.comparison.limit_e6

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from sentinel_market.domain.messages import ViolationReport
 from sentinel_market.domain.violations import ViolationKind
@@ -15,6 +16,7 @@ from verifier.context import SeatContext
 
 log = logging.getLogger("verifier")
 
+_T = TypeVar("_T")
 MOST_SECONDS = 24 * 3600
 """Chain seconds after its deadline in which a case must end."""
 POLL_SECONDS = 0.5
@@ -35,27 +37,16 @@ def tell_verdict(events: Events, kind: str, slot: int, nonce: int, step: int, **
     events.verdict({"kind": kind, "slot": slot, "nonce": nonce, "step": step, **more})
 
 
-async def nothing_to_serve() -> bool:
-    """Of a report that holds its evidence."""
-    return True
-
-
-async def report_alone(
-    c: SeatContext,
-    court: Court,
-    accused: Accused,
-    evidence_hash: bytes,
-    send: Callable[[SignedReport], str],
-    told: Told,
-    serve: Serve = nothing_to_serve,
+async def report_equivocation(
+    c: SeatContext, court: Court, accused: Accused, send: Callable[[SignedReport], str], told: Told
 ) -> CaseInfo:
-    """Report what this seat has found out by itself, and see the case through, again while the chain is away. Rejected
-    where no report was taken, of this seat or another."""
+    """Report two contradicting signatures, which needs no quorum, and follow the case to its end. Tries again while the
+    chain is away. Rejected where the court took no report, of this seat or another."""
+    case_id, evidence_hash = court.case_id(*accused), accused[4]
 
     async def bring() -> CaseInfo:
-        case_id = await asyncio.to_thread(court.case_id, *accused)
         deadline = await asyncio.to_thread(court.now) + REPORT_SECONDS
-        report = ViolationReport(case_id, c.account, accused[3], accused[4], evidence_hash, deadline)
+        report = ViolationReport(case_id, c.account, 0, evidence_hash, deadline)
         signature = c.sign(report).signature
         own = SignedReport(seat=c.me, evidence_hash=evidence_hash, deadline=deadline, signature=signature)
         try:
@@ -63,15 +54,15 @@ async def report_alone(
         except Rejected as error:
             if (await asyncio.to_thread(court.case, case_id)).state == "none":
                 raise
-            # Others were enough, or this report is in already: the case goes on as it is.
+            # Another seat was faster, or this report is in already: the case goes on as it is.
             log.info("the report in case %s: %s", case_id.hex()[:12], error)
-        return await see_through(court, case_id, c.me, told, serve)
+        return await see_through(court, case_id, c.me, told)
 
     return await until_async(bring, RETRY_SECONDS)
 
 
 async def see_through(
-    court: Court, case_id: bytes, seat: int, told: Told, serve: Serve, patience: float = 0.0
+    court: Court, case_id: bytes, seat: int, told: Told, serve: Serve | None = None, patience: float = 0.0
 ) -> CaseInfo:
     """Wait the windows out, execute, settle the bond of this seat. ``serve`` is called once arbitrators are asked.
     ``patience``: chain seconds in which others may execute first. Raises Fatal when the case does not end."""
@@ -80,9 +71,9 @@ async def see_through(
     async def look() -> CaseInfo | None:
         nonlocal state, due, served
         case = await asyncio.to_thread(court.case, case_id)
-        if case.state in {"executed", "expired"}:
+        if case.state == "executed":
             return case
-        if case.state == "arbitrating" and not served:
+        if case.state == "arbitrating" and serve is not None and not served:
             served = await serve()
         now = await asyncio.to_thread(court.now)
         if case.state != state:
@@ -103,13 +94,14 @@ async def see_through(
 
     case = await until_async(look, POLL_SECONDS)
     try:
-        await told("bond settled", await taken(court.settle_bond, case_id, seat))
+        if seat in case.voted:
+            await told("bond settled", await taken(court.settle_bond, case_id, seat))
     except Rejected as error:
         log.info("bond of seat %d: %s", seat, error)
     return case
 
 
-async def taken(call: Callable[..., str], *args: object) -> str:
+async def taken(call: Callable[..., _T], *args: object) -> _T:
     """Make a call, and again for as long as the contract says that it will take it later."""
     pause = POLL_SECONDS
     while True:

@@ -1,21 +1,19 @@
-"""Answering accusations: judge by an own recompute, commit, reveal, and sign only what was judged to convict."""
+"""Answers an accusation: recompute the bundle, and co-sign with a proof of that recompute if it convicts."""
 
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
+import torch
 from google.protobuf.message import DecodeError
 
-from sentinel_market.check.tolerance import Comparison
+from sentinel_market.check.tolerance import Comparison, compare_sketch
 from sentinel_market.check.verdict import VerdictKind
-from sentinel_market.domain.cross_audit import FaultKind
+from sentinel_market.domain.cross_audit import Fault, FaultKind
 from sentinel_market.domain.messages import ViolationReport
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import ProtocolError, SentinelError
@@ -30,262 +28,175 @@ from sentinel_market.evidence import (
     signing_slots,
     unpack,
 )
+from sentinel_market.evidence.exchange import require_complete
+from sentinel_market.evidence.recompute import FrameContent
 from sentinel_market.heap import trimmed
-from sentinel_market.ports import Court
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.cases.sealed_judgement import SALT_BYTES, check_committed, open_seal, seal
+from verifier.audits.work_proof import proof_of, read_proof, sign_proof
+from verifier.cases.prosecution import Conviction, Prosecution, accused_worker
 from verifier.context import SeatContext
 from verifier.work.cpu_meter import CpuMeter
 from verifier.work.weights import WeightsStore
 
 BAD_COMPUTE = ViolationKind.BAD_COMPUTE
 MAX_BUNDLE_BYTES = 1 << 30
-REMEMBERED = 64
-"""Judgements kept for each accuser: it asks for the rest within the step."""
+REMEMBERED = 256
+"""Bundles for which this seat knows what the proof of each seat must be."""
 CLEARLY = 10
-"""A frame is clearly right at a tenth of the tolerance (honest ones lie twenty times below that): then rounding on no
-other machine can have convicted it, and whoever says so did not look."""
+"""A frame is clearly right below a tenth of the tolerance, and clearly wrong above ten times the tolerance. Rounding on
+another machine cannot change such a verdict."""
 
-Proof = TypeVar("Proof", pb.RubberStamp, pb.FalseAlarm)
 OnFault = Callable[[FaultKind, str, int, bytes, bytes], None]
 """(kind, accused seat's account, step, evidence hash, evidence); called in the event loop."""
+Keep = Callable[[str, int], int]
+"""(account, step) -> base units that it had earned before that step. Raises ProtocolError."""
 
 
-def is_clear(comparisons: Iterable[Comparison]) -> bool:
-    """Whether everything that was compared is right beyond dispute."""
-    found = list(comparisons)
-    return bool(found) and all(one.error_e6 * CLEARLY <= one.limit_e6 for one in found)
-
-
-@dataclass
-class Judged:
-    """What this seat thinks of one accusation, and how far its accuser has come. ``accuse`` without the bundle.
-    ``cleared``: the own recompute says that the accused was right, clearly."""
-
-    accuse: pb.Accuse
-    agrees: bool
-    reason: str
-    cleared: bool
-    salt: bytes
-    committed: pb.Committed
-    revealed: bool = False
-    asked: bool = False
-    canary: bool = False
+def is_clearly_wrong(comparisons: Iterable[Comparison]) -> bool:
+    """Whether anything that was compared is far beyond its limit."""
+    return any(one.error_e6 >= CLEARLY * one.limit_e6 for one in comparisons)
 
 
 class Cosigner:
-    """One a seat. Only an accuser that asked can go on with its question."""
+    """One a seat. It judges the seat's own accusations, too."""
 
     def __init__(
         self,
         context: SeatContext,
         weights: WeightsStore,
-        court: Court,
+        prosecution: Prosecution,
         meter: CpuMeter,
-        evidence_dir: Path,
         data_hashes: Callable[[int, int], frozenset[bytes]],
+        keep: Keep,
         on_fault: OnFault,
     ) -> None:
         """``data_hashes(step, microbatch)``: hashes of the tokens and targets that the job's data gives."""
         self.context = context
         self._weights = weights
-        self._court = court
+        self._prosecution = prosecution
         self._meter = meter
-        self._dir = evidence_dir
         self._data_hashes = data_hashes
+        self._keep = keep
         self._on_fault = on_fault
-        self._judged: dict[str, OrderedDict[bytes, Judged]] = {}
-        self.recomputes = 0
+        self._proofs: OrderedDict[bytes, dict[str, list[torch.Tensor]]] = OrderedDict()
+        """Evidence hash -> account -> its proof, from this seat's recomputes in fp32 and in fp64."""
 
-    # ---- answering
+    # ---- co-signing
 
-    async def judge(self, accuser: str, accuse: pb.Accuse) -> pb.Committed:
-        """Recompute the bundle and commit to the result. The same question again gets the same answer, and costs
-        nothing; with other words around the same evidence it is ProtocolError("accuse")."""
-        evidence = accuse.evidence_hash
-        if len(evidence) != 32:
-            raise ProtocolError("accuse", f"an evidence hash of {len(evidence)} bytes")
-        # Not a copy with the field cleared: that would keep the bundle's memory for as long as it is remembered.
-        bare = pb.Accuse(**{field.name: value for field, value in accuse.ListFields() if field.name != "bundle"})
-        known = self._of_accuser(accuser).get(evidence)
-        if known is None:
-            agrees, reason, cleared = await self._judgement(accuse)
-            salt = secrets.token_bytes(SALT_BYTES)
-            judged = Judged(bare, agrees, reason, cleared, salt, seal(self.context, evidence, agrees, salt))
-            mine = self._of_accuser(accuser)
-            known = mine.setdefault(evidence, judged)
-            if len(mine) > REMEMBERED:
-                mine.popitem(last=False)
-        if known.accuse != bare:
-            raise ProtocolError("accuse", "this evidence came before, in another accusation")
-        return known.committed
-
-    def reveal(self, accuser: str, query: pb.RevealQuery) -> pb.Reveal:
-        """What was committed to."""
-        judged = self._of(accuser, query.evidence_hash)
-        judged.revealed = True
-        return pb.Reveal(agrees=judged.agrees, reason=judged.reason, salt=judged.salt)
-
-    async def sign(self, accuser: str, query: pb.ReportQuery) -> pb.ReportSignature:
-        """Sign the report if the judgement was that it convicts, and the accuser signed its own. An accusation that was
-        cleared and is meant in earnest is a fault of its accuser. ProtocolError before the reveal, and for canaries."""
-        c, judged = self.context, self._of(accuser, query.evidence_hash)
-        case_id = await asyncio.to_thread(self._case_id, judged.accuse)
-        if not judged.revealed or judged.canary:
-            why = "was a canary" if judged.canary else "is not revealed yet"
-            raise ProtocolError("judgement", f"no signature: this accusation {why}")
-        c.check_seat(accuser, report_of(judged.accuse, case_id, accuser), query.signature)
-        first, judged.asked = not judged.asked, True
-        if judged.agrees:
-            signature = c.sign(report_of(judged.accuse, case_id, c.account)).signature
-            return pb.ReportSignature(agrees=True, signature=signature)
-        if judged.cleared and first:
-            evidence = pb.FalseAlarm(accuse=judged.accuse, signature=query.signature).SerializeToString()
-            self._on_fault(FaultKind.FALSE_ALARM, accuser, judged.accuse.step, query.evidence_hash, evidence)
-        return pb.ReportSignature(agrees=False, reason=judged.reason)
-
-    def canary(self, accuser: str, reveal: pb.CanaryReveal) -> None:
-        """Nothing follows from it. ProtocolError where the accuser asked for a signature already: it was in earnest."""
-        judged = self._of(accuser, reveal.evidence_hash)
-        if judged.asked:
-            raise ProtocolError("judgement", "an accusation in earnest is no canary")
-        judged.canary = True
-
-    def step_of(self, evidence_hash: bytes) -> int | None:
-        """The step of an offence that this seat judged to convict."""
-        found = (known[evidence_hash] for known in self._judged.values() if evidence_hash in known)
-        return next((one.accuse.step for one in found if one.agrees), None)
-
-    def _of(self, accuser: str, evidence_hash: bytes) -> Judged:
-        judged = self._of_accuser(accuser).get(evidence_hash)
-        if judged is None:
-            raise ProtocolError("judgement", f"no accusation by {accuser} with evidence {evidence_hash.hex()[:16]}")
-        return judged
-
-    def _of_accuser(self, accuser: str) -> OrderedDict[bytes, Judged]:
-        return self._judged.setdefault(accuser, OrderedDict())
-
-    def _case_id(self, accuse: pb.Accuse) -> bytes:
-        return self._court.case_id(self.context.job_id, accuse.slot, accuse.nonce, BAD_COMPUTE, accuse.commitment_hash)
-
-    # ---- judging
-
-    async def _judgement(self, accuse: pb.Accuse) -> tuple[bool, str, bool]:
-        """Whether the own recompute convicts, why not, and whether it clears the accused beyond dispute."""
-        c = self.context
-        held = c.holder(accuse.slot, accuse.nonce)
+    def report_of(self, accuse: pb.Accuse, verifier: str) -> ViolationReport:
+        """The vote of the account ``verifier``, with ``keep`` as this seat computes it. Raises ProtocolError."""
+        held = self.context.holder(accuse.slot, accuse.nonce)
         if held is None:
-            return False, f"slot {accuse.slot} nonce {accuse.nonce} is not in this job", False
-        hashes = self._weights.hashes.get(accuse.step)
+            raise ProtocolError("accuse", f"slot {accuse.slot} nonce {accuse.nonce} is not in this job")
+        case_id = self._prosecution.court.case_id(*accused_worker(self.context.job_id, accuse))
+        keep = self._keep(held.account, accuse.step)
+        return ViolationReport(case_id, verifier, keep, accuse.evidence_hash, accuse.deadline)
+
+    async def cosign(self, accuser: str, accuse: pb.Accuse) -> pb.Cosignature:
+        """This seat's vote and proof. ProtocolError with the reason unless its own recompute convicts."""
+        c, evidence = self.context, accuse.evidence_hash
+        report = self.report_of(accuse, c.account)
+        proof, sure = await self._judge(accuser, accuse)
+        if accuser != c.account:
+            await asyncio.to_thread(self._store, accuse)
+        self._prosecution.convict(Conviction(accused_worker(c.job_id, accuse), report.keep, evidence, sure))
+        work, work_signature = sign_proof(c, accuse.step, evidence, proof)
+        return pb.Cosignature(signature=c.sign(report).signature, work=work, work_signature=work_signature)
+
+    async def _judge(self, accuser: str, accuse: pb.Accuse) -> tuple[torch.Tensor, bool]:
+        """This seat's proof, and whether the accused is clearly wrong. ProtocolError unless the recompute convicts."""
+        c, evidence, hashes = self.context, accuse.evidence_hash, self._weights.hashes.get(accuse.step)
         if hashes is None:
-            return False, f"step {accuse.step} is not open here", False
-        return await asyncio.to_thread(self._examine, accuse, held.hot_key, hashes[c.stage_of(accuse.slot)])
-
-    def _examine(self, accuse: pb.Accuse, signer: str, weights_hash: bytes) -> tuple[bool, str, bool]:
-        def check(bundle: AnyBundle) -> None:
-            problem = self._mismatch(accuse, bundle, signer, weights_hash)
-            if problem:
-                raise ProtocolError("evidence", problem)
-
+            raise ProtocolError("accuse", f"step {accuse.step} is not open here")
         try:
-            bundle, replayed = self._replayed(accuse.bundle, check)
+            found = await asyncio.to_thread(self._replay, accuse, hashes[c.stage_of(accuse.slot)])
         except (SentinelError, ValueError, OSError) as error:
-            return False, str(error)[:300], False
-        self.recomputes += len(bundle.microbatches) if replayed.admissible else 0
-        if replayed.bundle_digest != accuse.evidence_hash:
-            return False, "the evidence hash is not that of the bundle", False
-        if replayed.verdict.kind is not VerdictKind.VIOLATION:
-            return False, replayed.verdict.reason[:300], _clears(replayed)
-        self._keep(accuse)
-        return True, "", False
+            raise ProtocolError("evidence", str(error)[:300]) from error
+        clear = all(one.error_e6 * CLEARLY <= one.limit_e6 for one in found.comparisons)
+        if found.verdict.kind is VerdictKind.ACCEPT and clear:
+            self._on_fault(FaultKind.FALSE_ALARM, accuser, accuse.step, evidence, b"")
+        if found.verdict.kind is not VerdictKind.VIOLATION:
+            raise ProtocolError("accuse", found.verdict.reason[:300])
+        inner = [FrameContent(one, None) for one in found.inner]
+        proofs = {seat: [proof_of(one, seat, evidence).nan_to_num() for one in inner] for seat in c.hot_keys}
+        self._proofs[evidence] = proofs
+        if len(self._proofs) > REMEMBERED:
+            self._proofs.popitem(last=False)
+        return proofs[c.account][-1], is_clearly_wrong(found.comparisons)
 
-    def _mismatch(self, accuse: pb.Accuse, bundle: AnyBundle, signer: str, weights_hash: bytes) -> str:
-        """What the accusation says otherwise than its bundle, or the bundle otherwise than the job."""
-        message = bundle.commitment.message
-        if bundle.commitment.digest != accuse.commitment_hash:
-            return "the bundle holds another commitment"
-        if (message.slot, message.nonce, message.step) != (accuse.slot, accuse.nonce, accuse.step):
-            return "the bundle is about another slot or step"
-        if message.weights_hash != weights_hash:
-            return "the bundle's weights are not those of the final record"
-        if bundle.commitment.signer != signer:
-            return f"the bundle names {bundle.commitment.signer} as signer, the slot is {signer}"
-        return ""
-
-    def _replayed(self, packed: bytes, check: Callable[[AnyBundle], None]) -> tuple[AnyBundle, ReplayResult]:
-        """A stranger's bundle, recomputed here (blocking). SentinelError, ValueError, OSError: it is none, or
-        ``check(bundle)``, which comes before the recompute, raised it."""
+    def _replay(self, accuse: pb.Accuse, weights_hash: bytes) -> ReplayResult:
+        """Recompute the bundle (blocking). SentinelError, ValueError, OSError: it is no bundle of this accusation."""
         c = self.context
-        with self._meter.section("recompute"), trimmed(len(packed)), TemporaryDirectory() as name:
+        with self._meter.section("recompute"), trimmed(len(accuse.bundle)), TemporaryDirectory() as name:
             directory = Path(name) / "bundle"
-            unpack(packed, directory, max_bytes=MAX_BUNDLE_BYTES)
+            unpack(accuse.bundle, directory, max_bytes=MAX_BUNDLE_BYTES)
+            if bundle_digest(directory) != accuse.evidence_hash:
+                raise ProtocolError("evidence", "the evidence hash is not that of the bundle")
             bundle = read_any(directory)
-            if bundle.tolerance != c.tolerance or bundle.model != c.config:
-                raise ProtocolError("evidence", "the bundle states another model or tolerance than the job")
-            check(bundle)
+            require_complete(directory)
+            if problem := self._mismatch(accuse, bundle, weights_hash):
+                raise ProtocolError("evidence", problem)
+            # All that an arbitrator checks: a vote for a bundle that is not admissible there loses its bond.
             known = Known(
                 domain=c.domain,
                 signers={slot: c.hot_key_of(slot, nonce) for slot, nonce in signing_slots(bundle)},
                 layout=(c.num_stages, c.num_replicas),
                 tolerance=c.tolerance,
-                data_hashes=self._rows_of(bundle.commitment.message.step, bundle.microbatches),
+                policy=c.policy,
+                data_hashes=self._rows_of(accuse.step, bundle.microbatches),
             )
-            return bundle, replay_any(bundle, bundle_digest(directory), known)
+            return replay_any(bundle, accuse.evidence_hash, known)
+
+    def _mismatch(self, accuse: pb.Accuse, bundle: AnyBundle, weights_hash: bytes) -> str:
+        """Where the bundle differs from the accusation or from the job; "" if nowhere."""
+        c, m = self.context, bundle.commitment.message
+        if bundle.model != c.config:
+            return "the bundle states another model than the job"
+        if bundle.commitment.digest != accuse.commitment_hash:
+            return "the bundle holds another commitment"
+        if (m.job_id, m.slot, m.nonce, m.step) != (c.job_id, accuse.slot, accuse.nonce, accuse.step):
+            return "the bundle is about another job, slot or step"
+        if m.weights_hash != weights_hash:
+            return "the bundle's weights are not those of the final record"
+        if bundle.commitment.signer != (signer := c.hot_key_of(m.slot, m.nonce)):
+            return f"the bundle names {bundle.commitment.signer} as signer, the slot is {signer}"
+        return ""
 
     def _rows_of(self, step: int, microbatches: tuple[int, ...]) -> frozenset[bytes]:
-        known = set(range(self.context.spec.training.microbatches))
-        if not known.issuperset(microbatches):
-            raise ProtocolError("evidence", f"microbatches {sorted(set(microbatches) - known)[:8]} are not in this job")
+        training = self.context.spec.training
+        strange = [one for one in microbatches if one >= training.microbatches]
+        if strange or step >= training.steps:
+            raise ProtocolError("evidence", f"step {step}, microbatches {strange[:8]} are not in this job")
         return frozenset().union(*(self._data_hashes(step, microbatch) for microbatch in set(microbatches)))
 
-    def _keep(self, accuse: pb.Accuse) -> None:
-        """A co-signer keeps the bundle until the case is final."""
-        name = f"cosigned-step{accuse.step}-slot{accuse.slot}-{accuse.commitment_hash.hex()[:12]}"
-        unpack(accuse.bundle, self._dir / name, max_bytes=MAX_BUNDLE_BYTES)
-        share_weights(self._dir / name, self._dir / "weights")
+    def _store(self, accuse: pb.Accuse) -> None:
+        """A co-signer keeps the bundle, to serve it."""
+        folder = self._prosecution.evidence_dir
+        directory = folder / f"cosigned-step{accuse.step}-slot{accuse.slot}-{accuse.evidence_hash.hex()[:32]}"
+        unpack(accuse.bundle, directory, max_bytes=MAX_BUNDLE_BYTES)
+        share_weights(directory, folder / "weights")
 
-    # ---- what others prove with
+    # ---- the co-signatures of others
 
-    def proves_rubber_stamp(self, evidence: bytes, accused: str) -> tuple[int, bytes]:
-        """ProtocolError unless seat ``accused`` signed that a bundle convicts whose frame is clearly right. Recomputes
-        (blocking); needs no record of the step, since no weights but the bundle's can make an honest seat say so.
-        Returns the frame's step and the evidence hash: what the fault is about."""
-        stamp = _parsed(pb.RubberStamp, evidence)
+    def check(self, account: str, accuse: pb.Accuse, given: pb.Cosignature) -> None:
+        """ProtocolError unless the seat signed its vote and a proof. A wrong proof is a fault of that seat. Its vote
+        counts all the same, so that no conviction depends on this comparison."""
+        self.context.check_seat(account, self.report_of(accuse, account), given.signature)
+        if self._is_wrong(account, accuse.step, accuse.evidence_hash, given):
+            shown = pb.Cosignature(work=given.work, work_signature=given.work_signature).SerializeToString()
+            self._on_fault(FaultKind.RUBBER_STAMP, account, accuse.step, accuse.evidence_hash, shown)
+
+    async def is_rubber_stamp(self, fault: Fault, evidence: bytes) -> bool:
+        """Whether ``evidence`` is a proof that the seat signed, and that this seat's own recompute refutes."""
         try:
-            bundle, replayed = self._replayed(stamp.bundle, lambda _: None)
-        except (ValueError, OSError) as error:
-            raise ProtocolError("fault", f"no bundle: {error}"[:300]) from error
-        hashed = replayed.bundle_digest
-        check_committed(self.context, accused, hashed, stamp.committed)
-        open_seal(self.context, accused, hashed, stamp.committed, pb.Reveal(agrees=True, salt=stamp.salt))
-        if not _clears(replayed):
-            reason = f"{replayed.verdict.kind.value}: {replayed.verdict.reason}"
-            raise ProtocolError("fault", f"the frame is not clearly right: {reason}"[:300])
-        return bundle.commitment.message.step, hashed
+            return self._is_wrong(fault.seat, fault.step, fault.subject, pb.Cosignature.FromString(evidence))
+        except (DecodeError, ProtocolError):
+            return False
 
-    def proves_false_alarm(self, evidence: bytes, accused: str) -> tuple[int, bytes]:
-        """ProtocolError unless seat ``accused`` signed an accusation that this seat judged, too, and cleared. Returns
-        its step and evidence hash."""
-        alarm = _parsed(pb.FalseAlarm, evidence)
-        judged = self._of(accused, alarm.accuse.evidence_hash)
-        if judged.accuse != alarm.accuse or not judged.cleared:
-            raise ProtocolError("fault", "this seat did not clear what was accused there")
-        report = report_of(alarm.accuse, self._case_id(alarm.accuse), accused)
-        self.context.check_seat(accused, report, alarm.signature)
-        return alarm.accuse.step, alarm.accuse.evidence_hash
-
-
-def _clears(replayed: ReplayResult) -> bool:
-    return replayed.admissible and replayed.verdict.kind is VerdictKind.ACCEPT and is_clear(replayed.comparisons)
-
-
-def report_of(case: pb.Accuse | pb.Quarantine, case_id: bytes, verifier: str) -> ViolationReport:
-    """The report on an accusation that ``verifier`` signs."""
-    return ViolationReport(case_id, verifier, BAD_COMPUTE, case.commitment_hash, case.evidence_hash, case.deadline)
-
-
-def _parsed(kind: type[Proof], data: bytes) -> Proof:
-    try:
-        return kind.FromString(data)
-    except DecodeError as error:
-        raise ProtocolError("fault", f"the evidence is no {kind.__name__}") from error
+    def _is_wrong(self, account: str, step: int, evidence_hash: bytes, given: pb.Cosignature) -> bool:
+        """Whether rounding cannot explain a proof. As for a worker's frame, the recompute in fp64 decides."""
+        proof = read_proof(self.context, account, step, evidence_hash, given.work, given.work_signature)
+        if evidence_hash not in self._proofs:
+            return False
+        rounded, exact = self._proofs[evidence_hash][account]
+        return is_clearly_wrong([compare_sketch(proof, exact, self.context.tolerance, rounded)])

@@ -1,129 +1,194 @@
-"""What becomes of a conviction after the quorum: each seat can bring it to court, serve its evidence, and end it."""
+"""Brings an offence to court: as a report with the votes of a quorum, or else as this seat's own complaint."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from sentinel_market.chain.duties import attempt
-from sentinel_market.domain.messages import FrameCommitment, StageGradient
-from sentinel_market.errors import Fatal, Rejected, SentinelError
-from sentinel_market.evidence import bundle_digest, find_bundle, publish
-from sentinel_market.ports import BlobStore, CaseInfo, Court, SignedReport
+from sentinel_market.domain.messages import ViolationReport
+from sentinel_market.domain.violations import ViolationKind, accused_name
+from sentinel_market.errors import Fatal, PeerGone, ProtocolError, Rejected, SentinelError
+from sentinel_market.evidence import find_bundle, publish
+from sentinel_market.ports import BlobStore, CaseInfo, Court, SeatInfo, SignedReport
 from sentinel_market.waiting import until_async
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.cases.case_progress import POLL_SECONDS, Told, report_alone, see_through, taken
-from verifier.cases.cosigner import BAD_COMPUTE
+from verifier.cases.case_progress import POLL_SECONDS, REPORT_SECONDS, Accused, Told, see_through, taken
 from verifier.context import SeatContext
+from verifier.links.peer_client import PeerClient
+from verifier.tasks import Tasks
 
 log = logging.getLogger("verifier")
 
-Work = FrameCommitment | StageGradient
 TURN_SECONDS = 60.0
 """How long a seat waits for the one before it to do what is due."""
+QUORUM_SECONDS = 60.0
+"""How long a seat asks for votes. The time of an audit is added."""
 
 
-def bundle_name(message: Work, commitment_hash: bytes) -> str:
-    """The folder of an own accusation."""
-    return f"step{message.step}-slot{message.slot}-{commitment_hash.hex()[:12]}"
+class NoQuorum(Fatal):
+    """Too few seats gave a vote that the court counts."""
+
+
+@dataclass(frozen=True)
+class Conviction:
+    """An offence that this seat recomputed. ``keep``: base units that the accused had earned before it. ``sure``: the
+    error is so large that no arbitrator's rounding can clear it."""
+
+    accused: Accused
+    keep: int
+    evidence_hash: bytes
+    sure: bool
+
+
+def accused_worker(job_id: int, case: pb.Accuse | pb.Quarantine) -> Accused:
+    """What the court's case about an accusation or a certificate is about."""
+    return job_id, case.slot, case.nonce, ViolationKind.BAD_COMPUTE, case.commitment_hash
 
 
 class Prosecution:
     """One a seat."""
 
-    def __init__(self, context: SeatContext, court: Court, evidence_dir: Path, blobs: BlobStore) -> None:
-        self._context, self._court, self._dir, self._blobs = context, court, evidence_dir, blobs
+    def __init__(
+        self, context: SeatContext, peers: PeerClient, court: Court, evidence_dir: Path, blobs: BlobStore
+    ) -> None:
+        self._context, self._peers, self.court, self._blobs = context, peers, court, blobs
+        self.evidence_dir = evidence_dir
+        self._convictions: dict[bytes, Conviction] = {}
+        self._uploads = Tasks()
 
-    async def serve(self, evidence_hash: bytes) -> bool:
-        """Put this seat's copy of a bundle where accused and arbitrators look for it. False where that was not
-        possible: who owes evidence has to try again."""
+    # ---- this seat's votes and evidence
+
+    def convict(self, conviction: Conviction) -> None:
+        """From now on this seat votes for the case. It serves the evidence at once: whoever holds a vote can file it
+        later, and a voter whose evidence is missing loses its bond."""
+        self._convictions[self.court.case_id(*conviction.accused)] = conviction
+        self._uploads.start(self.serve(conviction.evidence_hash))
+
+    async def vote(self, case_id: bytes) -> pb.Vote:
+        """This seat's vote, with a new deadline. ProtocolError unless its own recompute convicted."""
+        c, own = self._context, self._convictions.get(case_id)
+        if own is None:
+            raise ProtocolError("vote", f"this seat has not recomputed case {case_id.hex()[:12]}")
+        deadline = await asyncio.to_thread(self.court.now) + REPORT_SECONDS
+        signed = c.sign(ViolationReport(case_id, c.account, own.keep, own.evidence_hash, deadline))
+        return pb.Vote(evidence_hash=own.evidence_hash, deadline=deadline, signature=signed.signature)
+
+    async def serve(self, *evidence_hashes: bytes) -> bool:
+        """Put this seat's copies of bundles where the accused and the arbitrators look for them. False: try again."""
         try:
-            await asyncio.to_thread(self._publish, evidence_hash)
+            for evidence_hash in set(evidence_hashes):
+                await asyncio.to_thread(self._publish, evidence_hash)
         except (SentinelError, OSError) as error:
             log.error("the evidence %s is not served: %s", evidence_hash.hex(), error)
             return False
         return True
 
     def _publish(self, evidence_hash: bytes) -> None:
-        directory = find_bundle(self._dir, evidence_hash)
+        directory = find_bundle(self.evidence_dir, evidence_hash)
         if directory is not None:
-            publish(directory, self._dir / "weights", self._blobs)
+            publish(directory, self.evidence_dir / "weights", self._blobs)
 
-    async def escalate(self, message: Work, commitment_hash: bytes) -> None:
-        """Report an offence that no quorum signed, and ask the arbitrators to decide. The bond for that is the slash
-        asked for plus the arbitrators' fee."""
-        c, court = self._context, self._court
-        evidence_hash = await asyncio.to_thread(bundle_digest, self._dir / bundle_name(message, commitment_hash))
-        await self.serve(evidence_hash)
-        accused = (c.job_id, message.slot, message.nonce, BAD_COMPUTE, commitment_hash)
-
-        def send(own: SignedReport) -> str:
-            attempt(court.report, *accused, [own])
-            return court.escalate(court.case_id(*accused))
-
-        async def told(event: str, transaction: str) -> None:
-            log.warning("slot %d, accused before the arbitrators: %s (%s)", message.slot, event, transaction)
-
-        await report_alone(c, court, accused, evidence_hash, send, told, partial(self.serve, evidence_hash))
+    # ---- reports
 
     async def prosecute(self, quarantine: pb.Quarantine, told: Told) -> CaseInfo:
-        """Bring a conviction to court and follow the case to its end. The case's id gives the order of the seats; those
-        that did not sign come last. Each waits for those before it, and does what they left undone. ``told(event,
-        transaction)`` hears of each transaction of this seat. Raises Fatal where nobody could report."""
-        c, court = self._context, self._court
-        accused = (c.job_id, quarantine.slot, quarantine.nonce, BAD_COMPUTE, quarantine.commitment_hash)
-        case_id = await asyncio.to_thread(court.case_id, *accused)
-        signatures = {one.verifier: one.signature for one in quarantine.signatures}
+        """``report`` with the votes of a certificate that is checked already."""
+        index = {seat.account: seat.index for seat in self._context.seats}
+        vote = partial(SignedReport, evidence_hash=quarantine.evidence_hash, deadline=quarantine.deadline)
+        votes = [vote(seat=index[one.verifier], signature=one.signature) for one in quarantine.signatures]
+        accused = accused_worker(self._context.job_id, quarantine)
+        return await self.report(accused, int(quarantine.keep), votes, told, TURN_SECONDS)
+
+    async def report(self, accused: Accused, keep: int, votes: list[SignedReport], told: Told, turn: float) -> CaseInfo:
+        """Report an offence and follow the case to its end. The case's id gives the order of the seats. Each waits
+        ``turn`` seconds for each seat before it, then does what they left undone. Raises NoQuorum, or Rejected where
+        the court takes no such case."""
+        c, court, case_id = self._context, self.court, self.court.case_id(*accused)
         first = int.from_bytes(case_id, "big") % len(c.seats)
-        turns = sorted((*c.seats[first:], *c.seats[:first]), key=lambda seat: seat.account not in signatures)
-        before = turns.index(c.seats[c.me])
+        voters = [s for s in (*c.seats[first:], *c.seats[:first]) if not (accused[3].of_seat and s.index == accused[1])]
+        if len(voters) < c.quorum:
+            raise NoQuorum(f"only {len(voters)} seats can vote, and a report needs {c.quorum}")
+        voters.sort(key=lambda seat: all(vote.seat != seat.index for vote in votes))
+        patience = voters.index(c.seats[c.me]) * turn
 
-        async def has_quorum() -> bool:
-            return (await asyncio.to_thread(court.case, case_id)).state not in {"none", "collecting"}
+        async def opened() -> CaseInfo | None:
+            case = await asyncio.to_thread(court.case, case_id)
+            return None if case.state == "none" else case
 
-        serve = partial(self.serve, quarantine.evidence_hash)
-        if not await until_async(has_quorum, POLL_SECONDS, seconds=before * TURN_SECONDS):
-            await serve()
-            votes = [
-                SignedReport(
-                    seat=seat.index,
-                    evidence_hash=quarantine.evidence_hash,
-                    deadline=quarantine.deadline,
-                    signature=signatures[seat.account],
-                )
-                for seat in turns
-                if seat.account in signatures
-            ]
-            await self._report(partial(court.report, *accused), votes, told)
-            left = len(turns) - before
-            if not await until_async(has_quorum, POLL_SECONDS, seconds=left * TURN_SECONDS):
-                raise Fatal(f"the court took no quorum of the {len(votes)} votes that were signed")
-        # Without the evidence the reporters lose their bonds.
-        return await see_through(court, case_id, c.me, told, serve, before * TURN_SECONDS)
+        async def send(seats: list[SeatInfo], needed: int) -> None:
+            found = await self._gather(case_id, keep, votes, seats)
+            try:
+                if len(found) >= needed:
+                    await told("reported", await taken(court.report, *accused, keep, found))
+            except Rejected as error:
+                if error.name not in {"VotesMissing", "ReportExpired"} and not await opened():
+                    raise
+                log.info("the report in case %s: %s", case_id.hex()[:12], error)
+
+        async def file() -> CaseInfo | None:
+            if not await opened():
+                await send(voters, c.quorum)
+            return await opened()
+
+        await until_async(opened, POLL_SECONDS, seconds=patience)
+        seconds = QUORUM_SECONDS + c.pace.microbatch + c.pace.transfer
+        # The last try raises while the chain is away, so that this is not taken for a missing quorum.
+        case = await until_async(file, POLL_SECONDS, seconds=seconds) or await file()
+        if case is None:
+            raise NoQuorum(f"fewer than {c.quorum} seats gave a vote that the court counts")
+        if c.me not in case.voted:
+            await send([c.seats[c.me]], 1)
+        evidence = [one.evidence_hash for one in (*votes, self._convictions.get(case_id)) if one is not None]
+        return await see_through(court, case_id, c.me, told, partial(self.serve, *evidence), patience)
+
+    async def _gather(
+        self, case_id: bytes, keep: int, known: list[SignedReport], seats: list[SeatInfo]
+    ) -> list[SignedReport]:
+        """The valid votes of these seats. A seat is asked where its vote is not ``known``, or expires soon: one expired
+        vote makes the court refuse them all."""
+        c, soon = self._context, await asyncio.to_thread(self.court.now) + REPORT_SECONDS // 4
+        query = pb.SeatMessage(vote_query=pb.VoteQuery(case_id=case_id))
+
+        async def of(seat: SeatInfo) -> SignedReport | None:
+            if held := next((one for one in known if one.seat == seat.index and one.deadline > soon), None):
+                return held
+            try:
+                own = seat.index == c.me
+                vote = await self.vote(case_id) if own else (await self._peers.ask(seat.account, query)).vote
+                evidence, deadline, signature = vote.evidence_hash, vote.deadline, vote.signature
+                c.check_seat(seat.account, ViolationReport(case_id, seat.account, keep, evidence, deadline), signature)
+            except (PeerGone, ProtocolError, ValueError) as error:
+                log.info("no vote of seat %d: %s", seat.index, error)
+                return None
+            return SignedReport(seat=seat.index, evidence_hash=evidence, deadline=deadline, signature=signature)
+
+        return [one for one in await asyncio.gather(*map(of, seats)) if one is not None and one.deadline > soon]
 
     async def slashed(self, quarantine: pb.Quarantine) -> int | None:
         """Base units that the case of a conviction took. None while the chain is away: a ban is told all the same."""
-        accused = (self._context.job_id, quarantine.slot, quarantine.nonce, BAD_COMPUTE, quarantine.commitment_hash)
+        case_id = self.court.case_id(*accused_worker(self._context.job_id, quarantine))
         try:
-            return await asyncio.to_thread(lambda: self._court.case(self._court.case_id(*accused)).slashed)
+            return (await asyncio.to_thread(self.court.case, case_id)).slashed
         except SentinelError:
             return None
 
-    async def _report(self, report: Callable[..., str], votes: list[SignedReport], told: Told) -> None:
-        """Send as many votes as a quorum needs. If the court refuses them, drop the vote that its error names (or else
-        the first) and add the next one: one signer without free stake must not stop the case."""
-        c = self._context
-        while len(votes) >= c.quorum:
-            try:
-                transaction = await taken(report, votes[: c.quorum])
-            except Rejected as error:
-                log.warning("%s", error)
-                named = {error.values.get("seat"), error.values.get("account")}
-                refused = (one for one in votes[: c.quorum] if named & {one.seat, c.seats[one.seat].account})
-                votes.remove(next(refused, votes[0]))
-            else:
-                await told("reported", transaction)
-                return
+    # ---- complaints
+
+    async def complain(self, accused: Accused) -> None:
+        """Ask the arbitrators to decide, if this seat's own recompute leaves no doubt, and follow the case to its end.
+        The bond is the slash asked for plus their fee. A failure is logged."""
+        own, who = self._convictions.get(self.court.case_id(*accused)), accused_name(accused[3], accused[1])
+        if own is None or not own.sure:
+            return
+
+        async def told(event: str, transaction: str) -> None:
+            log.warning("the complaint about %s: %s (%s)", who, event, transaction)
+
+        try:
+            case_id = await until_async(partial(taken, self.court.complain, *accused, own.evidence_hash), POLL_SECONDS)
+            log.warning("no quorum against %s: the arbitrators decide in case 0x%s", who, case_id.hex()[:12])
+            await see_through(self.court, case_id, self._context.me, told, partial(self.serve, own.evidence_hash))
+        except SentinelError as error:
+            log.error("the complaint about %s failed: %s", who, error)

@@ -1,25 +1,26 @@
 """From what this seat found out about another one to the court: a false update, or two things signed under one number.
 
-Each seat signs and files its own report, of what it has found out itself. A false update is reported when a quorum has
-found it out, so that no report stays alone; an equivocation speaks for itself, and one report is enough.
+A false update is reported with the votes of a quorum, each of which has recomputed it. Without a quorum this seat
+complains. An equivocation proves itself, so one vote is enough.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Coroutine
 from functools import partial
-from pathlib import Path
 
-from sentinel_market.domain.cross_audit import Fault, FaultKind, update_subject
+from sentinel_market.domain.cross_audit import FaultKind
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import SentinelError
-from sentinel_market.evidence.update import UpdateBundle, write_update_bundle
-from sentinel_market.ports import Court, Events, SignedReport
+from sentinel_market.evidence.update import UpdateBundle, judge_update, write_update_bundle
+from sentinel_market.ports import Events
+from sentinel_market.waiting import until_async
 from verifier.agreement.seat_equivocation import Equivocation
-from verifier.cases.case_progress import report_alone
-from verifier.cases.cosigner import OnFault
+from verifier.cases.case_progress import RETRY_SECONDS, Told, report_equivocation
+from verifier.cases.cosigner import Keep, OnFault, is_clearly_wrong
+from verifier.cases.prosecution import Conviction, NoQuorum, Prosecution
 from verifier.context import SeatContext
 from verifier.tasks import Tasks
 
@@ -27,47 +28,29 @@ log = logging.getLogger("verifier")
 
 LAST_SECONDS = 120.0
 """How long a seat whose run is over stays for its cases. Windows of days are not waited for."""
-
-Send = Callable[[int, SignedReport], str]
-"""(seat's number, report) -> transaction. Blocks; raises Rejected."""
+TURN_SECONDS = 3.0
+"""How long a seat waits for the one before it to report. It is short, because the run stops for a false update."""
 
 
 class SeatReports:
     """One a seat."""
 
     def __init__(
-        self,
-        context: SeatContext,
-        court: Court,
-        events: Events,
-        evidence_dir: Path,
-        on_fault: OnFault,
-        serve: Callable[[bytes], Awaitable[bool]],
+        self, context: SeatContext, prosecution: Prosecution, events: Events, keep: Keep, on_fault: OnFault
     ) -> None:
-        """``on_fault`` tells the other seats. ``serve(evidence hash)`` puts this seat's copy of a bundle where accused
-        and arbitrators look for it."""
-        self._context, self._court, self._events, self._dir = context, court, events, evidence_dir
-        self._on_fault, self._serve = on_fault, serve
-        self._updates: dict[bytes, UpdateBundle] = {}
-        self._agreed: set[bytes] = set()
+        """``on_fault`` tells the other seats."""
+        self._context, self._prosecution, self._events = context, prosecution, events
+        self._keep, self._on_fault = keep, on_fault
+        self._index = {seat.account: seat.index for seat in context.seats}
+        self._updates: set[bytes] = set()
+        self._complained: set[str] = set()
         self._cases = Tasks()
 
     def found(self, bundle: UpdateBundle) -> None:
         """This seat's own recompute says that an update is wrong."""
-        subject = update_subject(bundle.commitment.message.step, bundle.commitment.message.stage)
-        if subject not in self._updates:
-            self._updates[subject] = bundle
-            self._file(subject)
-
-    def agreed(self, fault: Fault) -> None:
-        """A quorum, this seat included, has found the same out."""
-        if fault.kind is FaultKind.WRONG_UPDATE and fault.subject not in self._agreed:
-            self._agreed.add(fault.subject)
-            self._file(fault.subject)
-
-    def _file(self, subject: bytes) -> None:
-        if subject in self._agreed and subject in self._updates:
-            self._start(self._bad_aggregate(self._updates[subject]))
+        if bundle.commitment.digest not in self._updates:
+            self._updates.add(bundle.commitment.digest)
+            self._start(self._bad_aggregate(bundle))
 
     def equivocated(self, found: Equivocation) -> None:
         """A seat signed two things under one number: the court hears of it at once, and so do the others."""
@@ -79,37 +62,32 @@ class SeatReports:
     # ---- the cases
 
     async def _bad_aggregate(self, bundle: UpdateBundle) -> None:
-        message = bundle.commitment.message
-        directory = self._dir / f"step{message.step}-stage{message.stage}-{message.verifier[2:14].lower()}"
-        evidence = await asyncio.to_thread(
-            write_update_bundle, directory, bundle, weights_directory=self._dir / "weights"
-        )
-        await self._serve(evidence)
-        commitment, kind = bundle.commitment.digest, ViolationKind.BAD_AGGREGATE
-
-        def send(accused: int, report: SignedReport) -> str:
-            return self._court.report(self._context.job_id, accused, 0, kind, commitment, [report])
-
-        await self._bring(kind, message.verifier, message.step, commitment, evidence, send)
+        message, prosecution, kind = bundle.commitment.message, self._prosecution, ViolationKind.BAD_AGGREGATE
+        account, folder = message.verifier, prosecution.evidence_dir
+        accused = (self._context.job_id, self._index[account], 0, kind, bundle.commitment.digest)
+        keep, told = self._keep(account, message.step), self._told(kind, account, message.step)
+        directory = folder / f"step{message.step}-stage{message.stage}-{account[2:14].lower()}"
+        evidence = await asyncio.to_thread(write_update_bundle, directory, bundle, weights_directory=folder / "weights")
+        _, comparison = await asyncio.to_thread(judge_update, bundle)
+        sure = is_clearly_wrong([comparison])
+        prosecution.convict(Conviction(accused, keep, evidence, sure))
+        try:
+            await until_async(partial(prosecution.report, accused, keep, [], told, TURN_SECONDS), RETRY_SECONDS)
+        except NoQuorum:
+            # Without a quorum the run goes on, and more false updates follow. One bond is enough to end that.
+            if account not in self._complained and sure:
+                self._complained.add(account)
+                await prosecution.complain(accused)
 
     async def _equivocation(self, found: Equivocation) -> None:
-        def send(accused: int, report: SignedReport) -> str:
-            return self._court.report_seat_equivocation(
-                self._context.job_id, accused, found.first, found.second, report
-            )
+        c, court, kind = self._context, self._prosecution.court, ViolationKind.VERIFIER_EQUIVOCATION
+        seat, told = self._index[found.accused], self._told(kind, found.accused, found.first.message.step)
+        send = partial(court.report_seat_equivocation, c.job_id, seat, found.first, found.second)
+        await report_equivocation(c, court, (c.job_id, seat, 0, kind, found.subject), send, told)
 
-        # The evidence is on chain, in the report itself: there is nothing else to be served.
-        kind, step = ViolationKind.VERIFIER_EQUIVOCATION, found.first.message.step
-        await self._bring(kind, found.accused, step, found.subject, found.subject, send)
-
-    async def _bring(
-        self, kind: ViolationKind, account: str, step: int, commitment: bytes, evidence: bytes, send: Send
-    ) -> None:
-        c = self._context
-        accused = next(seat.index for seat in c.seats if seat.account == account)
-
+    def _told(self, kind: ViolationKind, account: str, step: int) -> Told:
         async def told(event: str, transaction: str) -> None:
-            log.warning("%s of seat %d in step %d: %s (%s)", kind.label, accused, step, event, transaction)
+            log.warning("%s of seat %d in step %d: %s (%s)", kind.label, self._index[account], step, event, transaction)
             self._events.seat(
                 {
                     "kind": "case",
@@ -121,10 +99,7 @@ class SeatReports:
                 }
             )
 
-        about = (c.job_id, accused, 0, kind, commitment)
-        # Without its evidence the reporters lose their bonds. What speaks for itself no arbitrator sees.
-        serve = partial(self._serve, evidence)
-        await report_alone(c, self._court, about, evidence, partial(send, accused), told, serve)
+        return told
 
     # ---- life
 

@@ -15,7 +15,7 @@ from sentinel_market.ports import Court, Events
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import message_of
 from verifier.cases.accusations import Accusations
-from verifier.cases.case_progress import report_alone, tell_verdict
+from verifier.cases.case_progress import report_equivocation, tell_verdict
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
 from verifier.links.worker_sequences import WORK, Twice
@@ -74,7 +74,7 @@ class WorkerEquivocations:
         accused = (c.job_id, m.slot, m.nonce, EQUIVOCATION, about)
         sentence = str(Finding.EQUIVOCATION)
         try:
-            case = await report_alone(c, court, accused, about, partial(court.report_equivocation, first, second), told)
+            case = await report_equivocation(c, court, accused, partial(court.report_equivocation, first, second), told)
             sentence += f" {punishment(case.slashed)}"
         except SentinelError as error:
             log.error("the equivocation of slot %d is not punished: %s", m.slot, error)

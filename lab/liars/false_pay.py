@@ -1,0 +1,28 @@
+"""Verifiers that sign wrong pay. Those that run the same attack compute the same records. Local test chains only."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from sentinel_market.domain.cross_audit import Fault
+from sentinel_market.domain.pay import Payroll, most_stage_pay
+from sentinel_market.domain.step_record import WorkDone
+
+ONSET = 4
+"""The first step in which they cheat."""
+
+
+class WithholdingPayroll(Payroll):
+    """Pays for no more work: so a submitter that owns the seats would cheat its workers."""
+
+    def take(self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault]) -> dict[str, int]:
+        return super().take(work if self._step + 1 < ONSET else (), audited, faults)
+
+
+class OverpayingPayroll(Payroll):
+    """Gives a worker of the first stage the pay of one whole step of that stage, beyond what it has earned."""
+
+    def take(self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault]) -> dict[str, int]:
+        if self._step + 1 == ONSET:
+            self._worker_pay[min(work, key=lambda one: one.slot).account] += most_stage_pay(self._spec, 0, 0)
+        return super().take(work, audited, faults)
