@@ -168,8 +168,7 @@ class Judge(Generic[Part]):
             yield Need.SPOT_CHECK
         spot = self.spot_check
         fails = spot is not None and not spot.agrees
-        # Where the spot check was impossible (no weights) or failed, the whole answer is audited. The history does not
-        # name the spot check: no canary has one, so other seats could tell a real accusation from a canary.
+        # Where the spot check was impossible (no weights) or failed, the whole answer is audited.
         audited = self.draw.audited or fails or (self.draw.spot_checked and spot is None)
         if self.suspect is not None or audited or self._is_watched:
             yield from self._confirm(audited=audited, fails=fails)
