@@ -128,7 +128,7 @@ class Cashier:
         """What is left, and why; None if the account has drawn all that any record gives it."""
         client, drawn, cheque = self._client, self._drawn(), load_cheque(self._path)
         records = self._records_above(drawn)
-        amount = max(map(self._leaf, [*records, *filter(None, [cheque])]), default=0) - drawn
+        amount = max([self._leaf(cheque) if cheque else 0, *map(self._leaf, records)]) - drawn
         if amount <= 0:
             return None
         cap = client.escrow.keep_of(self._job_id, self._account)

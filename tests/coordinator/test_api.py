@@ -521,5 +521,5 @@ def test_every_route_is_documented(http: TestClient) -> None:
         for method, operation in operations.items():
             assert operation.get("description"), (method, path)
             assert f"{method.upper()} {path}" in text, (method, path)
-    for name in ("X-Sentinel-Signature", "unsigned", "not-a-seat", "stale", "too-large", "wrong-digest", "bad-root"):
+    for name in ("X-Sentinel-Signature", "unsigned", "not-a-seat", "stale", "too-large", "wrong-digest", "bad-record"):
         assert name in text

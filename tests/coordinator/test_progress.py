@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
-from sentinel_market.chain.root_watch import RootWatch
 
 from sentinel_market.cli.common import App
 from sentinel_market.cli.main import cli
 from sentinel_market.coordinator import CoordinatorSettings
+from sentinel_market.court.record_watch import RecordWatch
 from sentinel_market.wire import dto
 from tests.coordinator.conftest import NOW, SEAT_KEYS, SEATS, SPEC, FakeChain, metrics, verdict
 
@@ -105,12 +105,11 @@ def test_watch_says_what_the_page_says(
         metrics=lambda _, since: dto.MetricsView(**http.get(f"/jobs/1/metrics?since={since}").json()),
         verdicts=lambda *_: [dto.VerdictView(id=1, verifier=SEATS[0], stage=1, replica=1, event=event)],
         spec=lambda _: SPEC,
-        pay_leaves=dict,
     )
     monkeypatch.setattr(App, "reader", SimpleNamespace(market=SimpleNamespace(job=lambda _: job), now=lambda: NOW))
     monkeypatch.setattr(App, "coordinator", coordinator)
-    monkeypatch.setattr(RootWatch, "__init__", lambda *_: None)
-    monkeypatch.setattr(RootWatch, "look", lambda _: None)
+    monkeypatch.setattr(RecordWatch, "__init__", lambda *_: None)
+    monkeypatch.setattr(RecordWatch, "look", lambda _: None)
     said = CliRunner().invoke(cli, ["job", "watch", "1", "--once"]).output
     assert "step 1499 " in said and "Worker 4, step 3: It lied.\n" in said and "cosine" not in said
     assert "no new step for 10 minutes" in said and "`sentinel job close NAME 1`" in said
