@@ -1,152 +1,120 @@
-"""Who pays whom when a case ends: ``CaseEnds.sol`` in integers, one function an outcome.
+"""Who pays whom when a case ends: ``CaseEnds.sol`` in integers, one method for each ending.
 
 ``tests/vectors/case_ends.json`` holds the court itself to these sums, account by account.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from sentinel_market.domain import pay_math
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class CaseRules:
-    """The part of a parameter set that decides; shares in basis points, amounts in base units."""
+class CaseRules(NamedTuple):
+    """The parameters that divide money. Shares are in basis points, amounts in base units."""
 
     severity_bps: int
     gamma_bps: int
     verifier_share_bps: int
     submitter_share_bps: int
     appeal_share_bps: int
-    spam_fee_bps: int
     min_bond: int
     fee: int
-    """Of the arbitrator, for one dispute."""
+    """Of the committee, for one ruling."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class Flow:
-    """What the stake and the credits of each party changed by; all of them add up to zero."""
+    """What each party has more or less after a case, in stake and credits."""
 
-    reporters: int
-    """How many there are."""
     accused: int = 0
-    each: int = 0
-    """A reporter, what it put up to escalate left out."""
+    seats: int = 0
+    """All seats that voted, or that signed the record. They share it equally."""
     party: int = 0
-    """Who appealed or escalated, for that part of its money alone."""
+    """Who appealed or complained."""
     submitter: int = 0
-    arbitrator: int = 0
-    treasury: int = 0
+    committee: int = 0
 
     @property
-    def total(self) -> int:
-        """Zero, or money was made or lost."""
-        return self.accused + self.reporters * self.each + self.party + self.submitter + self.arbitrator + self.treasury
+    def inside(self) -> int:
+        """The sum for all who take part in the job."""
+        return self.accused + self.seats + self.party + self.submitter
+
+    @property
+    def treasury(self) -> int:
+        """The treasury gets what nobody else gets."""
+        return -self.inside - self.committee
 
 
 @dataclass(frozen=True, slots=True)
 class CaseMoney:
-    """The sums of one case that was just opened, about a whole lock."""
+    """The first case about one stake."""
 
     rules: CaseRules
-    lock: int
-    heads: int
-    """Reports that are needed."""
-    paid: int = 0
-    """What the accused has drawn from this job: the submitter gets no more back."""
+    stake: int
+    quorum: int
+    signers: int
+    """Members of the committee who sign the ruling."""
+    drawn: int = 0
+    """What the accused has drawn from the job. The submitter gets no more than this back."""
 
     @property
     def ask(self) -> int:
-        """The slash that is asked for."""
-        return pay_math.slash_ask(self.lock, self.rules.severity_bps)
+        """The slash for wrong work."""
+        return pay_math.slash_ask(self.stake, self.rules.severity_bps)
 
     @property
-    def bond(self) -> int:
-        """Of each reporter."""
-        return pay_math.bond_of(self.ask, self.rules.gamma_bps, self.heads, self.rules.min_bond)
+    def vote_bond(self) -> int:
+        return pay_math.bond_of(self.ask, self.rules.gamma_bps, self.quorum, self.rules.min_bond)
 
     @property
     def appeal_bond(self) -> int:
-        """Of who appeals."""
+        """For a slot's stake, this is also the bond of a complaint about a record."""
         return pay_math.appeal_bond(self.ask, self.rules.appeal_share_bps, self.rules.fee)
 
-    @property
-    def escalation_bond(self) -> int:
-        """What a reporter adds to go to the arbitrator without a quorum."""
-        return pay_math.escalation_bond(self.ask, self.bond, self.rules.fee)
+    def report_upheld(self, votes: int) -> Flow:
+        """Nobody appealed."""
+        return self._slash(self.ask, votes, self.drawn)
 
-    def _split(self, reporters: int) -> pay_math.Split:
-        rules = self.rules
-        return pay_math.split(self.ask, reporters, rules.verifier_share_bps, rules.submitter_share_bps, self.paid)
+    def appeal_lost(self, votes: int) -> Flow:
+        """The bond of the appeal goes to the committee and the voters."""
+        slash, fee = self.report_upheld(votes), self.rules.fee
+        seats = slash.seats + pay_math.even_part(self.appeal_bond - fee, votes)
+        return replace(slash, seats=seats, party=-self.appeal_bond, committee=pay_math.even_part(fee, self.signers))
 
-    def expired(self, reporters: int) -> Flow:
-        """No quorum in time: each reporter pays the spam fee to the accused."""
-        fee = pay_math.ceil_div(self.bond * self.rules.spam_fee_bps, pay_math.BPS)
-        return Flow(reporters, accused=reporters * fee, each=-fee)
-
-    def upheld(self, reporters: int) -> Flow:
-        """A quorum, and nobody appealed; or evidence that speaks for itself."""
-        parts = self._split(reporters)
+    def appeal_won(self, votes: int) -> Flow:
+        """Each voter loses its bond, which pays its part of the fee."""
+        lost = pay_math.forfeit(self.vote_bond, self.rules.fee // votes, self.signers)
         return Flow(
-            reporters,
-            accused=-self.ask,
-            each=parts.reward_each,
-            submitter=parts.to_submitter,
-            treasury=parts.to_treasury,
+            accused=votes * lost.to_accused, seats=-votes * self.vote_bond, committee=votes * lost.to_arbitrator
         )
 
-    def upheld_after_appeal(self, reporters: int, signers: int) -> Flow:
-        """The bond of the appeal goes to the arbitrator and the reporters."""
-        parts, bond = self._split(reporters), self.appeal_bond
-        fee = pay_math.even_part(self.rules.fee, signers)
-        each = (bond - self.rules.fee) // reporters
-        return Flow(
-            reporters,
-            accused=-self.ask,
-            each=parts.reward_each + each,
-            party=-bond,
-            submitter=parts.to_submitter,
-            arbitrator=fee,
-            treasury=parts.to_treasury + bond - fee - each * reporters,
-        )
+    def complaint_upheld(self) -> Flow:
+        return self._on_complaint(self._slash(self.ask, 1, self.drawn))
 
-    def upheld_after_escalation(self, reporters: int, signers: int) -> Flow:
-        """The arbitrator is paid out of the treasury's part, then by who escalated."""
-        parts = self._split(reporters)
-        fee = pay_math.even_part(self.rules.fee, signers)
-        from_slash = min(fee, parts.to_treasury)
-        return Flow(
-            reporters,
-            accused=-self.ask,
-            each=parts.reward_each,
-            party=from_slash - fee,
-            submitter=parts.to_submitter,
-            arbitrator=fee,
-            treasury=parts.to_treasury - from_slash,
-        )
+    def complaint_overturned(self) -> Flow:
+        bond = self.ask + self.rules.fee
+        lost = pay_math.forfeit(bond, self.rules.fee, self.signers)
+        return Flow(accused=lost.to_accused, party=-bond, committee=lost.to_arbitrator)
 
-    def overturned_after_appeal(self, reporters: int, signers: int) -> Flow:
-        """Every reporter loses its bond, and pays its part of the fee out of it."""
-        lost = pay_math.forfeit(self.bond, self.rules.fee // reporters, signers)
-        return Flow(
-            reporters,
-            accused=reporters * lost.to_accused,
-            each=-self.bond,
-            arbitrator=reporters * lost.to_arbitrator,
-            treasury=reporters * lost.to_treasury,
-        )
+    def equivocation(self) -> Flow:
+        """The whole stake is slashed. One seat reports it."""
+        return self._slash(self.stake, 1, self.drawn)
 
-    def overturned_after_escalation(self, reporters: int, signers: int) -> Flow:
-        """Who escalated loses that bond, too, and pays the whole fee out of it."""
-        lost = pay_math.forfeit(self.bond, 0, signers)
-        more = pay_math.forfeit(self.escalation_bond, self.rules.fee, signers)
-        return Flow(
-            reporters,
-            accused=reporters * lost.to_accused + more.to_accused,
-            each=-self.bond,
-            party=-self.escalation_bond,
-            arbitrator=more.to_arbitrator,
-            treasury=reporters * lost.to_treasury + more.to_treasury,
-        )
+    def record_false(self, stakes: int) -> Flow:
+        """The signers lose all their ``stakes``."""
+        return replace(self._on_complaint(self._slash(stakes, 1, 0)), accused=0, seats=-stakes)
+
+    def record_true(self) -> Flow:
+        """The signers get no part of the lost bond."""
+        return Flow(party=-self.appeal_bond, committee=pay_math.even_part(self.rules.fee, self.signers))
+
+    def _slash(self, amount: int, votes: int, drawn: int) -> Flow:
+        parts = pay_math.split(amount, votes, self.rules.verifier_share_bps, self.rules.submitter_share_bps, drawn)
+        return Flow(accused=-amount, seats=parts.to_reporters, submitter=parts.to_submitter)
+
+    def _on_complaint(self, slash: Flow) -> Flow:
+        """The party gets the reward. The treasury's part pays the fee, and the party pays what that lacks."""
+        fee = pay_math.even_part(self.rules.fee, self.signers)
+        return replace(slash, seats=0, party=slash.seats - max(0, fee - slash.treasury), committee=fee)

@@ -9,23 +9,14 @@ import json
 import random
 from pathlib import Path
 
-from tests.economics.case_ends import CaseMoney, CaseRules, Flow
+from tests.economics.case_ends import CaseMoney, CaseRules
 
-ENDS = (
-    "expired",
-    "upheld",
-    "upheld_after_appeal",
-    "upheld_after_escalation",
-    "overturned_after_appeal",
-    "overturned_after_escalation",
-)
 ROWS = 24
 TOKEN = 10**18
 
 
 def row(number: int, rng: random.Random) -> list[int]:
-    """Which end, the rules, the lock, what the accused was paid, reporters, signers; then the flow."""
-    end = ENDS[number % len(ENDS)]
+    """One ending in a job of 4 seats with a quorum of 3: its number, the rules, the job, and who gets what."""
     submitter = rng.choice([0, 1_234, 4_000])
     rules = CaseRules(
         severity_bps=rng.choice([777, 2_500, 5_000]),
@@ -33,21 +24,29 @@ def row(number: int, rng: random.Random) -> list[int]:
         verifier_share_bps=rng.choice([0, 3_000, 6_999 - submitter]),
         submitter_share_bps=submitter,
         appeal_share_bps=rng.choice([1, 1_000, 3_333]),
-        spam_fee_bps=rng.choice([1, 100, 5_000]),
         min_bond=rng.choice([1, TOKEN]),
         fee=rng.randrange(1, 2 * TOKEN),
     )
-    lone = "escalation" in end or end == "expired"
-    reporters, signers = (1 if lone else rng.choice([2, 3])), rng.choice([2, 3])
-    case = CaseMoney(
-        rules, lock=rng.randrange(100 * TOKEN, 200 * TOKEN), heads=2, paid=rng.choice([0, 1, 9 * TOKEN + 7])
-    )
-    flow: Flow = getattr(case, end)(reporters, *([] if end in ("expired", "upheld") else [signers]))
-    assert flow.total == 0
-    had = [getattr(rules, name) for name in CaseRules.__slots__]
-    # Differences in the arithmetic of uint256: what is lost is 2^256 less that amount.
-    results = [flow.accused, flow.each, flow.party, flow.submitter, flow.arbitrator, flow.treasury]
-    return [ENDS.index(end), *had, case.lock, case.paid, reporters, signers, *(value % 2**256 for value in results)]
+    stake, seat_stake = rng.randrange(100 * TOKEN, 200 * TOKEN), rng.randrange(200 * TOKEN, 300 * TOKEN)
+    if number >= 16:  # The fee is above the treasury's part of a slash.
+        rules = rules._replace(severity_bps=777, verifier_share_bps=7_000, submitter_share_bps=0, fee=7 * TOKEN + 1)
+    case = CaseMoney(rules, stake, quorum=3, signers=rng.choice([2, 3]), drawn=rng.choice([0, 1, 9 * TOKEN + 7]))
+    seats = rng.choice([3, 4])
+    endings = [
+        (seats, case.report_upheld(seats)),
+        (seats, case.appeal_lost(seats)),
+        (seats, case.appeal_won(seats)),
+        (0, case.complaint_upheld()),
+        (0, case.complaint_overturned()),
+        (1, case.equivocation()),
+        (seats, case.record_false(seats * seat_stake)),
+        (seats, case.record_true()),
+    ]
+    end = number % len(endings)
+    heads, flow = endings[end]
+    changes = [flow.accused, flow.seats // max(heads, 1), flow.party, flow.submitter, flow.committee, flow.treasury]
+    # In the arithmetic of uint256, a loss is 2^256 less the amount.
+    return [end, *rules, stake, seat_stake, case.drawn, heads, case.signers, *(value % 2**256 for value in changes)]
 
 
 def text() -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable
+from operator import attrgetter
 from pathlib import Path
 
 from sentinel_market.domain import pay_math
@@ -24,11 +25,10 @@ FUNCTIONS: dict[str, tuple[Callable[..., int | tuple[int, ...]], str]] = {
     "slashAsk": (pay_math.slash_ask, "as"),
     "bondOf": (pay_math.bond_of, "asca"),
     "appealBond": (pay_math.appeal_bond, "asa"),
-    "escalationBond": (pay_math.escalation_bond, "aaa"),
     "disputeStake": (pay_math.dispute_stake, "hswa"),
     "evenPart": (pay_math.even_part, "ac"),
-    "forfeit": (pay_math.forfeit, "aac"),
-    "split": (pay_math.split, "acvwa"),
+    "forfeit": (lambda *args: attrgetter("to_accused", "to_arbitrator")(pay_math.forfeit(*args)), "aac"),
+    "split": (lambda *args: attrgetter("to_reporters", "to_submitter")(pay_math.split(*args)), "acvwa"),
 }
 ROWS = 40
 
