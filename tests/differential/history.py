@@ -52,7 +52,8 @@ class History:
         for phase in (mix, mix + [self.ends_job] * 9 + [self.waits] * 2):
             for _ in range(moves // 2):
                 self.rng.choice(phase)()
-        assert self.world.differences(self.books, self.now) == []
+        differences = self.world.differences(self.books, self.now)
+        assert not differences, "\n".join(differences)
         self.seen |= {f"{case.way} {case.outcome}" for case in self.books.cases.values()}
         self.seen |= {"pay returned" if who else "pay expired" for who in +self.books.pay.returned}
 
