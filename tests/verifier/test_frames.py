@@ -415,7 +415,7 @@ def test_a_lie_in_a_sequence_that_is_spot_checked_is_convicted(
         assert (driver.counters.audits, driver.counters.recomputes) == (1, drawn)
         if offences:
             events = [happened.event.value for happened in offences[0].history]
-            assert events == ["AUDIT", "STRAIGHT", "RECOMPUTE_DISAGREES"], "as of any audit, so it may be a canary"
+            assert events == ["AUDIT", "STRAIGHT", "RECOMPUTE_DISAGREES"], "as of any audit"
             assert offences[0].screened is not None, "the baseline as it was before the spot check"
 
     story(tmp_path, off_in_one_sequence, tell, slots=slots)
