@@ -123,11 +123,6 @@ class ViolationCourt(Contract):
         opened = self._client.all_events("CaseOpened")
         return [self.case(event.args["caseId"]) for event in opened if job_id in (None, event.args["jobId"])]
 
-    def quote_bond(self, job_id: int, kind: ViolationKind) -> tuple[int, int]:
-        """(slash asked for, bond a reporter) of a kind on a job."""
-        ask, bond = self._call("quoteBond", job_id, kind)
-        return int(ask), int(bond)
-
     def quote_appeal(self, job_id: int, kind: ViolationKind) -> tuple[int, int]:
         """(bond of an appeal, the fee in it)."""
         bond, fee = self._call("quoteAppeal", job_id, kind)

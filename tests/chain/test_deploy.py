@@ -46,7 +46,7 @@ def test_deploying_joining_and_taking_part(
     assert network.contracts["StakeVault"] != net.network.contracts["StakeVault"]
     client = ChainClient.connect(network)
     params = client.params.get()
-    assert (params.evidence_tail, params.collect, params.appeal) == (3 * 86400, 12 * 3600, 48 * 3600)
+    assert (params.evidence_tail, params.standstill, params.appeal) == (3 * 86400, 6 * 3600, 48 * 3600)
     assert (params.arbitration, params.unbonding, params.treasury) == (5 * 86400, 14 * 86400, operator.account)
     assert network.manifest.params["arbitrator"] == params.arbitrator == network.contracts["CommitteeArbitrator"]
     assert "exists: that network is deployed" in operator.deploy(file, code=2).output
@@ -127,7 +127,7 @@ def test_the_settings_that_we_ship_are_those_of_the_design() -> None:
     local, public = read_settings("local"), read_settings("public")
     assert set(local["params"]) == set(public["params"])
     assert set(local) == set(public)
-    with pytest.raises(ConfigError, match="collect must be a whole number"):
+    with pytest.raises(ConfigError, match="standstill must be a whole number"):
         read_settings("public", {"params": {"standstill": 1.5}})
     with pytest.raises(ConfigError, match="minSlotStake must be a whole number"):
         read_settings("public", {"minSlotStake": "50.5"})

@@ -176,7 +176,7 @@ def test_a_view_that_is_answered_with_nothing_is_trouble_of_the_node(node: Fault
 
 @pytest.mark.parametrize(
     "changes",
-    [{"stages": 3}, {"replicas": 2}, {"num_seats": 2, "quorum": 2}, {"budget": 50 * TOKEN}],
+    [{"stages": SPEC.parallelism.stages + 1}, {"replicas": 2}, {"num_seats": 2, "quorum": 2}, {"budget": 50 * TOKEN}],
     ids=str,
 )
 def test_nobody_joins_a_job_that_was_posted_with_other_terms_than_its_file_names(
