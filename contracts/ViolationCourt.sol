@@ -157,7 +157,7 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
         bool feeOnly = false;
         if (own.isComplaint() && outcome == CaseState.Upheld) {
             bytes32 offenceId = dispute.offenceId;
-            feeOnly = _slashed[offenceId] || _cases[offenceId].isReport();
+            feeOnly = _slashed[offenceId] || _reportStands(offenceId);
             _slashed[offenceId] = true;
         }
         CaseEnds.execute(_peers(), caseId, own, dispute, feeOnly);
@@ -356,6 +356,12 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
         dispute.until = dispute.since + terms.arbitration;
         emit CaseArbitrating(caseId, own.jobId, dispute.party, own.isComplaint(), dispute.bond, terms.arbitrator, dispute.until);
         IArbitrator(terms.arbitrator).createDispute(caseId, own.jobId);
+    }
+
+    /// @dev Whether a quorum's report of this offence was upheld, or still can be.
+    function _reportStands(bytes32 offenceId) private view returns (bool) {
+        Case storage own = _cases[offenceId];
+        return own.isReport() && (own.outcome == CaseState.Upheld || _stateOf(offenceId) <= CaseState.Upheld);
     }
 
     function _appealBond(uint32 paramsVersion, uint256 ask) private view returns (uint256 bond, uint256 fee) {

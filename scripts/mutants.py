@@ -1,11 +1,11 @@
 """Break the contracts on purpose, one line at a time, and see a test fail each time: ``make mutants``.
 
 ``tests/mutants/mutants.toml`` lists small faults and the Solidity test that must notice each. Compiling is what takes
-time, so a test file is compiled once with all the faults that its tests must notice: of a function with faults the
-scratch copy has a body for each, and the coinbase of the test's blocks chooses one. Only the test that is named runs.
+time, so the contracts are compiled once with all faults. In the scratch copy a function has a body for each of its
+faults, and the coinbase of the test's blocks chooses one. Only the test that is named runs.
 
-What was seen is kept in ``runs/mutants.json``, under a digest of the fault and of every source that its test reaches: a
-broken run goes on where it stopped, and a change of the contracts repeats only what it can touch.
+Results are kept in ``runs/mutants.json``, under a digest of the fault, the contracts, the fixtures and its test file.
+So an interrupted run goes on where it stopped.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 DATA = ROOT / "tests" / "mutants"
 STATE = ROOT / "runs" / "mutants.json"
-IMPORT = re.compile(r'from "(\.[^"]+)"')
 SKIPPED = re.compile(r'//[^\n]*|/\*.*?\*/|"(?:[^"\\\n]|\\.)*"', re.DOTALL)
 
 
@@ -110,29 +109,23 @@ def switched(text: str, mutants: Iterable[Mutant]) -> str:
     return text
 
 
-def reached(file: Path) -> set[Path]:
-    """The file and all of ours that it imports."""
-    found, waiting = set(), [file]
-    while waiting:
-        one = waiting.pop()
-        if one not in found:
-            found.add(one)
-            waiting += [(one.parent / name).resolve() for name in IMPORT.findall(one.read_text())]
-    return found
-
-
 def digest(mutant: Mutant) -> str:
     texts = (mutant.what, mutant.file, mutant.old, mutant.new, mutant.test)
     parts = [repr(texts).encode(), (ROOT / "package-lock.json").read_bytes()]
-    parts += [path.read_bytes() for path in sorted(reached(ROOT / mutant.test_file))]
+    shared = [path for path in sorted((ROOT / "contracts").rglob("*.sol")) if not path.name.endswith(".t.sol")]
+    parts += [path.read_bytes() for path in (*shared, ROOT / mutant.test_file)]
     return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()
 
 
+@dataclass(frozen=True)
 class Scratch:
-    """A copy of the sources, with all mutants of one test file to choose from."""
+    """A copy of the sources, with mutants to choose from."""
 
-    def __init__(self, folder: Path, test_file: str, mutants: Sequence[Mutant]) -> None:
-        self.folder, self.test_file = folder, test_file
+    folder: Path
+
+    def build(self, mutants: Sequence[Mutant]) -> str:
+        """Make the copy and compile its contracts; returns what Hardhat prints."""
+        folder = self.folder
         shutil.copytree(ROOT / "contracts", folder / "contracts")
         shutil.copytree(ROOT / "tests" / "vectors", folder / "tests" / "vectors")
         shutil.copy(DATA / "hardhat.config.js", folder)
@@ -144,7 +137,7 @@ class Scratch:
         # What is pure may not look at the block.
         for path in (folder / "contracts").rglob("*.sol"):
             path.write_text(re.sub(r"\bpure\b", "view", path.read_text()))
-        self.hardhat("build", "--quiet", "--no-tests")  # linked libraries
+        return self.hardhat("build", "--quiet", "--no-tests")
 
     def hardhat(self, *arguments: str, mutant: int = 0) -> str:
         """What Hardhat prints."""
@@ -159,10 +152,10 @@ class Scratch:
         )
         return done.stdout + done.stderr
 
-    def run(self, names: Iterable[str], number: int = 0, *options: str) -> tuple[int, int, str]:
+    def run(self, test_file: str, names: Iterable[str], number: int = 0) -> tuple[int, int, str]:
         """How many of these tests passed and failed with a mutant (0: none), and what was printed."""
         pattern = rf"^({'|'.join(names)})\("
-        out = self.hardhat("test", "solidity", self.test_file, "--grep", pattern, *options, mutant=number)
+        out = self.hardhat("test", "solidity", test_file, "--grep", pattern, "--no-compile", mutant=number)
         counts = [
             int((re.findall(rf"^\s*(\d+) {word}$", out, re.MULTILINE) or [0])[0]) for word in ("passing", "failing")
         ]
@@ -196,25 +189,30 @@ def main() -> int:
     print(f"{len(mutants)} mutants, {len(mutants) - len(waiting)} of them seen before", flush=True)
     started = time.monotonic()
 
-    def attempt(test_file: str, own: list[Mutant]) -> str:
+    def attempt(built: Scratch, test_file: str, own: list[Mutant]) -> str:
         """Try the mutants of a test file; what is wrong with the file itself, if anything."""
         with tempfile.TemporaryDirectory(prefix="mutants-") as folder:
-            scratch = Scratch(Path(folder) / "copy", test_file, own)
+            # A copy for each test file: Hardhat reads all compiled tests whenever it starts.
+            scratch = Scratch(shutil.copytree(built.folder, Path(folder) / "copy", symlinks=True))
             names = sorted({mutant.test_name for mutant in own})
-            passed, failed, out = scratch.run(names)
+            passed, failed, out = scratch.run(test_file, names)
             if failed or passed < len(names):
                 return f"{test_file} fails without any mutant:\n{out[-3000:]}"
             for mutant in own:
-                result = judge(*scratch.run([mutant.test_name], mutant.number, "--no-compile"))
+                result = judge(*scratch.run(test_file, [mutant.test_name], mutant.number))
                 state[keys[mutant]] = result
                 STATE.parent.mkdir(exist_ok=True)
                 STATE.write_text(json.dumps(state, indent=0))
                 print(f"{time.monotonic() - started:6.0f} s  {result:9} {mutant.file}: {mutant.what}", flush=True)
         return ""
 
-    with ThreadPoolExecutor(options.jobs) as pool:
+    with tempfile.TemporaryDirectory(prefix="mutants-") as base, ThreadPoolExecutor(options.jobs) as pool:
+        built = Scratch(Path(base))
+        if waiting and "Error" in (out := built.build(waiting)):
+            print(f"The contracts do not compile with their mutants:\n{out[-3000:]}", file=sys.stderr)
+            return 1
         groups = [(test_file, list(own)) for test_file, own in groupby(waiting, key=lambda one: one.test_file)]
-        broken = [text for text in pool.map(lambda group: attempt(*group), groups) if text]
+        broken = [text for text in pool.map(lambda group: attempt(built, *group), groups) if text]
     if broken:
         print("\n".join(broken), file=sys.stderr)
         return 1

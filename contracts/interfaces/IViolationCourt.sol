@@ -170,7 +170,7 @@ interface IViolationCourt is IArbitrable {
     function report(Accusation calldata accusation, uint96 keep, Vote[] calldata votes) external returns (bytes32 caseId);
     /// @notice Asks the committee to decide on BadCompute, BadAggregate or FalseRecord, for the caller's account (caller: its hot key or
     /// the account itself). Pledges the bond of `quoteComplaint`. A complaint caps nobody's pay. An offence is slashed once: where it has
-    /// a report, or an upheld complaint, one more complaint takes only the committee's fee from the accused.
+    /// a report that stands, or an upheld complaint, one more complaint takes only the committee's fee from the accused.
     function complain(Accusation calldata accusation, bytes32 evidenceHash) external returns (bytes32 caseId);
     /// @notice Files an equivocation that the evidence desk has checked: upheld at once. The vote names who gets the reward. It needs no
     /// bond, and its `keep` is 0 and not used. Desk only.

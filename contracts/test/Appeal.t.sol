@@ -14,16 +14,11 @@ contract AppealTest is ArbitrationFixture {
         begin();
     }
 
-    function wrongState(bytes32 caseId, CaseState had) internal pure returns (bytes memory) {
-        return abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, had);
-    }
-
     function test_AnAppealLocksItsBondAndSuspendsTheVerdict() public {
         bytes32 caseId = quorate(a);
-        (uint256 bond, uint256 fee, uint256 inLock) = court.quoteAppeal(caseId);
+        (uint256 bond, uint256 fee) = court.quoteAppeal(jobId, a.kind);
         eq(bond, APPEAL_BOND, "bond");
         eq(fee, FEE, "fee");
-        eq(inLock, SLOT_STAKE - ASK, "what the slash cannot reach");
         vm.warp(T0 + 1);
         appealBy(cold(APPELLANT), caseId);
         isState(caseId, CaseState.Arbitrating);
@@ -32,7 +27,7 @@ contract AppealTest is ArbitrationFixture {
         eq(d.party, cold(APPELLANT), "appellant");
         eq(d.arbitrator, address(arbitrator), "arbitrator");
         eq(vault.getLock(d.bondLockId).amount, APPEAL_BOND, "bond lock");
-        yes(!d.escalated && d.signers == 0 && d.paid == 0, "nothing ruled yet");
+        yes(d.bondOnly && d.signers == 0 && d.paid == 0, "nothing ruled yet");
         eq(d.bond, APPEAL_BOND, "bond");
         eq(d.fee, FEE, "fee");
         eq(d.since, T0 + 1, "since");
@@ -44,8 +39,6 @@ contract AppealTest is ArbitrationFixture {
         vm.warp(T0 + 4);
         vm.expectRevert(wrongState(caseId, CaseState.Arbitrating));
         court.execute(caseId);
-        vm.expectRevert(wrongState(caseId, CaseState.Arbitrating));
-        court.expire(caseId);
         vm.expectRevert(wrongState(caseId, CaseState.Arbitrating));
         court.settleBond(caseId, 0);
     }
@@ -64,7 +57,7 @@ contract AppealTest is ArbitrationFixture {
         bytes32 caseId = quorate(a);
         for (uint256 time = T0 + 4; time < T0 + 6; ++time) {
             vm.warp(time);
-            vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooLate.selector, T0 + 4, time));
+            vm.expectRevert(wrongState(caseId, CaseState.Upheld));
             appealBy(cold(APPELLANT), caseId);
         }
         isState(caseId, CaseState.Upheld);
@@ -79,23 +72,12 @@ contract AppealTest is ArbitrationFixture {
         vm.expectRevert(unknown);
         court.appeal(caseId);
         vm.expectRevert(unknown);
-        court.escalate(caseId);
-        vm.expectRevert(unknown);
-        court.timeOut(caseId);
-        vm.expectRevert(unknown);
-        court.quoteAppeal(caseId);
-        vm.expectRevert(unknown);
-        court.quoteEscalation(caseId);
+        court.execute(caseId);
         vm.expectRevert(unknown);
         court.partiesOf(caseId);
         vm.expectRevert(unknown);
         court.rule(caseId, Ruling.Upheld, 1);
-        court.report(a, vote(a, 0));
-        vm.expectRevert(wrongState(caseId, CaseState.Collecting));
-        appealBy(cold(APPELLANT), caseId);
-        vm.expectRevert(wrongState(caseId, CaseState.Collecting));
-        court.timeOut(caseId);
-        court.report(a, vote(a, 1));
+        quorate(a);
         appealBy(cold(APPELLANT), caseId);
         vm.expectRevert(wrongState(caseId, CaseState.Arbitrating));
         appealBy(cold(2), caseId);
@@ -128,7 +110,7 @@ contract AppealTest is ArbitrationFixture {
         bytes32 caseId = quorate(a);
         appealBy(hot(1), caseId);
         eq(court.getArbitration(caseId).party, cold(1), "the account");
-        eq(locked(cold(1)), SLOT_STAKE + APPEAL_BOND, "from free stake");
+        eq(locked(cold(1)), SLOT_STAKE, "from its lock, though it has free stake");
     }
 
     function test_OthersNeedFreeStake() public {
@@ -159,48 +141,28 @@ contract AppealTest is ArbitrationFixture {
         bytes32 caseId = quorate(a);
         uint256 lockId = held(jobId, 0).lockId;
         appealBy(cold(1), caseId);
-        eq(court.getArbitration(caseId).bondLockId, 0, "no lock of its own");
-        eq(court.pledgedOf(lockId), APPEAL_BOND, "pledged");
+        eq(court.getArbitration(caseId).bondLockId, lockId, "no lock of its own");
+        eq(vault.getLock(lockId).pledged, APPEAL_BOND, "pledged");
         eq(locked(cold(1)), SLOT_STAKE, "nothing more is locked");
-        (, , uint256 inLock) = court.quoteAppeal(caseId);
-        eq(inLock, SLOT_STAKE - ASK - APPEAL_BOND, "less for the next");
-    }
-
-    function test_FreeStakeThatJustSufficesIsUsed() public {
-        vm.prank(cold(1));
-        vault.requestUnbond(STAKE - SLOT_STAKE - APPEAL_BOND);
-        bytes32 caseId = quorate(a);
-        appealBy(cold(1), caseId);
-        yes(court.getArbitration(caseId).bondLockId != 0, "locked, not pledged");
-    }
-
-    function test_FreeStakeThatJustDoesNotSufficeIsLeftAlone() public {
-        vm.prank(cold(1));
-        vault.requestUnbond(STAKE - SLOT_STAKE - APPEAL_BOND + 1);
-        bytes32 caseId = quorate(a);
-        appealBy(cold(1), caseId);
-        eq(court.getArbitration(caseId).bondLockId, 0, "pledged, not locked");
-        (, , uint256 free, , , ) = vault.stakeOf(cold(1));
-        eq(free, APPEAL_BOND - 1, "free stake is free");
     }
 
     function test_ThePledgeEndsWhereTheSlashBegins() public {
         deploy();
         Params memory p = longParams();
         p.submitterShareBps = 0;
-        p.arbitrationFee = 45 ether - 3; // with the share of 5, all that the slash leaves, less what may be rounded
+        p.arbitrationFee = 44 ether - 3; // with the share of 6, all that the slash leaves, less what may be rounded
         begin(p);
         strip();
         appealBy(cold(1), quorate(a));
         // A second one does not fit.
         bytes32 caseId = quorate(accuse(jobId, 0, 0, 2));
         vm.expectRevert(
-            abi.encodeWithSelector(IViolationCourt.AppealBondMissing.selector, cold(1), 50 ether - 3, 0, 3)
+            abi.encodeWithSelector(IStakeVault.InsufficientFreeStake.selector, cold(1), 50 ether - 3, 0)
         );
         appealBy(cold(1), caseId);
         // And a job whose locks could not carry one is refused.
         JobTerms memory t = terms();
-        p.arbitrationFee = 45 ether - 2;
+        p.arbitrationFee = 44 ether - 2;
         t.paramsVersion = params.add(p);
         vm.expectPartialRevert(IJobMarket.BadTerm.selector);
         market.postJob(t, "");
@@ -213,7 +175,7 @@ contract AppealTest is ArbitrationFixture {
         bytes32 second = quorate(b);
         appealBy(cold(1), first);
         appealBy(cold(1), second);
-        eq(court.pledgedOf(held(jobId, 0).lockId), 2 * APPEAL_BOND, "both pledged");
+        eq(vault.getLock(held(jobId, 0).lockId).pledged, 2 * APPEAL_BOND, "both pledged");
         rules(first, Ruling.Overturned);
         rules(second, Ruling.Overturned);
         court.execute(first);
@@ -233,17 +195,13 @@ contract AppealTest is ArbitrationFixture {
         vm.warp(T0 + 4);
         court.execute(ids[0]);
         court.execute(ids[1]);
-        (, , uint256 inLock) = court.quoteAppeal(late);
-        eq(inLock, 0, "nothing beyond the slash");
-        vm.expectRevert(
-            abi.encodeWithSelector(IViolationCourt.AppealBondMissing.selector, cold(1), APPEAL_BOND, 0, 0)
-        );
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.Banned.selector, cold(1)));
         appealBy(cold(1), late);
         court.execute(ids[2]);
         eq(court.getCase(ids[2]).slashed, 0, "nothing left");
     }
 
-    function test_ABannedAccusedPledgesThoughItHasFreeStake() public {
+    function test_OthersAppealForABannedAccused() public {
         Accusation memory b = accuse(jobId, 0, 0, 2);
         bytes32 first = quorate(a);
         vm.warp(T0 + 2);
@@ -252,7 +210,7 @@ contract AppealTest is ArbitrationFixture {
         court.execute(first);
         yes(vault.isBanned(cold(1)), "banned meanwhile");
         // The first took 50 of 100; the second asks for all that is left, so there is nothing to pledge.
-        vm.expectPartialRevert(IViolationCourt.AppealBondMissing.selector);
+        vm.expectPartialRevert(IStakeVault.Banned.selector);
         appealBy(cold(1), second);
         vm.warp(T0 + 5);
         appealBy(cold(APPELLANT), second); // but anyone may for it
@@ -260,7 +218,7 @@ contract AppealTest is ArbitrationFixture {
         court.execute(second);
         settles(first);
         settles(second);
-        eq(credits(cold(1)), 25 ether, "compensated all the same");
+        eq(credits(cold(1)), 30 ether, "compensated all the same");
         eq(bonded(cold(1)), STAKE - ASK, "only the first case cost stake");
         eq(locked(cold(1)), 0, "the rest of the lock is free");
         nothingStays();
@@ -278,8 +236,8 @@ contract AppealTest is ArbitrationFixture {
         vm.warp(T0 + 4);
         court.execute(first); // 20 of 100
         appealBy(cold(1), second);
-        eq(court.getArbitration(second).bondLockId, 0, "pledged: a banned account cannot lock");
-        eq(court.pledgedOf(court.getCase(second).lockId), 4 ether, "fee 2, share 2");
+        yes(!court.getArbitration(second).bondOnly, "pledged: a banned account cannot lock");
+        eq(vault.getLock(court.getCase(second).lockId).pledged, 5.4 ether, "fee 3, share 2.4");
     }
 
     /// @dev Other slashes leave what is pledged; slash and bond together never exceed the lock.
@@ -288,22 +246,29 @@ contract AppealTest is ArbitrationFixture {
         bytes32[3] memory ids;
         for (uint256 i = 0; i < 3; ++i) ids[i] = quorate(accuse(jobId, 0, 0, i));
         uint256 lockId = held(jobId, 0).lockId;
-        appealBy(cold(1), ids[0]);
+        appealBy(cold(1), ids[2]);
         vm.warp(T0 + 4);
-        court.execute(ids[1]);
-        eq(vault.getLock(lockId).amount, 50 ether, "half");
-        court.execute(ids[2]);
-        eq(court.getCase(ids[2]).slashed, 43 ether, "up to the pledge");
-        eq(vault.getLock(lockId).amount, APPEAL_BOND, "the pledge stands");
-        rules(ids[0], Ruling.Upheld);
         court.execute(ids[0]);
-        eq(court.getCase(ids[0]).slashed, 0, "nothing else is left");
+        eq(vault.getLock(lockId).amount, 50 ether, "half");
+        court.execute(ids[1]);
+        eq(court.getCase(ids[1]).slashed, 41 ether, "up to the pledge");
+        eq(vault.getLock(lockId).amount, APPEAL_BOND, "the pledge stands");
+        rules(ids[2], Ruling.Upheld);
+        court.execute(ids[2]);
+        eq(court.getCase(ids[2]).slashed, 0, "nothing else is left");
         Lock memory l = vault.getLock(lockId);
         yes(l.state == LockState.Released && l.amount == 0, "all of it is gone");
         eq(bonded(cold(1)), 0, "the whole lock, not more");
         for (uint256 i = 0; i < 3; ++i) settles(ids[i]);
         eq(credits(address(arbitrator)), FEE, "the fee came in whole");
-        eq(court.getCase(ids[0]).rewardEach, 2.5 ether, "the share of the bond");
+        eq(court.getCase(ids[2]).rewardEach, 2 ether, "the share of the bond");
         nothingStays();
+    }
+
+    function test_AFullLockLeavesTheBondToFreeStake() public {
+        for (uint256 i = 0; i < 5; ++i) appealBy(cold(1), quorate(accuse(jobId, 0, 0, i)));
+        eq(locked(cold(1)), SLOT_STAKE, "five bonds fit beside the slash");
+        appealBy(cold(1), quorate(accuse(jobId, 0, 0, 5)));
+        eq(locked(cold(1)), SLOT_STAKE + APPEAL_BOND, "the sixth does not");
     }
 }

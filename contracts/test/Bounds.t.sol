@@ -22,9 +22,9 @@ contract BoundsTest is MarketFixture {
         Params memory p = localParams();
         p.evidenceTail = 0;
         refused(p, "evidenceTail", 1, YEAR, 0);
-        (p.evidenceTail, p.collect) = (1, uint32(YEAR + 1));
-        refused(p, "collect", 1, YEAR, YEAR + 1);
-        (p.collect, p.appeal) = (1, 0);
+        (p.evidenceTail, p.standstill) = (1, uint32(YEAR + 1));
+        refused(p, "standstill", 1, YEAR, YEAR + 1);
+        (p.standstill, p.appeal) = (1, 0);
         refused(p, "appeal", 1, YEAR, 0);
         (p.appeal, p.arbitration) = (1, 0);
         refused(p, "arbitration", 1, YEAR, 0);
@@ -55,7 +55,7 @@ contract BoundsTest is MarketFixture {
     /// @dev Unbonding is longer than each window in which the stake may still be wanted, and all of them together.
     function test_UnbondingOutlastsEveryWindow() public {
         Params memory p = localParams();
-        (p.evidenceTail, p.collect, p.appeal, p.arbitration, p.margin) = (10, 200, 3_000, 40_000, 500_000);
+        (p.evidenceTail, p.appeal, p.arbitration, p.margin) = (210, 3_000, 40_000, 500_000);
         p.unbonding = 543_209;
         vm.expectRevert(abi.encodeWithSelector(IMarketParams.UnbondingTooShort.selector, 543_210, 543_209));
         params.add(p);
@@ -83,8 +83,6 @@ contract BoundsTest is MarketFixture {
         refused(p, "slashBadComputeBps", 1, 9_090, 0);
         (p.slashBadComputeBps, p.slashBadAggregateBps) = (1, 0);
         refused(p, "slashBadAggregateBps", 1, 9_090, 0);
-        (p.slashBadAggregateBps, p.slashFalseRootBps) = (1, 0);
-        refused(p, "slashFalseRootBps", 1, 10_000, 0);
     }
 
     /// @dev Nine tenths of a lock and an appeal that risks a tenth of them come to 99 %: the fee has to fit, too.
@@ -98,26 +96,13 @@ contract BoundsTest is MarketFixture {
         params.add(p);
     }
 
-    /// @dev Objective kinds convict at once and free the rest of the lock: who confesses to one must not get off cheaply.
-    function test_NobodyConfessesToALesserOffence() public {
-        Params memory p = localParams();
-        p.slashEquivocationBps = 4_999;
-        refused(p, "slashEquivocationBps", 5_000, 10_000, 4_999);
-        (p.slashEquivocationBps, p.slashVerifierEquivocationBps) = (5_000, 9_999);
-        refused(p, "slashVerifierEquivocationBps", 10_000, 10_000, 9_999);
-        (p.slashFalseRootBps, p.slashVerifierEquivocationBps) = (1, 4_999);
-        refused(p, "slashVerifierEquivocationBps", 5_000, 10_000, 4_999);
-        p.slashVerifierEquivocationBps = 5_000;
-        params.add(p);
-    }
-
     /// @dev A fee of 6 and the appeal's tenth of the slash: 0.45 L >= 6 is not enough, the reporter's and the treasury's 60 %
     /// of the slash must pay it, too: 0.3 L >= 6.
     function test_AStakeCarriesAFairCase() public {
         Params memory p = localParams();
         (p.arbitrationFee, p.minSlotStake, p.minSeatStake) = (6 ether, 1, 1);
         JobTerms memory t = terms();
-        (t.paramsVersion, t.slotStake) = (params.add(p), 20 ether);
+        (t.paramsVersion, t.slotStake, t.budget) = (params.add(p), 20 ether, 1);
         refused(t, "slotStake", 20 ether + 10, type(uint96).max, 20 ether);
         (t.slotStake, t.seatStake) = (20 ether + 10, 20 ether + 9);
         refused(t, "seatStake", 20 ether + 10, type(uint96).max, 20 ether + 9);
@@ -129,13 +114,9 @@ contract BoundsTest is MarketFixture {
         Params memory p = localParams();
         p.feeBps = 2_001;
         refused(p, "feeBps", 0, 2_000, 2_001);
-        (p.feeBps, p.quorumStakeBps) = (2_000, 0);
-        refused(p, "quorumStakeBps", 1, 10_000, 0);
-        (p.quorumStakeBps, p.gammaBps) = (10_000, 9_999);
+        (p.feeBps, p.gammaBps) = (2_000, 9_999);
         refused(p, "gammaBps", 10_000, 50_000, 9_999);
-        (p.gammaBps, p.spamFeeBps) = (10_000, 0);
-        refused(p, "spamFeeBps", 1, 5_000, 0);
-        (p.spamFeeBps, p.kappaBps) = (1, 50_001);
+        (p.gammaBps, p.kappaBps) = (10_000, 50_001);
         refused(p, "kappaBps", 0, 50_000, 50_001);
         (p.kappaBps, p.appealShareBps) = (0, 0);
         refused(p, "appealShareBps", 1, 10_000, 0);
@@ -181,9 +162,9 @@ contract BoundsTest is MarketFixture {
         refused(t, "replicas", 1, 256, 257);
         (t.stages, t.replicas, t.numSeats, t.quorum) = (128, 1, 33, 33);
         refused(t, "numSeats", 1, 32, 33);
-        (t.numSeats, t.quorum) = (32, 16);
-        refused(t, "quorum", 17, 32, 16);
-        (t.quorum, t.budget) = (17, 0);
+        (t.numSeats, t.quorum) = (30, 20);
+        refused(t, "quorum", 21, 30, 20); // exactly two thirds
+        (t.quorum, t.budget) = (21, 0);
         refused(t, "budget", 1, type(uint96).max, 0);
         (t.budget, t.plannedSeconds) = (BUDGET, 0);
         refused(t, "plannedSeconds", 1, 90 days, 0);
@@ -193,13 +174,14 @@ contract BoundsTest is MarketFixture {
         params.requireTerms(t, uint64(T0));
     }
 
-    /// @dev A slot is paid at most 2 x 1000 x 4 / 200 = 40 within an evidence tail, all slots together; five times that
+    /// @dev A slot is paid at most 2 x 500 x 4 / 100 = 40 within an evidence tail, all slots together; five times that
     /// over 7 slots is 28.57..., rounded up.
     function test_ASlotStakesMoreThanItCanBePaidInATail() public {
         Params memory p = localParams();
         p.kappaBps = 50_000;
         JobTerms memory t = terms();
         (t.paramsVersion, t.stages, t.replicas) = (params.add(p), 7, 1);
+        (t.budget, t.plannedSeconds) = (500 ether, 100);
         uint256 least = uint256(200 ether) / 7 + 1;
         t.slotStake = uint128(least - 1);
         refused(t, "slotStake", least, type(uint96).max, least - 1);
@@ -207,14 +189,11 @@ contract BoundsTest is MarketFixture {
         params.requireTerms(t, uint64(T0));
     }
 
-    /// @dev A root may promise 2 x 1000 x 2 / 20 = 200 in one objection window; three seats sign it: 66.66..., rounded up.
-    function test_AQuorumStakesWhatItCanPromiseInAWindow() public {
+    function test_AQuorumStakesTheWholeBudget() public {
         JobTerms memory t = terms();
-        (t.plannedSeconds, t.numSeats, t.quorum) = (20, 4, 3);
-        uint256 least = uint256(200 ether) / 3 + 1;
-        t.seatStake = uint128(least - 1);
-        refused(t, "seatStake", least, type(uint96).max, least - 1);
-        t.seatStake = uint128(least);
+        (t.budget, t.seatStake) = (600 ether + 1, 200 ether);
+        refused(t, "seatStake", 200 ether + 1, type(uint96).max, 200 ether);
+        t.budget = 600 ether;
         params.requireTerms(t, uint64(T0));
     }
 }

@@ -1,12 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {CommitteeArbitrator} from "../CommitteeArbitrator.sol";
-import {ViolationCourt} from "../ViolationCourt.sol";
 import {Ruling} from "../interfaces/IArbitrator.sol";
 import {Dispute, ICommitteeArbitrator, Verdict} from "../interfaces/ICommitteeArbitrator.sol";
 import {IMarketParams, Params} from "../interfaces/IMarketParams.sol";
-import {CaseState, IViolationCourt, Vote} from "../interfaces/IViolationCourt.sol";
+import {CaseState, IViolationCourt} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
 /// @notice Who may rule, when, and which signatures count.
@@ -67,16 +65,16 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
         arbitrator.addSet(members, 2);
     }
 
-    function test_ADisputeKeepsTheSetItOpenedWith() public {
-        bytes32 caseId = appealed();
+    function test_AJobKeepsTheCommitteeOfItsStart() public {
         address[] memory other = new address[](1);
         other[0] = cold(60);
         arbitrator.addSet(other, 1);
+        bytes32 caseId = appealed();
         eq(arbitrator.getDispute(caseId).setVersion, 1, "snapshot");
         rules(caseId, Ruling.Upheld);
         isState(caseId, CaseState.Upheld);
-        bytes32 next = quorate(accuse(jobId, 3, 0, 1));
-        appealBy(cold(APPELLANT), next);
+        begin2();
+        bytes32 next = appealed();
         eq(arbitrator.getDispute(next).setVersion, 2, "the newest");
         Verdict[] memory list = pairOf(next, 1, 2);
         refused(next, list, abi.encodeWithSelector(ICommitteeArbitrator.UnknownMember.selector, 1, 1));
@@ -87,24 +85,19 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
         (list[0], list[1]) = (verdict(caseId, first, Ruling.Upheld), verdict(caseId, second, Ruling.Upheld));
     }
 
-    function test_OnlyCourtsCreateDisputes() public {
+    function test_OnlyTheCourtCreatesDisputes() public {
         vm.expectRevert(abi.encodeWithSelector(ICommitteeArbitrator.NotCourt.selector, address(this)));
-        arbitrator.createDispute(bytes32(uint256(1)));
-        bytes32 caseId = appealed();
-        vm.expectRevert(abi.encodeWithSelector(ICommitteeArbitrator.DisputeKnown.selector, caseId));
-        vm.prank(address(court));
-        arbitrator.createDispute(caseId);
+        arbitrator.createDispute(bytes32(uint256(1)), jobId);
     }
 
     function test_WithoutACommitteeNoDispute() public {
-        CommitteeArbitrator empty = new CommitteeArbitrator(address(access), vault, market, params);
+        ICommitteeArbitrator empty = ICommitteeArbitrator(deployCode("CommitteeArbitrator", abi.encode(access, vault, market)));
         vm.expectRevert(abi.encodeWithSelector(ICommitteeArbitrator.NoCommittee.selector));
         vm.prank(address(court));
-        empty.createDispute(bytes32(uint256(1)));
+        empty.createDispute(bytes32(uint256(1)), jobId);
     }
 
     function test_TheParameterSetNamesArbitratorAndPrice() public {
-        eq(arbitrator.arbitrationCost(1), FEE, "price");
         Params memory p = longParams();
         p.arbitrator = address(0);
         vm.expectRevert(
@@ -246,7 +239,7 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
             expectBad(caseId, list);
         }
         // another court
-        ViolationCourt second = new ViolationCourt(vault, market, registry, escrow, params, address(desk));
+        IViolationCourt second = IViolationCourt(deployCode("ViolationCourt", abi.encode(vault, market, registry, escrow, params, desk)));
         list[0].signature = signed(
             panelKey(0),
             second.verdictDigest(caseId, 1, UPHELD, list[0].transcriptHash, list[0].deadline)
@@ -328,7 +321,7 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
     }
 
     function test_AHotKeyOfASilentSeatDoesNotJudge() public {
-        takesPanelKey(103);
+        takesPanelKey(104);
         partyIsRefused(appealed());
     }
 
@@ -340,25 +333,15 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
         address signer = hot(70);
         vm.prank(member);
         vault.registerSigner(signer, deadline, signature);
+        vm.prank(member);
+        vault.setLimits(uint128(STAKE), uint128(STAKE));
         jobId = post();
+        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
         seat(jobId, member);
-        seat(jobId, 101);
-        seat(jobId, 102);
         claimSlot(jobId, 0, 1);
         a = accuse(jobId, 0, 0, 1);
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (voteAs(101, 1), voteAs(102, 2));
-        bytes32 caseId = court.reportBatch(a, votes);
-        appealBy(cold(APPELLANT), caseId);
+        bytes32 caseId = appealed();
         partyIsRefused(caseId);
-    }
-
-    function voteAs(uint256 id, uint8 index) internal view returns (Vote memory v) {
-        (v.seat, v.deadline) = (index, uint64(block.timestamp + 60));
-        v.signature = signed(
-            hotKey(id),
-            court.reportDigest(court.caseIdOf(a), cold(id), a.kind, a.commitmentHash, 0, v.deadline)
-        );
     }
 
     function test_TheSubmitterDoesNotJudge() public {
@@ -379,7 +362,7 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
     /// @dev Another job, of the present submitter.
     function begin2() internal {
         jobId = post();
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(jobId, i);
         claimSlot(jobId, 0, 1);
         a = accuse(jobId, 0, 0, 1);
     }
@@ -427,15 +410,8 @@ contract CommitteeArbitratorTest is ArbitrationFixture {
         for (uint256 time = T0 + 8; time < T0 + 10; ++time) {
             vm.warp(time);
             Verdict[] memory list = verdicts(caseId, Ruling.Upheld, 2);
-            refused(caseId, list, abi.encodeWithSelector(IViolationCourt.TooLate.selector, T0 + 8, time));
+            refused(caseId, list, wrongState(caseId, CaseState.Inconclusive));
         }
-        court.timeOut(caseId);
-        Verdict[] memory late = verdicts(caseId, Ruling.Upheld, 2);
-        refused(
-            caseId,
-            late,
-            abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Inconclusive)
-        );
         court.execute(caseId);
         eq(uint8(arbitrator.getDispute(caseId).ruling), uint8(Ruling.None), "never ruled");
     }

@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {IJobEscrow} from "../interfaces/IJobEscrow.sol";
-import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Cheque, IJobEscrow} from "../interfaces/IJobEscrow.sol";
+import {Credit, Debit, IStakeVault} from "../interfaces/IStakeVault.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 
 /// @notice Sums are those of their parts after each step, and what was drawn once is not drawn again.
 contract ConservationTest is MarketFixture {
-    address internal controller = address(0xC0);
+    address internal controller;
 
     function setUp() public {
         deploy();
-        vault.addController(controller);
+        controller = address(court);
         join(1);
     }
 
@@ -24,11 +24,10 @@ contract ConservationTest is MarketFixture {
     }
 
     function slash(uint256 lockId, address to, uint256 amount) internal {
-        address[] memory recipients = new address[](1);
-        uint256[] memory amounts = new uint256[](1);
-        (recipients[0], amounts[0]) = (to, amount);
+        Debit[] memory debits = new Debit[](1);
+        debits[0] = Debit(lockId, amount);
         vm.prank(controller);
-        vault.slash(lockId, recipients, amounts);
+        vault.slash(debits, new Credit[](0), to);
     }
 
     function test_TheVaultsSumsFollowEveryStep() public {
@@ -44,7 +43,7 @@ contract ConservationTest is MarketFixture {
         vm.stopPrank();
         sums(900 ether, 0, 0);
         vm.prank(controller);
-        uint256 lockId = vault.lock(cold(1), 50 ether);
+        uint256 lockId = vault.lock(cold(1), 50 ether, 50 ether);
         slash(lockId, treasury, 10 ether);
         slash(lockId, treasury, 5 ether);
         sums(885 ether, 0, 15 ether);
@@ -56,7 +55,7 @@ contract ConservationTest is MarketFixture {
 
     function test_CreditsAreDrawnOnce() public {
         vm.prank(controller);
-        uint256 lockId = vault.lock(cold(1), 50 ether);
+        uint256 lockId = vault.lock(cold(1), 50 ether, 50 ether);
         slash(lockId, treasury, 10 ether);
         vm.startPrank(treasury);
         vault.withdrawCredits();
@@ -67,7 +66,7 @@ contract ConservationTest is MarketFixture {
 
     function test_CreditsAreHandedOverOnce() public {
         vm.prank(controller);
-        uint256 lockId = vault.lock(cold(1), 50 ether);
+        uint256 lockId = vault.lock(cold(1), 50 ether, 50 ether);
         slash(lockId, treasury, 10 ether);
         vm.startPrank(treasury);
         vault.transferCredit(submitter, 4 ether);
@@ -84,16 +83,6 @@ contract ConservationTest is MarketFixture {
         vault.transferCredit(treasury, 6 ether);
         vm.stopPrank();
         eq(credits(treasury), 6 ether, "to itself: nothing is made");
-    }
-
-    function test_AnUnscheduledLockIsNotReleased() public {
-        vm.startPrank(controller);
-        uint256 lockId = vault.lock(cold(1), 50 ether);
-        vm.expectRevert(
-            abi.encodeWithSelector(IStakeVault.LockNotReleasable.selector, lockId, type(uint40).max, T0)
-        );
-        vault.release(lockId);
-        vm.stopPrank();
     }
 
     function test_OnlyControllersBan() public {
@@ -119,40 +108,30 @@ contract ConservationTest is MarketFixture {
         vm.stopPrank();
     }
 
-    function test_EveryClaimPaysWhatIsNewInItsRoot() public {
-        uint256 jobId = runningJob();
+    function test_EveryClaimPaysWhatIsNewInItsRecord() public {
+        uint256 jobId = running();
         uint256 drawn = 0;
-        for (uint64 epoch = 1; epoch <= 3; ++epoch) {
+        for (uint64 step = 1; step <= 3; ++step) {
             vm.warp(block.timestamp + 2);
-            uint256 cumulative = uint256(epoch) * 7 ether;
-            settlement(jobId, epoch, twoLeaves(jobId, cold(1), cumulative, cold(2), 1), uint128(cumulative + 1));
+            uint256 cumulative = uint256(step) * 7 ether;
+            Cheque memory c = postRecord(cheque(jobId, step, cumulative, 1));
             vm.warp(block.timestamp + 2);
-            drawn += escrow.claim(jobId, epoch, cold(1), cumulative, proofOf(jobId, cold(2), 1));
-            eq(drawn, cumulative, "what the root says");
+            drawn += draw(c, 0);
+            eq(drawn, cumulative, "what the record says");
             eq(escrow.claimed(jobId, cold(1)), cumulative, "and the books");
         }
     }
 
     function test_FeesAreDrawnOnce() public {
-        uint256 jobId = runningJob();
+        uint256 jobId = running();
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 60 ether, cold(2), 40 ether), 100 ether);
-        finish(jobId, 1);
+        postRecord(cheque(jobId, 1, 60 ether, 40 ether));
+        finish(jobId, 2);
         vm.warp(T0 + 54);
         market.settleJob(jobId);
         eq(escrow.withdrawFees(treasury), 2 ether, "two per cent");
         vm.expectRevert(abi.encodeWithSelector(IJobEscrow.NothingToPay.selector));
         escrow.withdrawFees(treasury);
         eq(escrow.owed(), BUDGET - 2 ether, "the rest is still owed");
-    }
-
-    /// @dev Worker 1 has joined already.
-    function runningJob() internal returns (uint256 jobId) {
-        for (uint256 i = 101; i <= 103; ++i) join(i);
-        join(2);
-        jobId = post();
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
-        claimSlot(jobId, 0, 1);
-        claimSlot(jobId, 3, 2);
     }
 }

@@ -62,16 +62,14 @@ contract EquivocationTest is ArbitrationFixture {
         (Statement memory x, Statement memory y) = two();
         (uint256 ask, uint256 bond) = court.quoteBond(jobId, ViolationKind.Equivocation);
         eq(ask, SLOT_STAKE, "the whole lock");
-        eq(bond, 1 ether, "the least: nobody can lose it");
+        eq(bond, 0, "no bond: nobody can lose such a case");
         bytes32 caseId = file(x, y, 1);
         isState(caseId, CaseState.Upheld);
         Case memory c = court.getCase(caseId);
-        eq(c.quorum, 1, "one head");
         eq(c.reporters, 1, "one head");
         eq(c.appealUntil, 0, "no appeal");
-        eq(c.minEpoch, 1, "marked");
         eq(uint8(c.kind), uint8(ViolationKind.Equivocation), "kind");
-        eq(locked(cold(102)), SEAT_STAKE + bond, "bond");
+        eq(seatPledged(1), 0, "nothing is pledged");
         vm.expectRevert(
             abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Upheld)
         );
@@ -83,7 +81,6 @@ contract EquivocationTest is ArbitrationFixture {
         eq(held(jobId, 0).nonce, 1, "terminated");
         settles(caseId);
         eq(credits(cold(102)), 30 ether, "reward");
-        eq(locked(cold(102)), SEAT_STAKE, "bond back");
         eq(credits(treasury), 70 ether, "treasury");
         nothingStays();
     }
@@ -170,7 +167,7 @@ contract EquivocationTest is ArbitrationFixture {
     function test_AnotherJobIsAnotherMatter() public {
         (Statement memory x, Statement memory y) = two();
         jobId = post();
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(jobId, i);
         claimSlot(jobId, 0, 1);
         number.jobId = jobId;
         Vote memory v = vote(accusation(x, y), 0);
@@ -221,7 +218,7 @@ contract EquivocationTest is ArbitrationFixture {
         Accusation memory what = accusation(x, y);
         Vote memory v = vote(what, 0);
         v.seat = 9;
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.SeatCannotVote.selector, 9, address(0)));
+        vm.expectRevert(votesMissing(1, 0));
         desk.reportEquivocation(number, x, y, v);
         v.seat = 1;
         vm.expectPartialRevert(IViolationCourt.BadReportSignature.selector);
@@ -232,7 +229,7 @@ contract EquivocationTest is ArbitrationFixture {
         vm.expectRevert(
             abi.encodeWithSelector(IViolationCourt.KindNotSupported.selector, ViolationKind.Equivocation)
         );
-        court.report(what, v); // never without its proof
+        court.report(what, 0, new Vote[](0)); // never without its proof
         vm.warp(v.deadline);
         vm.expectRevert(abi.encodeWithSelector(IViolationCourt.ReportExpired.selector, v.deadline, v.deadline));
         desk.reportEquivocation(number, x, y, v);
@@ -240,22 +237,9 @@ contract EquivocationTest is ArbitrationFixture {
 
     function test_OtherKindsAreNotKnown() public {
         vm.expectRevert(
-            abi.encodeWithSelector(IViolationCourt.KindNotSupported.selector, ViolationKind.FalseRoot)
+            abi.encodeWithSelector(IViolationCourt.KindNotSupported.selector, ViolationKind.None)
         );
-        court.quoteBond(jobId, ViolationKind.FalseRoot);
-    }
-
-    function test_ALoneCaseOfTheSeatDoesNotStandInTheWay() public {
-        bytes32 lone = court.report(a, vote(a, 0));
-        (Statement memory x, Statement memory y) = two();
-        bytes32 caseId = file(x, y, 0);
-        court.execute(caseId);
-        eq(vault.getLock(court.getCase(lone).lockId).holds, 1, "the other case goes on");
-        vm.warp(T0 + 6);
-        court.expire(lone);
-        settles(lone);
-        settles(caseId);
-        nothingStays();
+        court.quoteBond(jobId, ViolationKind.None);
     }
 
     /// @dev Evidence tail of a slot that was left: [.., dutyEnd).
@@ -271,18 +255,26 @@ contract EquivocationTest is ArbitrationFixture {
     }
 
     function test_WithACaseInArbitrationOnTheSameLock() public {
-        strip();
         bytes32 first = quorate(a);
         appealBy(cold(1), first);
-        (Statement memory x, Statement memory y) = two();
-        bytes32 caseId = file(x, y, 2);
-        court.execute(caseId);
-        eq(court.getCase(caseId).slashed, SLOT_STAKE - APPEAL_BOND, "up to the pledge");
+        bytes32 caseId = equivocation(0, 2);
         vm.warp(T0 + 8);
         court.execute(first); // Inconclusive
+        court.execute(caseId);
+        eq(court.getCase(caseId).slashed, SLOT_STAKE, "the bond of the appeal shields nothing");
         settles(first);
         settles(caseId);
-        eq(bonded(cold(1)), APPEAL_BOND, "the pledge returns");
         nothingStays();
+    }
+
+    function test_TheRewardWaitsForASeatThatWasReleased() public {
+        bytes32 caseId = equivocation(0, 2);
+        court.execute(caseId);
+        finish(jobId, 0);
+        vm.warp(T0 + 4);
+        market.settleJob(jobId);
+        registry.releaseSeat(jobId, 2);
+        settles(caseId);
+        eq(credits(cold(103)), 30 ether, "reward");
     }
 }

@@ -2,294 +2,264 @@
 pragma solidity ^0.8.28;
 
 import {Ruling} from "../interfaces/IArbitrator.sol";
-import {SeatNumber, SeatStatement, Statement, WorkNumber} from "../interfaces/IEvidenceDesk.sol";
-import {JobState, JobTerms, Slot, SlotState} from "../interfaces/IJobMarket.sol";
+import {Cheque, RecordState} from "../interfaces/IJobEscrow.sol";
+import {JobState, Slot, SlotState} from "../interfaces/IJobMarket.sol";
 import {Seat, SeatState} from "../interfaces/ISeatRegistry.sol";
 import {Lock, LockState} from "../interfaces/IStakeVault.sol";
-import {Accusation, Arbitration, Case, CaseState, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
+import {Accusation, Arbitration, Case, CaseState, ViolationKind} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
+import {Check} from "./Vm.sol";
 
-/// @notice Acts on one market at random: workers come and go, seats report and settle, roots come in, time passes.
-/// What may not be done is tried as well; a refusal is fine, a broken sum is not.
+/// @notice What the random acts must reach. The first nine follow the order of the outcomes in CaseState.
+enum Path {
+    ReportUpheld,
+    ReportOverturned,
+    ReportInconclusive,
+    ComplaintUpheld,
+    ComplaintOverturned,
+    ComplaintInconclusive,
+    RecordFalse,
+    RecordTrue,
+    RecordUndecided,
+    Equivocation,
+    SeatEquivocation,
+    SeatConvicted,
+    SeatKept,
+    VoteAdded,
+    AppealFromLock,
+    AppealFromFreeStake,
+    FeeOnly,
+    FeeDrawn,
+    PayReturned
+}
+
+/// @notice Acts on one market at random: workers come and go, cases begin and end, records come in, time passes.
+/// What may not be done is tried as well. A refusal is fine; a failed assertion or an arithmetic error is kept in `failure`.
 contract Actors is ArbitrationFixture {
-    uint256 internal constant WORKERS = 4;
-    uint64 public epoch;
-    uint256[5] internal cumulative;
-    bytes32[] public cases;
-    mapping(bytes32 caseId => bool) internal known;
+    uint256 internal constant WORKERS = 6;
+    uint256 internal constant SEATS = 4;
+
+    /// @notice A bit for each Path that was taken.
+    uint256 public reached;
+    bytes public failure;
+    uint256 internal time = T0;
+    Cheque[] internal records;
+    uint256[3] internal cumulative; // by worker
+    bytes32[] internal cases;
     mapping(bytes32 caseId => bytes32) internal ended; // what an ended case looked like
-    mapping(CaseState outcome => uint256) public outcomes;
-    uint256 public escalations;
-    uint256 public pledges;
-    uint256 public equivocations;
-    uint256 public feesDrawn;
+    mapping(bytes32 offenceId => bool) internal slashed;
     mapping(uint32 slot => uint256) internal claimedBefore; // nonce + 1 of the last claim
-    uint256 public seatsConvicted;
-    uint256 public seatsKept; // after a case
+    uint256 internal feesDrawn;
 
     function start() external {
-        if (jobId != 0) return;
-        deploy();
-        for (uint256 i = 101; i <= 103; ++i) join(i);
-        for (uint256 i = 1; i <= WORKERS; ++i) join(i);
-        JobTerms memory t = terms();
-        t.paramsVersion = params.add(longParams());
-        jobId = post(t);
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
-        claimSlot(jobId, 0, 1);
+        begin();
+        for (uint256 i = 3; i <= WORKERS; ++i) join(i);
+        stake(submitter, STAKE);
     }
 
-    // --- acts
-
-    function tick(uint8 secondsOn) external {
-        vm.warp(block.timestamp + (secondsOn % 4));
+    /// @notice The only function that the fuzzer calls.
+    function act(uint256 seed) external {
+        vm.warp(time);
+        try this.attempt(keccak256(abi.encode(seed, time, cases.length))) {} catch (bytes memory why) {
+            bytes4 kind = bytes4(why);
+            if (kind == NotEqual.selector || kind == NotTrue.selector || kind == bytes4(keccak256("Panic(uint256)"))) failure = why;
+        }
     }
 
-    function pauses(uint8 areas, uint8 duration) external {
-        uint64 before = access.activeTime();
-        vm.prank(GUARDIAN);
-        try access.pause(areas % 4, duration % 8) {} catch {}
-        eq(access.activeTime(), before, "a pause begins now");
+    function attempt(bytes32 dice) external {
+        (uint8 what, uint8 x, uint8 y, uint8 z) = (uint8(dice[0]) % 32, uint8(dice[1]), uint8(dice[2]), uint8(dice[3]));
+        if (what < 4) vm.warp(time += x % 4);
+        else if (what < 6) claims(1 + (x % WORKERS), y % 12);
+        else if (what < 8) changesSlot(x % 5, someSlot(y), z);
+        else if (what < 10) changesMarket(x % 8, cold(1 + (y % WORKERS)), z);
+        else if (what < 12) posts(x, y);
+        else if (what < 14) draws(x, y % 2);
+        else if (what < 20) accuses(x % 16, y, z);
+        else if (cases.length == 0) return;
+        else if (what < 23) appeals(someCase(x, CaseState.Appealable, CaseState.Appealable), y);
+        else if (what < 26) rulings(someCase(x, CaseState.Arbitrating, CaseState.Arbitrating), y);
+        else if (what < 29) executes(someCase(x, CaseState.Upheld, CaseState.Inconclusive));
+        else if (what < 31) settlesBond(someCase(x, CaseState.Executed, CaseState.Executed), y % 4);
+        else drawsFee(someCase(x, CaseState.Executed, CaseState.Executed), y % 3);
     }
 
-    function unpauses() external {
-        uint64 before = access.activeTime();
-        vm.prank(GUARDIAN);
-        try access.unpause() {} catch {}
-        eq(access.activeTime(), before, "time goes on from where it stood");
+    function took(Path path) internal {
+        reached |= 1 << uint8(path);
     }
 
-    function claims(uint8 who_, uint8 slot) external {
-        uint256 id = 1 + (who_ % WORKERS);
-        bool banned = vault.isBanned(cold(id));
-        slot = slot % 12;
-        vm.prank(cold(id));
-        try market.claimSlot(jobId, slot) {
-            if (banned) revert NotTrue("a banned account claimed");
-            uint32 nonce = held(jobId, slot).nonce;
-            yes(nonce >= claimedBefore[slot], "a nonce is claimed once, and grows");
-            claimedBefore[slot] = nonce + 1;
-        } catch {}
+    /// @dev A slot with a worker, if there is one.
+    function someSlot(uint32 from) internal view returns (uint32) {
+        for (uint32 i = from; i < from + 12; ++i) if (held(jobId, i % 12).account != address(0)) return i % 12;
+        return from % 12;
     }
 
-    function activates(uint8 slot, uint8 seatIndex) external {
-        uint32[] memory slots = new uint32[](2);
-        (slots[0], slots[1]) = (slot % 12, (uint32(slot) + 3) % 12);
-        vm.prank(cold(101 + (seatIndex % 4))); // the fourth has no seat
-        try market.activateSlots(jobId, seatIndex % 4, slots) {
-            yes(seatIndex % 4 < 3, "only a seat activates");
-        } catch {}
+    /// @dev A case in one of these states, if there is one.
+    function someCase(uint256 from, CaseState low, CaseState high) internal view returns (bytes32 caseId) {
+        for (uint256 i = from; i < from + cases.length; ++i) {
+            caseId = cases[i % cases.length];
+            CaseState state = court.getCase(caseId).state;
+            if (state >= low && state <= high) break;
+        }
     }
 
-    function evicts(uint8 slot, uint8 dice) external {
-        slot = slot % 12;
+    // --- slots, stake and pay
+
+    function claims(uint256 id, uint32 slot) internal {
+        claimSlot(jobId, slot, id);
+        yes(!vault.isBanned(cold(id)), "a banned account claims nothing");
+        uint32 nonce = held(jobId, slot).nonce;
+        yes(nonce >= claimedBefore[slot], "a nonce is claimed once, and grows");
+        claimedBefore[slot] = nonce + 1;
+    }
+
+    function changesSlot(uint8 how, uint32 slot, uint8 dice) internal {
         Slot memory s = held(jobId, slot);
-        uint256 had = bonded(s.account);
-        uint64 deadline = uint64(block.timestamp + (dice % 4));
-        uint8[] memory seats = seatPair(0, 1);
-        bytes[] memory signatures = seatSigns(market.evictionDigest(jobId, slot, s.nonce, deadline), seats);
-        try market.evictSlot(jobId, slot, s.nonce, deadline, seats, signatures) {
-            eq(bonded(s.account), had, "an eviction costs no stake");
-            eq(vault.getLock(s.lockId).amount, SLOT_STAKE, "and gives none back yet");
-        } catch {}
-    }
-
-    function expiresClaim(uint8 slot) external {
-        uint64 deadline = market.activationDeadline(jobId, slot % 12);
-        try market.expireClaim(jobId, slot % 12) {
-            yes(block.timestamp >= deadline, "a claim has its time");
-        } catch {}
-    }
-
-    function exits(uint8 slot) external {
-        Slot memory s = held(jobId, slot % 12);
-        vm.prank(s.account);
-        try market.exitSlot(jobId, slot % 12) {} catch {}
-    }
-
-    function releases(uint8 slot, uint8 back) external {
-        uint32 nonce = held(jobId, slot % 12).nonce;
-        try market.releaseSlot(jobId, slot % 12, nonce > back % 3 ? nonce - (back % 3) : 0) {} catch {}
-    }
-
-    function unbonds(uint8 who_, uint96 amount) external {
-        uint256 id = 1 + (who_ % WORKERS);
-        vm.prank(cold(id));
-        try vault.requestUnbond(amount % (STAKE + 1)) {} catch {}
-    }
-
-    function withdraws(uint8 who_, uint8 id) external {
-        vm.prank(cold(1 + (who_ % WORKERS)));
-        try vault.withdraw(id % 3) {} catch {}
-    }
-
-    function reports(uint8 slot, uint8 seatIndex, uint8 salt) external {
-        slot = slot % 12;
-        Accusation memory what = accuse(jobId, slot, held(jobId, slot).nonce, salt % 3);
-        Vote memory v = vote(what, seatIndex % 3);
-        try court.report(what, v) returns (bytes32 caseId) {
-            note(caseId);
-        } catch {}
-    }
-
-    function note(bytes32 caseId) internal {
-        if (!known[caseId]) cases.push(caseId);
-        known[caseId] = true;
-    }
-
-    function quorums(uint8 slot, uint8 salt) external {
-        slot = slot % 12;
-        Accusation memory what = accuse(jobId, slot, held(jobId, slot).nonce, salt % 3);
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(what, salt % 2), vote(what, 2));
-        try court.reportBatch(what, votes) returns (bytes32 caseId) {
-            note(caseId);
-        } catch {}
-    }
-
-    function equivocates(uint8 slot, uint8 seatIndex, uint8 salt) external {
-        Slot memory s = held(jobId, slot % 12);
-        if (salt % 4 != 0 || s.account == address(0)) return;
-        WorkNumber memory number = WorkNumber(jobId, slot % 12, s.nonce, cold(101), 1, salt);
-        Statement[2] memory said;
-        for (uint256 i = 0; i < 2; ++i) {
-            said[i].rest = new bytes32[](5);
-            said[i].rest[0] = bytes32(i);
-            said[i].signature = signed(
-                hotKey(uint160(s.account) - uint160(cold(0))),
-                desk.statementDigest(number, said[i])
-            );
+        if (how == 0) {
+            uint32[] memory slots = new uint32[](1);
+            slots[0] = slot;
+            vm.prank(cold(101 + (dice % 5)));
+            market.activateSlots(jobId, dice % 5, slots);
+            yes(dice % 5 < SEATS, "only a seat activates");
+        } else if (how == 1) {
+            uint64 deadline = uint64(time + (dice % 4));
+            bytes[] memory signatures = seatSigns(market.evictionDigest(jobId, slot, s.nonce, deadline), quorum());
+            market.evictSlot(jobId, slot, s.nonce, deadline, quorum(), signatures);
+            eq(vault.getLock(s.lockId).amount, SLOT_STAKE, "an eviction costs no stake, and gives none back yet");
+        } else if (how == 2) {
+            uint64 deadline = market.activationDeadline(jobId, slot);
+            market.expireClaim(jobId, slot);
+            yes(access.activeTime() >= deadline, "a claim has its time");
+        } else if (how == 3) {
+            vm.prank(s.account);
+            market.exitSlot(jobId, slot);
+        } else {
+            market.releaseSlot(jobId, dice % 12, (dice / 12) % 2);
         }
-        bytes32 both = desk.equivocationHash(number, said[0], said[1]);
-        Vote memory v = vote(Accusation(jobId, slot % 12, s.nonce, ViolationKind.Equivocation, both), seatIndex % 3);
-        try desk.reportEquivocation(number, said[0], said[1], v) returns (bytes32 caseId) {
-            note(caseId);
-            ++equivocations;
-        } catch {}
     }
 
-    // --- cases of seats
-
-    function accuseSeat(uint8 seatIndex, uint8 salt) internal view returns (Accusation memory) {
-        bytes32 commitment = keccak256(abi.encode("aggregate", salt % 3));
-        return Accusation(jobId, seatIndex % 3, 0, ViolationKind.BadAggregate, commitment);
+    function changesMarket(uint8 how, address worker, uint8 dice) internal {
+        uint64 before = access.activeTime();
+        vm.prank([GUARDIAN, GUARDIAN, worker, worker, treasury, submitter, submitter, submitter][how]);
+        if (how == 0) access.pause(dice % 4, (dice / 4) % 8);
+        else if (how == 1) access.unpause();
+        else if (how == 2) vault.requestUnbond(uint256(dice) * 4 ether);
+        else if (how == 3) vault.withdraw(dice % 2);
+        else if (how == 4) vault.withdrawCredits();
+        else if (how == 5 && dice % 8 == 0) market.closeJob(jobId);
+        else if (how < 7) market.pushTimeout(jobId);
+        else if (dice % 2 == 0) escrow.withdrawRefund(jobId);
+        else escrow.withdrawFees(treasury);
+        eq(access.activeTime(), before, "time does not jump when a pause begins or ends");
     }
 
-    function reportsSeat(uint8 accused, uint8 seatIndex, uint8 salt) external {
-        Accusation memory what = accuseSeat(accused, salt);
-        Vote memory v = vote(what, seatIndex % 3);
-        try court.report(what, v) returns (bytes32 caseId) {
-            yes(accused % 3 != seatIndex % 3, "nobody votes in its own case");
-            note(caseId);
-        } catch {}
+    /// @dev Any three seats, or all four.
+    function someQuorum(uint8 dice) internal pure returns (uint8[] memory) {
+        return seatsOf(15 & ~(uint256(1) << (dice % 5)));
     }
 
-    function quorumsOfSeats(uint8 accused, uint8 salt) external {
-        Accusation memory what = accuseSeat(accused, salt);
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(what, (accused % 3 + 1) % 3), vote(what, (accused % 3 + 2) % 3));
-        try court.reportBatch(what, votes) returns (bytes32 caseId) {
-            note(caseId);
-        } catch {}
+    function posts(uint8 dice, uint256 amount) internal {
+        cumulative[1 + (dice % 2)] += amount * 0.01 ether;
+        records.push(postRecord(cheque(jobId, uint64(records.length), cumulative[1], cumulative[2]), someQuorum(dice)));
     }
 
-    function seatEquivocates(uint8 accused, uint8 seatIndex, uint8 salt) external {
-        if (salt % 8 != 0) return;
-        SeatNumber memory number = SeatNumber(jobId, accused % 3, salt % 16 == 0, salt, 0);
-        SeatStatement[2] memory said;
-        for (uint256 i = 0; i < 2; ++i) {
-            said[i].rest = new bytes32[](number.root ? 3 : 7);
-            said[i].rest[0] = bytes32(i);
-            said[i].signature = signed(hotKey(101 + accused % 3), desk.seatStatementDigest(number, said[i]));
+    function draws(uint8 which, uint256 index) internal {
+        if (records.length == 0) return;
+        Cheque memory c = records[which % records.length];
+        uint256 amount = draw(c, index);
+        isRecord(c, RecordState.Active);
+        (uint256 keep, , uint256 returned) = escrow.keepOf(jobId, cold(1 + index));
+        yes(amount == 0 || escrow.claimed(jobId, cold(1 + index)) <= keep, "nobody draws beyond its keep");
+        if (returned != 0) took(Path.PayReturned);
+    }
+
+    // --- cases
+
+    /// @dev Cases about seats are rare: they soon leave no quorum for anything else.
+    function accuses(uint8 how, uint8 x, uint8 y) internal {
+        uint32 slot = someSlot(x);
+        Accusation memory what = y >= 224 ? ofSeat(x % 4, 0) : accuse(jobId, slot, held(jobId, slot).nonce, y / 160);
+        address party = accounts(y % (WORKERS + SEATS + 2));
+        if (how < 7) {
+            bool known = court.getCase(court.caseIdOf(what)).state != CaseState.None;
+            uint96 keep = uint96(x) * 0.01 ether;
+            bytes32 caseId = court.report(what, keep, votesOf(what, keep, someQuorum(y)));
+            if (known) took(Path.VoteAdded);
+            else cases.push(caseId);
+        } else if (how < 12) {
+            cases.push(complainBy(party, what));
+        } else if (how < 15) {
+            if (records.length != 0) cases.push(complainBy(party, falseRecord(records[records.length - 1])));
+        } else {
+            cases.push(y >= 160 ? seatEquivocation(x % 4, y % 4) : equivocation(slot, y % 4));
         }
-        bytes32 both = desk.seatEquivocationHash(number, said[0], said[1]);
-        Accusation memory what = Accusation(jobId, accused % 3, 0, ViolationKind.VerifierEquivocation, both);
-        Vote memory v = vote(what, seatIndex % 3);
-        try desk.reportSeatEquivocation(number, said[0], said[1], v) returns (bytes32 caseId) {
-            note(caseId);
-        } catch {}
     }
 
-    // --- arbitration
-
-    function appeals(uint8 which, uint8 who_) external {
-        if (cases.length == 0) return;
-        bytes32 caseId = cases[which % cases.length];
-        // Mostly the accused itself, else anyone: a seat too.
-        address who = who_ % 4 < 2 ? court.getCase(caseId).accused : accounts(who_ % (WORKERS + 3));
-        vm.prank(who);
-        try court.appeal(caseId) {
-            if (court.getArbitration(caseId).bondLockId == 0) ++pledges;
-            if (ended[caseId] != 0) revert NotTrue("an ended case was appealed");
-        } catch {}
-    }
-
-    function escalates(uint8 which, uint8 seatIndex) external {
-        if (cases.length == 0) return;
-        bytes32 caseId = cases[which % cases.length];
-        vm.prank(cold(101 + (seatIndex % 3)));
-        try court.escalate(caseId) {
-            ++escalations;
-        } catch {}
-    }
-
-    function rulings(uint8 which, uint8 dice) external {
-        if (cases.length == 0) return;
-        bytes32 caseId = cases[which % cases.length];
-        Ruling ruling = Ruling(1 + (dice % 3));
-        try arbitrator.submitRuling(caseId, ruling, verdicts(caseId, ruling, 2 + (dice / 3) % 2)) {} catch {}
-    }
-
-    function timesOut(uint8 which) external {
-        if (cases.length == 0) return;
-        try court.timeOut(cases[which % cases.length]) {} catch {}
-    }
-
-    function settlesFees(uint8 which, uint8 member) external {
-        if (cases.length == 0) return;
-        try arbitrator.settleFee(cases[which % cases.length], member % 3) returns (uint256 amount) {
-            feesDrawn += amount;
-        } catch {}
-    }
-
-    function executes(uint8 which) external {
-        if (cases.length == 0) return;
-        bytes32 caseId = cases[which % cases.length];
+    function appeals(bytes32 caseId, uint8 dice) internal {
         Case memory c = court.getCase(caseId);
-        Lock memory l = vault.getLock(c.lockId);
-        Arbitration memory d = court.getArbitration(caseId);
-        (uint256 had, uint256 partyHad) = (bonded(c.accused), bonded(d.party));
-        uint256 pledged = court.pledgedOf(c.lockId);
-        uint256 sum = vaultSum();
-        try court.execute(caseId) {
-            if (ended[caseId] != 0) revert NotTrue("executed twice");
-            c = court.getCase(caseId);
-            ++outcomes[c.outcome];
-            eq(vaultSum(), sum, "what is slashed is credited");
-            if (c.outcome == CaseState.Upheld) {
-                yes(c.slashed <= c.slashAsk && c.slashed <= l.amount - pledged, "slash <= min(severity, lock)");
-                uint256 bond = d.party != address(0) && d.party == c.accused ? d.bond : 0;
-                eq(bonded(c.accused), had - c.slashed - bond, "slash and the bond of its own appeal, no more");
-                yes(vault.isBanned(c.accused), "convicted is banned");
-            } else {
-                eq(bonded(c.accused), had, "not guilty: no stake");
-                eq(c.slashed, 0, "not guilty: no slash");
-                if (!d.escalated || c.outcome == CaseState.Inconclusive) {
-                    eq(bonded(d.party), partyHad, "the bond of an appeal returns");
-                }
-            }
-            eq(uint8(c.outcome == CaseState.Overturned ? 1 : 0), uint8(c.ruling) > 1 ? 1 : 0, "outcome by ruling");
-            if (uint8(c.kind) >= uint8(ViolationKind.BadAggregate)) {
-                if (c.outcome == CaseState.Upheld) ++seatsConvicted;
-                else ++seatsKept;
-            }
-            note2(caseId);
-        } catch {}
+        appealBy(dice < 128 ? c.accused : accounts(dice % (WORKERS + SEATS + 2)), caseId);
+        yes(access.activeTime() < c.appealUntil, "an appeal comes in its window");
+        took(court.getArbitration(caseId).bondOnly ? Path.AppealFromFreeStake : Path.AppealFromLock);
     }
 
-    /// @dev From now on this case never changes.
-    function note2(bytes32 caseId) internal {
-        ended[caseId] = keccak256(abi.encode(court.getCase(caseId)));
+    function rulings(bytes32 caseId, uint8 dice) internal {
+        Ruling ruling = Ruling(1 + (dice % 3));
+        arbitrator.submitRuling(caseId, ruling, verdicts(caseId, ruling, 2 + (dice % 2)));
+    }
+
+    function drawsFee(bytes32 caseId, uint8 member) internal {
+        feesDrawn += arbitrator.settleFee(caseId, member);
+        took(Path.FeeDrawn);
+    }
+
+    function executes(bytes32 caseId) internal {
+        uint256[] memory had = new uint256[](WORKERS + SEATS + 2);
+        for (uint256 i = 0; i < had.length; ++i) had[i] = bonded(accounts(i));
+        uint256 sum = vaultSum();
+        court.execute(caseId);
+        Case memory c = court.getCase(caseId);
+        Arbitration memory d = court.getArbitration(caseId);
+        yes(ended[caseId] == 0, "executed once");
+        yes(c.previous == 0 || ended[c.previous] != 0, "and in order");
+        eq(vaultSum(), sum, "what is slashed is credited");
+        yes((c.outcome == CaseState.Overturned) == (c.ruling > Ruling.Upheld), "outcome by ruling");
+        for (uint256 i = 0; i < had.length; ++i) checkLoss(c, d, i, had[i] - bonded(accounts(i)));
+        if (c.outcome == CaseState.Upheld) {
+            bytes32 offenceId = d.offenceId == 0 ? caseId : d.offenceId;
+            if (c.slashed == FEE) took(Path.FeeOnly);
+            yes(c.slashed <= FEE || !slashed[offenceId], "an offence is slashed once");
+            if (c.slashed > FEE) slashed[offenceId] = true;
+        }
+        ended[caseId] = fingerprint(c);
+        took(pathOf(c));
+    }
+
+    /// @dev Only a convict loses a slash, and only who complained or appealed loses a bond.
+    function checkLoss(Case memory c, Arbitration memory d, uint256 index, uint256 lost) internal view {
+        address who = accounts(index);
+        bool upheld = c.outcome == CaseState.Upheld;
+        bool guilty = upheld && (who == c.accused || (index >= WORKERS && (c.accusedSeats >> (index - WORKERS)) & 1 == 1));
+        if (guilty) yes(vault.isBanned(who), "a convict is banned");
+        if (who == d.party && c.outcome != CaseState.Inconclusive) {
+            if (upheld == (c.reporters != 0)) lost -= d.bond;
+            else if (upheld) return yes(lost <= d.fee, "a true complaint costs the fee at most");
+        }
+        yes(lost <= (guilty ? c.slashAsk : 0), "slash <= severity, and of a convict only");
+        if (who == c.accused) eq(lost, c.slashed, "the slash that the case names");
+    }
+
+    function pathOf(Case memory c) internal pure returns (Path) {
+        if (c.kind == ViolationKind.Equivocation) return Path.Equivocation;
+        if (c.kind == ViolationKind.VerifierEquivocation) return Path.SeatEquivocation;
+        if (c.kind == ViolationKind.BadAggregate) return c.outcome == CaseState.Upheld ? Path.SeatConvicted : Path.SeatKept;
+        Path upheld = c.reporters == 0 ? Path.ComplaintUpheld : Path.ReportUpheld;
+        if (c.kind == ViolationKind.FalseRecord) upheld = Path.RecordFalse;
+        return Path(uint8(upheld) + uint8(c.outcome) - uint8(CaseState.Upheld));
+    }
+
+    /// @dev All of a case but which votes are settled.
+    function fingerprint(Case memory c) internal pure returns (bytes32) {
+        c.unsettled = 0;
+        return keccak256(abi.encode(c));
     }
 
     /// @dev A slash moves this from bonds to credits.
@@ -298,85 +268,52 @@ contract Actors is ArbitrationFixture {
         return bonded_ + credits_;
     }
 
-    function expires(uint8 which) external {
-        if (cases.length == 0) return;
-        bytes32 caseId = cases[which % cases.length];
-        try court.expire(caseId) {
-            if (ended[caseId] != 0) revert NotTrue("ended twice");
-            ++outcomes[CaseState.Expired];
-            note2(caseId);
-        } catch {}
-    }
-
-    function settlesBonds(uint8 which, uint8 seatIndex) external {
-        if (cases.length == 0) return;
-        bytes32 caseId = cases[which % cases.length];
-        address verifier = cold(101 + (seatIndex % 3));
+    function settlesBond(bytes32 caseId, uint8 seatIndex) internal {
         Case memory c = court.getCase(caseId);
-        (uint256 had, uint256 accusedHad) = (bonded(verifier), credits(c.accused));
-        uint256 sum = vaultSum();
-        try court.settleBond(caseId, seatIndex % 3) {
-            eq(vaultSum(), sum, "what is lost is credited");
-            if (c.state == CaseState.Executed && c.outcome != CaseState.Overturned) {
-                eq(bonded(verifier), had, "the bond returns whole");
-            } else if (c.state == CaseState.Executed) {
-                eq(bonded(verifier), had - c.bond, "the bond is lost whole");
-                eq(credits(c.accused), accusedHad + c.bond / 2, "half of it to the accused");
-            }
-        } catch {}
+        (uint256 had, uint256 accusedHad, uint256 sum) = (bonded(cold(101 + seatIndex)), credits(c.accused), vaultSum());
+        court.settleBond(caseId, seatIndex);
+        uint256 lost = c.outcome == CaseState.Overturned ? c.bond : 0;
+        eq(vaultSum(), sum, "what is lost is credited");
+        eq(bonded(cold(101 + seatIndex)), had - lost, "a bond is lost whole, or returns whole");
+        eq(credits(c.accused), accusedHad + lost / 2, "half of it to the accused");
     }
 
-    function roots(uint8 who_, uint64 amount) external {
-        uint256 id = 1 + (who_ % 2);
-        cumulative[id] += amount;
-        uint128 total = uint128(cumulative[1] + cumulative[2]);
-        uint8[] memory seats = seatPair(0, 1);
-        bytes32 root = twoLeaves(jobId, cold(1), cumulative[1], cold(2), cumulative[2]);
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId, epoch + 1, root, total, 0), seats);
-        try escrow.submitSettlement(jobId, epoch + 1, root, total, 0, seats, signatures) {
-            epoch += 1;
-        } catch {
-            cumulative[id] -= amount;
+    /// @notice Whatever has happened, calls that anybody may make end every case and the job, and free every lock.
+    function windUp() external {
+        vm.warp(time += 1 days);
+        for (uint256 i = 0; i < cases.length; ++i) {
+            if (ended[cases[i]] == 0) executes(cases[i]);
+            uint8[] memory seats = seatsOf(court.getCase(cases[i]).unsettled);
+            for (uint256 k = 0; k < seats.length; ++k) settlesBond(cases[i], seats[k]);
         }
-    }
-
-    function paid(uint8 who_) external {
-        (uint256 id, uint256 other) = who_ % 2 == 0 ? (uint256(1), uint256(2)) : (uint256(2), uint256(1));
-        bytes32[] memory proof = proofOf(jobId, cold(other), cumulative[other]);
-        try escrow.claim(jobId, epoch, cold(id), cumulative[id], proof) {} catch {}
-    }
-
-    function closes(uint8 dice) external {
-        if (dice % 16 != 0) return;
-        vm.prank(submitter);
-        try market.closeJob(jobId) {} catch {}
-    }
-
-    function pushes() external {
-        try market.pushTimeout(jobId) {} catch {}
-    }
-
-    function takesOut() external {
-        try escrow.withdrawRefund(jobId) {} catch {}
-        try escrow.withdrawFees(treasury) {} catch {}
-        vm.prank(treasury);
-        try vault.withdrawCredits() {} catch {}
+        while (market.getJob(jobId).state != JobState.Settled) {
+            vm.warp(time += 1 days);
+            market.pushTimeout(jobId);
+        }
+        for (uint8 i = 0; i < SEATS; ++i) registry.releaseSeat(jobId, i);
+        for (uint32 i = 0; i < 12; ++i) {
+            for (uint32 n = 0; n <= held(jobId, i).nonce; ++n) {
+                if (vault.getLock(market.getAssignment(jobId, i, n).lockId).state == LockState.Live) market.releaseSlot(jobId, i, n);
+            }
+        }
+        for (uint256 i = 0; i < WORKERS + SEATS + 2; ++i) eq(locked(accounts(i)), 0, "all stake is free");
+        nothingStays();
     }
 
     // --- what must hold
 
+    /// @dev Workers, seats, the two others with stake, then those who only get credits.
     function accounts(uint256 i) internal view returns (address) {
         if (i < WORKERS) return cold(1 + i);
-        if (i < WORKERS + 3) return cold(101 + i - WORKERS);
-        if (i < WORKERS + 6) return panel()[i - WORKERS - 3];
-        if (i < WORKERS + 8) return i == WORKERS + 6 ? treasury : submitter;
-        return i == WORKERS + 8 ? address(court) : address(arbitrator);
+        if (i < WORKERS + SEATS) return cold(101 + i - WORKERS);
+        i -= WORKERS + SEATS;
+        return i < 5 ? [submitter, cold(APPELLANT), treasury, address(court), address(arbitrator)][i] : panel()[i - 5];
     }
 
     function checkVault() external view {
         (uint256 bonded_, uint256 unbonding, uint256 credits_) = vault.totals();
         yes(token.balanceOf(address(vault)) >= bonded_ + unbonding + credits_, "the vault holds what it owes");
-        address[] memory who = new address[](WORKERS + 10);
+        address[] memory who = new address[](WORKERS + SEATS + 8);
         for (uint256 i = 0; i < who.length; ++i) who[i] = accounts(i);
         uint256[] memory live = liveLocks(who);
         uint256 sumBonded = 0;
@@ -401,8 +338,7 @@ contract Actors is ArbitrationFixture {
         for (uint256 id = 1; ; ++id) {
             Lock memory l = vault.getLock(id);
             if (l.state == LockState.None) return sums;
-            yes(l.amount <= l.original, "a lock never grows");
-            yes(court.pledgedOf(id) <= l.amount, "pledged <= locked");
+            yes(l.pledged <= l.amount, "pledged <= locked");
             for (uint256 i = 0; i < who.length; ++i) if (who[i] == l.account) sums[i] += l.amount;
         }
     }
@@ -438,7 +374,7 @@ contract Actors is ArbitrationFixture {
                 if (s.state == SlotState.Terminated) continue;
                 Lock memory l = vault.getLock(s.lockId);
                 yes(l.state == LockState.Live && l.account == s.account, "who answers has a live lock for it");
-                eq(l.original, SLOT_STAKE, "of the slot's stake");
+                eq(l.amount, SLOT_STAKE, "of the slot's stake");
             }
             if (running_) yes(works(present.state) || present.state == SlotState.Vacant, "worked on or vacant");
             for (uint32 j = i + 1; j < (i / 3 + 1) * 3; ++j) {
@@ -450,85 +386,59 @@ contract Actors is ArbitrationFixture {
     }
 
     function checkSeats() external view {
-        for (uint8 i = 0; i < 3; ++i) {
+        uint256 gone = 0;
+        for (uint8 i = 0; i < SEATS; ++i) {
             Seat memory s = registry.getSeat(jobId, i);
             Lock memory l = vault.getLock(s.lockId);
-            if (s.state == SeatState.Seated) {
-                yes(l.state == LockState.Live && l.account == s.account, "a seat has its holder's live lock");
-                eq(l.amount, l.original, "who keeps the seat keeps the lock");
-            } else if (s.state == SeatState.Terminated) {
-                yes(vault.isBanned(s.account), "who loses the seat is banned");
-                yes(l.state == LockState.Released || l.holds > 0, "its lock is free unless a case holds it");
-            }
+            yes(l.state == LockState.Live && l.account == s.account, "a seat has its holder's live lock");
+            yes(l.amount <= SEAT_STAKE + RESERVE, "a lock never grows");
+            yes(vault.isBanned(s.account) == (s.state == SeatState.Terminated), "who loses the seat is banned");
+            if (s.state == SeatState.Terminated) ++gone;
+            else yes(l.amount - l.pledged >= SEAT_STAKE, "no bond touches the stake");
         }
+        eq(escrow.cover(jobId), gone < 3 ? (3 - gone) * SEAT_STAKE : 0, "cover");
     }
 
     function checkCases() external view {
-        uint256 open = 0;
-        uint256 rewards = 0;
-        uint256 fees = 0;
+        (uint256 open, uint256 rewards, uint256 fees, uint256 pledged, uint256 holds) = (0, 0, 0, 0, 0);
         for (uint256 i = 0; i < cases.length; ++i) {
             Case memory c = court.getCase(cases[i]);
-            if (c.state != CaseState.Executed && c.state != CaseState.Expired) {
-                ++open;
-                yes(vault.getLock(c.lockId).state == LockState.Live, "an open case keeps its lock");
-                yes(vault.getLock(c.lockId).holds > 0, "and holds it");
-            } else {
-                eq(keccak256(abi.encode(c)), ended[cases[i]], "an ended case never changes");
+            Arbitration memory d = court.getArbitration(cases[i]);
+            if (c.appealUntil != 0) yes(c.reporters >= 3 && c.bond * c.reporters >= c.slashAsk, "a quorum, whose bonds cover the slash");
+            eq(c.reporters, seatsOf(c.voted).length, "a seat counts once");
+            eq(c.voted & c.accusedSeats, 0, "nobody votes in its own case");
+            rewards += seatsOf(c.unsettled).length * c.rewardEach;
+            pledged += seatsOf(c.unsettled).length * c.bond;
+            fees += d.paid;
+            if (c.state == CaseState.Executed) {
+                eq(fingerprint(c), ended[cases[i]], "an ended case never changes");
+                continue;
             }
-            if (c.appealUntil != 0) {
-                yes(c.reporters >= c.quorum, "quorum of heads");
-                yes(uint256(c.bond) * c.reporters >= c.slashAsk, "bonds >= slash asked");
-            }
-            uint256 votes = 0;
-            uint256 unsettled = 0;
-            for (uint8 index = 0; index < 3; ++index) {
-                votes += (c.voted >> index) & 1;
-                if (court.bondOf(cases[i], index) != 0) ++unsettled;
-            }
-            eq(c.reporters, votes, "a seat counts once");
-            rewards += unsettled * c.rewardEach;
-            fees += court.arbitratorPaid(cases[i]);
+            ++open;
+            if (!d.bondOnly) pledged += d.bond;
+            if (c.accusedSeats != 0) continue;
+            ++holds;
+            yes(vault.getLock(c.lockId).state == LockState.Live && vault.getLock(c.lockId).holds > 0, "an open case holds its lock");
         }
+        for (uint256 id = 1; vault.getLock(id).state != LockState.None; ++id) {
+            pledged -= vault.getLock(id).pledged;
+            holds -= vault.getLock(id).holds;
+        }
+        eq(pledged + holds, 0, "pledges and holds are those of the cases");
         eq(market.getJob(jobId).openCases, open, "open cases of the job");
         if (market.getJob(jobId).state == JobState.Settled) eq(open, 0, "settled without an open case");
         eq(credits(address(court)), rewards, "the court holds what reporters are due");
         eq(credits(address(arbitrator)), fees - feesDrawn, "the arbitrator holds what members are due");
     }
-
-    /// @dev Acts by a number: what the fuzzer does, from a seed that is always the same.
-    function act(uint256 seed) external {
-        (uint8 what, uint8 x, uint8 y, uint8 z) = (uint8(seed), uint8(seed >> 8), uint8(seed >> 16), uint8(seed >> 24));
-        what = what % 20;
-        if (what < 2) this.tick(x);
-        else if (what < 5) this.claims(x, y);
-        else if (what == 5) this.reports(x, y, z);
-        else if (what < 8) this.quorums(x, y);
-        else if (what == 8) this.equivocates(x, y, z);
-        else if (what < 11) this.appeals(x, y);
-        else if (what == 11) this.escalates(x, y);
-        else if (what < 14) this.rulings(x, y);
-        else if (what == 14) this.timesOut(x);
-        else if (what == 15) this.executes(x);
-        else if (what == 16) this.expires(x);
-        else if (what == 17) this.settlesBonds(x, y);
-        else if (what == 18) this.settlesFees(x, y);
-        else this.unbonds(x, uint96(seed >> 32));
-    }
-
-    /// @dev The same, with cases of seats among the acts: they soon leave no quorum for anything else.
-    function actOnSeats(uint256 seed) external {
-        (uint8 what, uint8 x, uint8 y, uint8 z) = (uint8(seed >> 40), uint8(seed >> 48), uint8(seed >> 56), uint8(seed >> 64));
-        what = what % 12;
-        if (what == 0) this.reportsSeat(x, y, z);
-        else if (what == 1) this.quorumsOfSeats(x, y);
-        else if (what == 2) this.seatEquivocates(x, y, z);
-        else this.act(seed);
-    }
 }
 
-contract InvariantsTest {
-    error NotReached(uint256 what);
+contract InvariantsTest is Check {
+    struct FuzzSelector {
+        address addr;
+        bytes4[] selectors;
+    }
+
+    error ActFailed(bytes why);
 
     Actors internal actors;
 
@@ -540,6 +450,16 @@ contract InvariantsTest {
     function targetContracts() public view returns (address[] memory targets) {
         targets = new address[](1);
         targets[0] = address(actors);
+    }
+
+    function targetSelectors() public view returns (FuzzSelector[] memory targets) {
+        targets = new FuzzSelector[](1);
+        targets[0] = FuzzSelector(address(actors), new bytes4[](1));
+        targets[0].selectors[0] = Actors.act.selector;
+    }
+
+    function invariant_EveryActDoesWhatItShould() public view {
+        if (actors.failure().length != 0) revert ActFailed(actors.failure());
     }
 
     function invariant_VaultConserves() public view {
@@ -562,46 +482,24 @@ contract InvariantsTest {
         actors.checkCases();
     }
 
-    /// @dev The acts reach every end of a case: what the invariants say is not said of nothing.
+    /// @dev Fixed seeds. Without this test the invariants might hold only because nothing happens.
     function test_TheActsReachEveryOutcome() public {
-        uint256 markets = 0;
-        uint256[7] memory seen;
-        while (markets < 12) {
-            actors = new Actors();
-            actors.start();
+        uint256 missing = (2 << uint8(type(Path).max)) - 1;
+        for (uint256 markets = 0; markets < 12; ++markets) {
+            setUp();
             for (uint256 i = 0; i < 150; ++i) {
-                actors.act(uint256(keccak256(abi.encode(markets, i))));
-                if (i % 10 == 9) actors.checkCases();
-            }
-            actors.checkVault();
-            actors.checkSlots();
-            seen[0] += actors.outcomes(CaseState.Upheld);
-            seen[1] += actors.outcomes(CaseState.Overturned);
-            seen[2] += actors.outcomes(CaseState.Inconclusive);
-            seen[3] += actors.escalations();
-            seen[4] += actors.pledges();
-            seen[5] += actors.feesDrawn();
-            seen[6] += actors.equivocations();
-            ++markets;
-        }
-        for (uint256 i = 0; i < 7; ++i) if (seen[i] == 0) revert NotReached(i);
-    }
-
-    /// @dev The same of seats: convicted, and kept after a case.
-    function test_TheActsReachBothEndsOfASeat() public {
-        uint256[2] memory seen;
-        for (uint256 markets = 0; markets < 8; ++markets) {
-            actors = new Actors();
-            actors.start();
-            for (uint256 i = 0; i < 150; ++i) {
-                actors.actOnSeats(uint256(keccak256(abi.encode("seats", markets, i))));
-                if (i % 10 == 9) actors.checkCases();
+                actors.act(1_000 * markets + i);
+                if (i % 10 != 9) continue;
+                actors.checkCases();
                 actors.checkSeats();
             }
+            invariant_EveryActDoesWhatItShould();
+            actors.checkSlots();
+            actors.windUp();
             actors.checkVault();
-            seen[0] += actors.seatsConvicted();
-            seen[1] += actors.seatsKept();
+            actors.checkEscrow();
+            missing &= ~actors.reached();
         }
-        for (uint256 i = 0; i < 2; ++i) if (seen[i] == 0) revert NotReached(i);
+        eq(missing, 0, "paths that were not taken, a bit each");
     }
 }

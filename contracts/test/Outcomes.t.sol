@@ -2,10 +2,11 @@
 pragma solidity ^0.8.28;
 
 import {Ruling} from "../interfaces/IArbitrator.sol";
-import {IJobEscrow} from "../interfaces/IJobEscrow.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
 import {IJobMarket, JobState, SlotState} from "../interfaces/IJobMarket.sol";
 import {Params} from "../interfaces/IMarketParams.sol";
-import {Accusation, CaseState, IViolationCourt, Vote} from "../interfaces/IViolationCourt.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {CaseState, IViolationCourt} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
 /// @notice Where every base unit goes, outcome by outcome.
@@ -34,8 +35,8 @@ contract OutcomesTest is ArbitrationFixture {
         yes(vault.isBanned(cold(1)), "banned");
         eq(bonded(cold(APPELLANT)), STAKE - APPEAL_BOND, "the appellant lost its bond");
         eq(locked(cold(APPELLANT)), 0, "and nothing is locked");
-        eq(credits(cold(101)), 7.5 ether + 2.5 ether, "slash and bond, a half each");
-        eq(credits(cold(102)), 7.5 ether + 2.5 ether, "slash and bond, a half each");
+        eq(credits(cold(101)), 5 ether + 2 ether, "slash and bond, a third each");
+        eq(credits(cold(102)), 5 ether + 2 ether, "slash and bond, a third each");
         eq(credits(panel()[0]), FEE / 2, "panel");
         eq(credits(panel()[1]), FEE / 2, "panel");
         eq(credits(treasury), 35 ether, "treasury");
@@ -53,7 +54,7 @@ contract OutcomesTest is ArbitrationFixture {
         fees(caseId, 2);
         eq(bonded(cold(1)), SLOT_STAKE - ASK - APPEAL_BOND, "slash and bond out of one lock");
         eq(locked(cold(1)), 0, "the rest is free");
-        eq(credits(cold(101)), 10 ether, "reward");
+        eq(credits(cold(101)), 7 ether, "reward");
         eq(credits(treasury), 35 ether, "treasury");
         eq(credits(panel()[0]), FEE / 2, "panel");
         eq(court.getCase(caseId).slashed, ASK, "severity alone");
@@ -61,24 +62,23 @@ contract OutcomesTest is ArbitrationFixture {
     }
 
     function test_DustGoesToTheTreasury() public {
-        Accusation memory b = accuse(jobId, 0, 0, 9);
-        Vote[] memory votes = new Vote[](3);
-        for (uint8 i = 0; i < 3; ++i) votes[i] = vote(b, i);
-        bytes32 caseId = court.reportBatch(b, votes);
-        appealBy(cold(APPELLANT), caseId);
+        deploy();
+        Params memory p = longParams();
+        (p.appealShareBps, p.arbitrationFee) = (1_000, 2 ether); // three cannot share 5, nor 2
+        begin(p);
+        bytes32 caseId = appealed();
         arbitrator.submitRuling(caseId, Ruling.Upheld, verdicts(caseId, Ruling.Upheld, 3));
         court.execute(caseId);
         settles(caseId);
         fees(caseId, 3);
         eq(credits(cold(101)), 5 ether + 5 ether / uint256(3), "a third each");
-        eq(credits(panel()[2]), FEE / 3, "a third each");
-        uint256 dust = (5 ether % uint256(3)) + (FEE % 3);
-        eq(credits(treasury), 35 ether + dust, "dust");
+        eq(credits(panel()[2]), 2 ether / uint256(3), "a third each");
+        eq(credits(treasury), 35 ether + 4, "two base units of each division");
         nothingStays();
     }
 
-    function test_UpheldAfterAnEscalationPaysTheLoneReporterAll() public {
-        bytes32 caseId = escalated();
+    function test_UpheldAfterAComplaintPaysItsPartyTheWholeReward() public {
+        bytes32 caseId = complained();
         rules(caseId, Ruling.Upheld);
         court.execute(caseId);
         isOutcome(caseId, CaseState.Upheld);
@@ -86,23 +86,17 @@ contract OutcomesTest is ArbitrationFixture {
         fees(caseId, 2);
         eq(bonded(cold(1)), STAKE - ASK, "slashed");
         eq(bonded(cold(101)), STAKE, "whole");
-        eq(locked(cold(101)), SEAT_STAKE, "both bonds are back");
+        eq(seatPledged(0), 0, "the bond is back");
         eq(credits(cold(101)), 15 ether, "the whole reporters' share");
         eq(credits(treasury), 35 ether - FEE, "the accused paid the fee");
-        eq(court.getCase(caseId).minEpoch, 0, "no quorum marked any root");
         nothingStays();
     }
 
     /// @dev Another case may have taken the lock: then the fee comes from what the reporter brought for it.
-    function test_FeeOfAnEscalationWhenTheLockIsEmpty() public {
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        Accusation memory c = accuse(jobId, 0, 0, 3);
-        bytes32 caseId = escalated();
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(b, 1), vote(b, 2));
-        bytes32 second = court.reportBatch(b, votes);
-        bytes32 third = court.report(c, vote(c, 1));
-        court.report(c, vote(c, 2));
+    function test_FeeOfAComplaintWhenTheLockIsEmpty() public {
+        bytes32 second = quorate(accuse(jobId, 0, 0, 2));
+        bytes32 third = quorate(accuse(jobId, 0, 0, 3));
+        bytes32 caseId = complained();
         vm.warp(T0 + 4);
         court.execute(second);
         court.execute(third);
@@ -117,13 +111,13 @@ contract OutcomesTest is ArbitrationFixture {
         nothingStays();
     }
 
-    function test_FeeOfAnEscalationFromSlashAndBond() public {
+    function test_FeeOfAComplaintFromSlashAndBond() public {
         deploy();
         Params memory p = longParams();
         p.submitterShareBps = 0;
         p.arbitrationFee = 40 ether; // above what the treasury gets of 50
         begin(p);
-        bytes32 caseId = escalated();
+        bytes32 caseId = complained();
         rules(caseId, Ruling.Upheld);
         court.execute(caseId);
         settles(caseId);
@@ -137,7 +131,7 @@ contract OutcomesTest is ArbitrationFixture {
 
     function test_OverturnedRestoresTheAccused() public {
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 5 ether, cold(2), 7 ether), 12 ether);
+        Cheque memory c = postRecord(cheque(jobId, 1, 5 ether, 7 ether));
         vm.warp(T0 + 52);
         bytes32 caseId = appealed();
         rules(caseId, Ruling.Overturned);
@@ -150,20 +144,18 @@ contract OutcomesTest is ArbitrationFixture {
         yes(!vault.isBanned(cold(1)), "not banned");
         eq(bonded(cold(APPELLANT)), STAKE, "the appellant has its bond back");
         eq(locked(cold(APPELLANT)), 0, "whole");
-        // What the quorum marked is not lost: the old root pays.
-        bytes32[] memory proof = proofOf(jobId, cold(2), 7 ether);
-        eq(escrow.claim(jobId, 1, cold(1), 5 ether, proof), 5 ether, "earnings");
+        eq(draw(c, 0), 5 ether, "the cap on its pay is gone");
         eq(credits(cold(1)), 0, "compensation comes with the bonds");
         court.settleBond(caseId, 1);
-        eq(credits(cold(1)), 12.5 ether, "half of the first bond");
+        eq(credits(cold(1)), 10 ether, "half of the first bond");
         arbitrator.settleFee(caseId, 0);
         eq(credits(panel()[0]), 0.5 ether, "a member may draw in parts");
-        court.settleBond(caseId, 0);
+        settles(caseId);
         fees(caseId, 2);
-        eq(credits(cold(1)), 25 ether, "half of the pot");
+        eq(credits(cold(1)), 30 ether, "half of the pot");
         eq(credits(panel()[0]), FEE / 2, "panel");
         eq(credits(panel()[1]), FEE / 2, "panel");
-        eq(credits(treasury), 23 ether, "the rest");
+        eq(credits(treasury), 27 ether, "the rest");
         eq(bonded(cold(101)), STAKE - REPORT_BOND, "lost");
         eq(bonded(cold(102)), STAKE - REPORT_BOND, "lost");
         eq(credits(cold(101)), 0, "no reward");
@@ -179,21 +171,20 @@ contract OutcomesTest is ArbitrationFixture {
         settles(caseId);
         fees(caseId, 2);
         eq(bonded(cold(1)), SLOT_STAKE, "stake untouched");
-        eq(credits(cold(1)), 25 ether, "compensated");
-        eq(credits(treasury), 23 ether, "the rest");
+        eq(credits(cold(1)), 30 ether, "compensated");
+        eq(credits(treasury), 27 ether, "the rest");
         nothingStays();
     }
 
-    function test_OverturnedAfterAnEscalation() public {
-        bytes32 caseId = escalated();
+    function test_OverturnedAfterAComplaint() public {
+        bytes32 caseId = complained();
         rules(caseId, Ruling.Overturned);
         court.execute(caseId);
-        eq(credits(cold(1)), 13.5 ether, "half of what was added");
         settles(caseId);
         fees(caseId, 2);
         eq(bonded(cold(101)), STAKE - ASK - FEE, "all that it risked");
-        eq(credits(cold(1)), 26 ether, "half of the pot of 52");
-        eq(credits(treasury), 24 ether, "the rest");
+        eq(credits(cold(1)), 26.5 ether, "half of the bond of 53");
+        eq(credits(treasury), 23.5 ether, "the rest");
         eq(bonded(cold(1)), STAKE, "stake untouched");
         eq(held(jobId, 0).account, cold(1), "the slot is its own");
         nothingStays();
@@ -209,36 +200,35 @@ contract OutcomesTest is ArbitrationFixture {
         eq(uint8(court.getCase(caseId).ruling), uint8(Ruling.Unserved), "ruling");
         settles(caseId);
         fees(caseId, 2);
-        eq(credits(cold(1)), 25 ether, "compensated");
+        eq(credits(cold(1)), 30 ether, "compensated");
         nothingStays();
     }
 
-    function test_AFeeAboveTheBondLeavesTheRest() public {
+    function test_TheFeeComesBeforeTheAccused() public {
         deploy();
         Params memory p = longParams();
         (p.appealShareBps, p.submitterShareBps) = (100, 0);
-        p.arbitrationFee = 46 ether; // 23 a bond of 25
+        p.arbitrationFee = 48 ether; // 16 of each bond of 20
         begin(p);
         bytes32 caseId = appealed();
         rules(caseId, Ruling.Overturned);
         court.execute(caseId);
         settles(caseId);
         fees(caseId, 2);
-        eq(credits(cold(1)), 4 ether, "what the fee leaves");
-        eq(credits(panel()[0]), 23 ether, "panel");
+        eq(credits(cold(1)), 12 ether, "what the fee leaves");
+        eq(credits(panel()[0]), 24 ether, "panel");
         eq(credits(treasury), 0, "nothing");
         nothingStays();
     }
 
     // --- Inconclusive
 
-    function test_InconclusiveAfterAQuorumCostsThePlaceOnly() public {
+    function test_InconclusiveAfterAQuorumCostsNoStake() public {
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 5 ether, cold(2), 7 ether), 12 ether);
+        Cheque memory c = postRecord(cheque(jobId, 1, 5 ether, 7 ether));
         vm.warp(T0 + 52);
         bytes32 caseId = appealed();
         vm.warp(T0 + 60);
-        court.timeOut(caseId);
         isState(caseId, CaseState.Inconclusive);
         court.execute(caseId);
         isOutcome(caseId, CaseState.Inconclusive);
@@ -248,25 +238,24 @@ contract OutcomesTest is ArbitrationFixture {
         yes(!vault.isBanned(cold(1)), "not banned");
         eq(uint8(held(jobId, 0).state), uint8(SlotState.Vacant), "terminated");
         eq(held(jobId, 0).nonce, 1, "next nonce");
-        for (uint256 i = 101; i <= 102; ++i) eq(bonded(cold(i)), STAKE, "bonds return whole");
+        for (uint256 i = 101; i <= 103; ++i) eq(bonded(cold(i)), STAKE, "bonds return whole");
         eq(bonded(cold(APPELLANT)), STAKE, "the appeal bond too");
         eq(credits(treasury) + credits(address(arbitrator)) + credits(cold(1)), 0, "nobody gets anything");
-        bytes32[] memory proof = proofOf(jobId, cold(2), 7 ether);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RootTainted.selector, 2, 1));
-        escrow.claim(jobId, 1, cold(1), 5 ether, proof);
-        claimSlot(jobId, 0, 1); // it may start again
+        eq(draw(c, 0), 0, "the cap on its pay stays");
+        vm.expectRevert(abi.encodeWithSelector(IJobMarket.Expelled.selector, jobId, cold(1)));
+        claimSlot(jobId, 0, 1); // it would work without pay
         nothingStays();
     }
 
-    function test_InconclusiveAfterAnEscalationThaws() public {
-        bytes32 caseId = escalated();
+    function test_InconclusiveAfterAComplaintChangesNothing() public {
+        bytes32 caseId = complained();
         vm.warp(T0 + 8);
         court.execute(caseId); // times out by itself
         isOutcome(caseId, CaseState.Inconclusive);
         settles(caseId);
         eq(held(jobId, 0).account, cold(1), "the slot is its own");
         eq(bonded(cold(101)), STAKE, "whole");
-        eq(locked(cold(101)), SEAT_STAKE, "free");
+        eq(seatPledged(0), 0, "free");
         eq(bonded(cold(1)), STAKE, "stake");
         nothingStays();
     }
@@ -286,18 +275,10 @@ contract OutcomesTest is ArbitrationFixture {
     function test_TimeOutAtTheEdge() public {
         bytes32 caseId = appealed();
         vm.warp(T0 + 7);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooEarly.selector, T0 + 8, T0 + 7));
-        court.timeOut(caseId);
-        isState(caseId, CaseState.Arbitrating);
+        vm.expectRevert(wrongState(caseId, CaseState.Arbitrating));
+        court.execute(caseId);
         vm.warp(T0 + 8);
         isState(caseId, CaseState.Inconclusive);
-        court.timeOut(caseId);
-        isState(caseId, CaseState.Inconclusive);
-        vm.expectRevert(
-            abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Inconclusive)
-        );
-        court.timeOut(caseId);
-        vm.warp(T0 + 9);
         court.execute(caseId);
     }
 
@@ -322,10 +303,6 @@ contract OutcomesTest is ArbitrationFixture {
                 abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Executed)
             );
             court.execute(caseId);
-            vm.expectRevert(
-                abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Executed)
-            );
-            court.timeOut(caseId);
             settles(caseId);
             vm.expectRevert(abi.encodeWithSelector(IViolationCourt.NoBond.selector, caseId, 0));
             court.settleBond(caseId, 0);
@@ -333,57 +310,23 @@ contract OutcomesTest is ArbitrationFixture {
         nothingStays();
     }
 
-    function test_ASecondCaseRunsWhileTheFirstIsInArbitration() public {
-        bytes32 first = appealed();
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        bytes32 second = quorate(b);
+    function test_ACaseEndsWhileALaterOneIsInArbitration() public {
+        bytes32 earlier = quorate(accuse(jobId, 0, 0, 2));
+        bytes32 later = appealed();
         vm.warp(T0 + 4);
-        court.execute(second); // the slot is terminated, the account banned
+        court.execute(earlier); // the slot is terminated, the account banned
         join(3);
         claimSlot(jobId, 0, 3);
-        rules(first, Ruling.Overturned);
-        court.execute(first);
-        settles(first);
-        settles(second);
-        eq(bonded(cold(1)), STAKE - ASK, "the second alone");
-        eq(credits(cold(1)), 25 ether, "compensated for the first");
+        rules(later, Ruling.Overturned);
+        court.execute(later);
+        settles(later);
+        settles(earlier);
+        eq(bonded(cold(1)), STAKE - ASK, "the earlier alone");
+        eq(credits(cold(1)), 30 ether, "compensated for the later");
         eq(locked(cold(1)), 0, "free");
         eq(held(jobId, 0).account, cold(3), "the successor is untouched");
         eq(market.getJob(jobId).openCases, 0, "no open case");
         nothingStays();
-    }
-
-    function test_TheMarkOfAnOverturnedCaseGoesThatOfAnotherStays() public {
-        vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 5 ether, cold(2), 7 ether), 12 ether);
-        vm.warp(T0 + 52);
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        bytes32 second = quorate(b); // marks epoch 2
-        appealBy(cold(APPELLANT), second);
-        settlement(jobId, 2, twoLeaves(jobId, cold(1), 6 ether, cold(2), 8 ether), 14 ether);
-        vm.warp(T0 + 54);
-        bytes32 first = appealed(); // marks epoch 3
-        rules(first, Ruling.Overturned);
-        court.execute(first);
-        vm.warp(T0 + 60);
-        court.execute(second); // Inconclusive
-        (, , uint64 minEpoch, ) = market.accountInJob(jobId, cold(1));
-        eq(minEpoch, 2, "its own mark only");
-        bytes32[] memory proof = proofOf(jobId, cold(2), 8 ether);
-        eq(escrow.claim(jobId, 2, cold(1), 6 ether, proof), 6 ether, "the root after it pays");
-    }
-
-    function test_AnEarlierMarkDoesNotReplaceALaterOne() public {
-        bytes32 second = appealed(); // marks epoch 1
-        vm.warp(T0 + 4);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 5 ether, cold(2), 7 ether), 12 ether);
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        bytes32 first = quorate(b); // marks epoch 2
-        vm.warp(T0 + 8);
-        court.execute(first);
-        court.execute(second);
-        (, , uint64 minEpoch, ) = market.accountInJob(jobId, cold(1));
-        eq(minEpoch, 2, "the later one");
     }
 
     function test_AnExitWaitsForTheArbitration() public {
@@ -399,7 +342,7 @@ contract OutcomesTest is ArbitrationFixture {
         eq(locked(cold(1)), 0, "gone");
     }
 
-    function test_BondsSettleAfterTheSeatsAreReleased() public {
+    function test_ASeatIsReleasedAfterItsBondsAreSettled() public {
         vm.prank(submitter);
         market.closeJob(jobId);
         bytes32 caseId = appealed();
@@ -411,10 +354,12 @@ contract OutcomesTest is ArbitrationFixture {
         eq(uint8(held(jobId, 0).state), uint8(SlotState.Terminated), "for good");
         market.settleJob(jobId);
         eq(uint8(market.getJob(jobId).state), uint8(JobState.Settled), "settled");
-        for (uint8 i = 0; i < 3; ++i) registry.releaseSeat(jobId, i);
+        vm.expectPartialRevert(IStakeVault.LockPledged.selector);
+        registry.releaseSeat(jobId, 0);
         settles(caseId);
+        for (uint8 i = 0; i < 4; ++i) registry.releaseSeat(jobId, i);
         fees(caseId, 2);
-        eq(credits(cold(101)), 10 ether, "reward");
+        eq(credits(cold(101)), 7 ether, "reward");
         nothingStays();
     }
 
@@ -430,7 +375,7 @@ contract OutcomesTest is ArbitrationFixture {
             deploy();
             begin(longParams());
             bool lone = i > 2;
-            bytes32 caseId = lone ? escalated() : appealed();
+            bytes32 caseId = lone ? complained() : appealed();
             if (rulings[i % 3] != Ruling.None) rules(caseId, rulings[i % 3]);
             address[4] memory parties = [cold(1), cold(101), cold(102), cold(APPELLANT)];
             vm.prank(cold(1));
@@ -455,9 +400,16 @@ contract OutcomesTest is ArbitrationFixture {
         }
     }
 
-    function test_OnlyTheCourtEndsCases() public {
-        vm.expectRevert(abi.encodeWithSelector(IJobMarket.NotCourt.selector, address(this)));
-        market.discharge(jobId, 0, 0, cold(1), 1, 1);
+    function test_AnAcquittalLeavesTheCapOfAnotherCase() public {
+        vm.warp(T0 + 50);
+        Cheque memory c = postRecord(cheque(jobId, 1, 9 ether, 7 ether));
+        bytes32 first = reported(a, 4 ether);
+        bytes32 second = reported(accuse(jobId, 0, 0, 2), 6 ether);
+        appealBy(cold(1), second);
+        vm.warp(T0 + 54);
+        court.execute(first);
+        decided(second, Ruling.Overturned);
+        eq(draw(c, 0), 4 ether, "what it had earned before the offence");
     }
 
     /// @dev All that the parties lose is what the others get, whatever the numbers.
@@ -481,12 +433,10 @@ contract OutcomesTest is ArbitrationFixture {
         begin(p);
         uint256 before = everything();
         bytes32 caseId;
-        if (lone) caseId = escalated();
+        if (lone) caseId = complained();
         else if (dice & 1 == 0) caseId = appealed();
         else {
-            Vote[] memory votes = new Vote[](3);
-            for (uint8 i = 0; i < 3; ++i) votes[i] = vote(a, i);
-            caseId = court.reportBatch(a, votes);
+            caseId = reportBy(a, 15);
             appealBy(cold(APPELLANT), caseId);
         }
         Ruling ruling = dice & 2 == 0 ? Ruling.Upheld : Ruling.Overturned;
@@ -503,11 +453,12 @@ contract OutcomesTest is ArbitrationFixture {
     }
 
     function everything() internal view returns (uint256 sum) {
-        address[10] memory who = [
+        address[11] memory who = [
             cold(1),
             cold(101),
             cold(102),
             cold(103),
+            cold(104),
             cold(APPELLANT),
             treasury,
             submitter,

@@ -2,20 +2,18 @@
 pragma solidity ^0.8.28;
 
 import {Ruling} from "../interfaces/IArbitrator.sol";
-import {IJobEscrow} from "../interfaces/IJobEscrow.sol";
-import {IJobMarket, SlashSplit} from "../interfaces/IJobMarket.sol";
-import {ISeatRegistry, SeatState} from "../interfaces/ISeatRegistry.sol";
-import {Params} from "../interfaces/IMarketParams.sol";
-import {LockState} from "../interfaces/IStakeVault.sol";
-import {Accusation, Case, CaseState, IViolationCourt, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
+import {IJobMarket} from "../interfaces/IJobMarket.sol";
+import {SeatState} from "../interfaces/ISeatRegistry.sol";
+import {Accusation, Case, CaseState, FIRST_SEAT_ID, IViolationCourt, SIGNERS_ID, ViolationKind} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
-/// @notice Seats that accuse a seat of a false aggregate. Of a seat's lock of 200, BAD_AGGREGATE asks for 100; each of the two
-/// others bonds 50.
+/// @notice Seats that accuse a seat of a false aggregate. Of a seat's stake of 200, BAD_AGGREGATE asks for 100; each of the three
+/// others bonds 40.
 contract SeatCasesTest is ArbitrationFixture {
     uint256 internal constant SEAT_ASK = 100 ether;
-    uint256 internal constant SEAT_BOND = 50 ether;
-    uint256 internal constant SEAT_APPEAL = 12 ether; // the fee and a tenth of what is asked for
+    uint256 internal constant SEAT_BOND = 40 ether;
+    uint256 internal constant SEAT_APPEAL = 15 ether; // the fee and 12 % of what is asked for
     Accusation internal s;
 
     function setUp() public {
@@ -23,127 +21,60 @@ contract SeatCasesTest is ArbitrationFixture {
         s = ofSeat(0, 1);
     }
 
-    function ofSeat(uint32 seatIndex, uint256 salt) internal view returns (Accusation memory) {
-        return Accusation(jobId, seatIndex, 0, ViolationKind.BadAggregate, keccak256(abi.encode("aggregate", salt)));
-    }
-
     function byOthers() internal returns (bytes32 caseId) {
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(s, 1), vote(s, 2));
-        return court.reportBatch(s, votes);
-    }
-
-    function lone() internal returns (bytes32 caseId) {
-        caseId = court.report(s, vote(s, 1));
-        vm.prank(cold(102));
-        court.escalate(caseId);
+        return reportBy(s, 14);
     }
 
     function isSeat(uint8 seatIndex, SeatState wanted) internal view {
         eq(uint8(registry.getSeat(jobId, seatIndex).state), uint8(wanted), "seat state");
     }
 
-    /// @dev The accused seat has nothing but its lock.
-    function stripSeat() internal {
-        (, , uint256 free, , , ) = vault.stakeOf(cold(101));
-        vm.prank(cold(101));
-        vault.requestUnbond(free);
-    }
-
     function test_TheOthersConvict() public {
         (uint256 ask, uint256 bond) = court.quoteBond(jobId, ViolationKind.BadAggregate);
-        eq(ask, SEAT_ASK, "half of the seat's lock");
+        eq(ask, SEAT_ASK, "half of the seat's stake");
         eq(bond, SEAT_BOND, "bond");
         bytes32 caseId = byOthers();
         Case memory c = court.getCase(caseId);
         eq(c.accused, cold(101), "accused");
         eq(c.lockId, registry.getSeat(jobId, 0).lockId, "the seat's lock answers");
-        eq(c.minEpoch, 0, "a seat keeps what roots say");
         vm.warp(T0 + 4);
         court.execute(caseId);
         isOutcome(caseId, CaseState.Upheld);
         isSeat(0, SeatState.Terminated);
         eq(bonded(cold(101)), STAKE - SEAT_ASK, "slashed");
-        eq(locked(cold(101)), 0, "the rest of the lock is free");
+        eq(locked(cold(101)), SEAT_STAKE + RESERVE - SEAT_ASK, "the rest still stands behind its records");
         yes(vault.isBanned(cold(101)), "banned");
         settles(caseId);
-        eq(credits(cold(102)), 15 ether, "reward");
-        eq(credits(cold(103)), 15 ether, "reward");
+        eq(credits(cold(102)), 10 ether, "reward");
+        eq(credits(cold(103)), 10 ether, "reward");
         eq(credits(treasury), 70 ether, "treasury");
-        eq(locked(cold(102)), SEAT_STAKE, "bond back");
+        eq(seatPledged(1), 0, "bond back");
         eq(market.getJob(jobId).openCases, 0, "no case open");
     }
 
-    /// @dev Half-open windows, at b - 1, b and b + 1.
-    function test_TheCollectWindow() public {
-        for (uint256 at = 5; at <= 7; ++at) {
-            s = ofSeat(0, at);
-            uint256 opened = block.timestamp;
-            bytes32 caseId = court.report(s, vote(s, 1));
-            vm.warp(opened + at);
-            Vote memory v = vote(s, 2);
-            if (at < 6) {
-                vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooEarly.selector, opened + 6, opened + at));
-                court.expire(caseId);
-                court.report(s, v);
-                isState(caseId, CaseState.Appealable);
-                vm.warp(opened + at + 3);
-                appealBy(cold(APPELLANT), caseId);
-                rules(caseId, Ruling.Overturned);
-                court.execute(caseId);
-            } else {
-                vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooLate.selector, opened + 6, opened + at));
-                court.report(s, v);
-                court.expire(caseId);
-                isSeat(0, SeatState.Seated);
-            }
-            settles(caseId);
-        }
-        nothingStays();
-    }
-
     function test_TheAppealWindow() public {
-        for (uint256 at = 3; at <= 5; ++at) {
-            s = ofSeat(uint32(at - 3), at);
-            uint256 quorumAt = block.timestamp;
-            Vote[] memory votes = new Vote[](2);
-            (votes[0], votes[1]) = (vote(s, uint8((at - 2) % 3)), vote(s, uint8((at - 1) % 3)));
-            if (at == 5) {
-                // The seat convicted at b votes no more.
-                vm.expectRevert(abi.encodeWithSelector(IViolationCourt.SeatCannotVote.selector, 1, cold(102)));
-                court.reportBatch(s, votes);
-                return;
-            }
-            bytes32 caseId = court.reportBatch(s, votes);
-            vm.warp(quorumAt + at);
-            if (at == 3) {
-                vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooEarly.selector, quorumAt + 4, quorumAt + 3));
-                court.execute(caseId);
-                appealBy(cold(101), caseId);
-                rules(caseId, Ruling.Overturned);
-                court.execute(caseId);
-                isSeat(0, SeatState.Seated);
-            } else {
-                vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooLate.selector, quorumAt + 4, quorumAt + 4));
-                appealBy(cold(102), caseId);
-                court.execute(caseId);
-                isSeat(1, SeatState.Terminated);
-            }
-        }
+        bytes32 caseId = byOthers();
+        vm.warp(T0 + 4);
+        vm.expectRevert(wrongState(caseId, CaseState.Upheld));
+        appealBy(cold(101), caseId);
+        vm.warp(T0 + 3);
+        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooEarly.selector, T0 + 4, T0 + 3));
+        court.execute(caseId);
+        appealBy(cold(101), caseId);
     }
 
     function test_TheArbitrationWindow() public {
         bytes32 caseId = byOthers();
         appealBy(cold(101), caseId);
         vm.warp(T0 + 7);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooEarly.selector, T0 + 8, T0 + 7));
-        court.timeOut(caseId);
+        vm.expectRevert(wrongState(caseId, CaseState.Arbitrating));
+        court.execute(caseId);
         vm.warp(T0 + 8);
         isState(caseId, CaseState.Inconclusive);
         court.execute(caseId);
         isSeat(0, SeatState.Seated);
         eq(bonded(cold(101)), STAKE, "no stake lost");
-        eq(locked(cold(101)), SEAT_STAKE, "the appeal's bond is back");
+        eq(seatPledged(0), 0, "the appeal's bond is back");
         settles(caseId);
         eq(credits(treasury), 0, "nothing moved");
         nothingStays();
@@ -154,107 +85,54 @@ contract SeatCasesTest is ArbitrationFixture {
         vm.prank(submitter);
         market.closeJob(jobId);
         vm.warp(T0 + 3);
-        bytes32 caseId = court.report(s, vote(s, 1));
+        bytes32 caseId = byOthers();
         vm.warp(T0 + 4);
-        Accusation memory late = ofSeat(0, 2);
-        Vote memory v = vote(late, 2);
-        vm.expectRevert(abi.encodeWithSelector(IJobMarket.TooLate.selector, T0 + 4, T0 + 4));
-        court.report(late, v);
+        reportRefused(ofSeat(0, 2), 14, abi.encodeWithSelector(IJobMarket.TooLate.selector, T0 + 4, T0 + 4));
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.CasesOpen.selector, jobId, 1));
         market.settleJob(jobId);
         vm.warp(T0 + 9);
-        court.expire(caseId);
+        court.execute(caseId);
         market.settleJob(jobId);
         registry.releaseSeat(jobId, 0);
         eq(locked(cold(101)), 0, "free");
     }
 
     function test_TheAccusedHasNoVote() public {
-        Vote memory v = vote(s, 0);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.SeatCannotVote.selector, 0, cold(101)));
-        court.report(s, v);
-        bytes32 caseId = court.report(s, vote(s, 1));
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.SeatCannotVote.selector, 0, cold(101)));
-        court.report(s, v);
-        vm.prank(cold(101));
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.NotReporter.selector, caseId, cold(101)));
-        court.escalate(caseId);
-    }
-
-    /// @dev Where two thirds of the weight are needed, the two others have it: two of two, not of three.
-    function test_TheAccusedHasNoWeight() public {
-        deploy();
-        Params memory p = longParams();
-        p.quorumStakeBps = 6_700;
-        begin(p);
-        s = ofSeat(0, 1);
-        isState(byOthers(), CaseState.Appealable);
+        reportRefused(s, 7, votesMissing(3, 2));
+        eq(court.getCase(reportBy(s, 15)).voted, 14, "the others");
+        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.NotConcerned.selector, jobId, cold(101)));
+        complainBy(cold(101), s);
     }
 
     function test_ASeatHasOneNumber() public {
-        s.slot = 256; // 0 in a byte: another case about seat 0
-        Vote memory v = vote(s, 1);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.NotASeat.selector, 256, 0));
-        court.report(s, v);
-        (s.slot, s.nonce) = (0, 1);
-        v = vote(s, 1);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.NotASeat.selector, 0, 1));
-        court.report(s, v);
-        (s.slot, s.nonce) = (3, 0);
-        v = vote(s, 1);
-        vm.expectPartialRevert(ISeatRegistry.WrongSeatState.selector);
-        court.report(s, v);
+        uint32[4] memory ids = [FIRST_SEAT_ID + 32, FIRST_SEAT_ID + 256, FIRST_SEAT_ID + 4, SIGNERS_ID];
+        for (uint256 i = 0; i < ids.length; ++i) {
+            s.accusedId = ids[i];
+            reportRefused(s, 14, abi.encodeWithSelector(IViolationCourt.WrongAccused.selector, s.kind, ids[i], 0));
+        }
+        (s.accusedId, s.nonce) = (FIRST_SEAT_ID, 1);
+        reportRefused(s, 14, abi.encodeWithSelector(IViolationCourt.WrongAccused.selector, s.kind, FIRST_SEAT_ID, 1));
     }
 
-    /// @dev Slot 0 and seat 0 are two accused; each seat has one open case without a quorum about each.
-    function test_OneOpenCaseASeatAnAccused() public {
-        bytes32 ofSlot = court.report(a, vote(a, 1));
-        bytes32 caseId = court.report(s, vote(s, 1));
-        Accusation memory second = ofSeat(0, 2);
-        Vote memory v = vote(second, 1);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.OpenCaseOfSeat.selector, 1, jobId, 0));
-        court.report(second, v);
-        vm.warp(T0 + 6);
-        court.expire(ofSlot);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.OpenCaseOfSeat.selector, 1, jobId, 0));
-        court.report(second, v);
-        court.expire(caseId);
-        court.report(second, v);
-        settles(caseId);
-        eq(credits(cold(101)), 0.5 ether, "the spam fee is the accused's");
-    }
-
-    function test_TheConvictedSignsNoMore() public {
+    function test_TheConvictedVotesNoMore() public {
         bytes32 caseId = byOthers();
         vm.warp(T0 + 4);
         court.execute(caseId);
-        bytes32 root = bytes32(uint256(5));
-        bytes32 digest = escrow.settlementDigest(jobId, 1, root, 1 ether, root);
-        uint8[] memory seats = seatPair(0, 1);
-        bytes[] memory signatures = seatSigns(digest, seats);
-        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.WrongSeatState.selector, jobId, 0, SeatState.Terminated));
-        escrow.submitSettlement(jobId, 1, root, 1 ether, root, seats, signatures);
-        Vote memory v = vote(a, 0);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.SeatCannotVote.selector, 0, cold(101)));
-        court.report(a, v);
-        // The two that are left are a quorum, for roots and against workers.
-        seats = seatPair(1, 2);
-        escrow.submitSettlement(jobId, 1, root, 1 ether, root, seats, seatSigns(digest, seats));
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(a, 1), vote(a, 2));
-        isState(court.reportBatch(a, votes), CaseState.Appealable);
+        reportRefused(a, 7, votesMissing(3, 2));
+        // The three that are left are a quorum against workers.
+        isState(reportBy(a, 14), CaseState.Appealable);
         // Against each other they are none: one of them goes to arbitration.
         s = ofSeat(2, 2);
-        caseId = lone();
+        caseId = complainBy(cold(102), s);
         rules(caseId, Ruling.Upheld);
         court.execute(caseId);
         isSeat(2, SeatState.Terminated);
         eq(bonded(cold(103)), STAKE - SEAT_ASK, "slashed");
     }
 
-    function test_ALoneSeatEscalates() public {
-        bytes32 caseId = lone();
-        eq(locked(cold(102)), SEAT_STAKE + SEAT_ASK + FEE, "what is asked for, and the fee");
+    function test_ALoneSeatComplains() public {
+        bytes32 caseId = complainBy(cold(102), s);
+        eq(seatPledged(1), SEAT_ASK + FEE, "what is asked for, and the fee");
         rules(caseId, Ruling.Upheld);
         court.execute(caseId);
         isSeat(0, SeatState.Terminated);
@@ -266,81 +144,62 @@ contract SeatCasesTest is ArbitrationFixture {
     }
 
     function test_AFalseAlarmCostsItsReporters() public {
-        stripSeat();
+        unbondFree(cold(101));
         bytes32 caseId = byOthers();
-        (uint256 bond, , uint256 inLock) = court.quoteAppeal(caseId);
+        (uint256 bond, ) = court.quoteAppeal(jobId, s.kind);
         eq(bond, SEAT_APPEAL, "bond");
-        eq(inLock, SEAT_STAKE - SEAT_ASK, "what the slash leaves of the lock");
         appealBy(cold(101), caseId);
         rules(caseId, Ruling.Overturned);
         court.execute(caseId);
         isSeat(0, SeatState.Seated);
         settles(caseId);
-        eq(credits(cold(101)), SEAT_BOND, "half of each bond");
+        eq(credits(cold(101)), 60 ether, "half of each bond");
         eq(credits(address(arbitrator)), FEE, "fee");
-        eq(credits(treasury), SEAT_BOND - FEE, "the rest");
+        eq(credits(treasury), 60 ether - FEE, "the rest");
         eq(bonded(cold(102)) + bonded(cold(103)), 2 * (STAKE - SEAT_BOND), "lost");
-        finish(jobId, 0); // seats 0 and 2
+        finish(jobId, 0);
         nothingStays();
     }
 
     function test_ALostAppealFromTheLock() public {
-        stripSeat();
+        unbondFree(cold(101));
         bytes32 caseId = byOthers();
         appealBy(cold(101), caseId);
         rules(caseId, Ruling.Upheld);
         court.execute(caseId);
-        eq(bonded(cold(101)), SEAT_STAKE - SEAT_ASK - SEAT_APPEAL, "slash and bond");
-        eq(locked(cold(101)), 0, "the rest is free");
+        eq(bonded(cold(101)), SEAT_STAKE + RESERVE - SEAT_ASK - SEAT_APPEAL, "slash and bond");
         settles(caseId);
-        eq(credits(cold(102)), 20 ether, "reward and share of the appeal");
+        eq(credits(cold(102)), 14 ether, "reward and share of the appeal");
         eq(credits(treasury), 70 ether, "treasury");
         nothingStays();
     }
 
-    /// @dev Seats have another judge, who may take the whole lock while a bond is pledged from it: the case still ends.
-    function test_AnotherJudgeTakesTheLockFirst() public {
-        for (uint256 i = 0; i < 4; ++i) {
-            if (i > 0) begin();
-            s = ofSeat(0, 1);
-            stripSeat();
-            bytes32 caseId = byOthers();
-            appealBy(cold(101), caseId);
-            uint256 left = [uint256(0), 1 ether, 5 ether, 30 ether][i];
-            SlashSplit memory split;
-            (split.toTreasury, split.treasury) = (SEAT_STAKE - left, address(0xFA15E));
-            vm.startPrank(address(court));
-            registry.openSeatCase(jobId, 0);
-            registry.convictSeat(jobId, 0, split);
-            vm.stopPrank();
-            isSeat(0, SeatState.Terminated);
-            eq(locked(cold(101)), left, "the open case holds the rest");
-            rules(caseId, Ruling.Upheld);
-            court.execute(caseId);
-            settles(caseId);
-            uint256 pledge = left < SEAT_APPEAL ? left : SEAT_APPEAL;
-            uint256 fee = pledge < FEE ? pledge : FEE;
-            uint256 slashed = left - pledge;
-            eq(court.getCase(caseId).slashed, slashed, "what is left beyond the pledge");
-            eq(bonded(cold(101)), 0, "all is gone");
-            eq(credits(address(arbitrator)), fee, "the fee first");
-            eq(credits(cold(102)), (pledge - fee) / 2 + (slashed * 3) / 20, "then the reporters");
-            eq(uint8(vault.getLock(court.getCase(caseId).lockId).state), uint8(LockState.Released), "released");
-            nothingStays();
-        }
-    }
-
-    /// @dev Pay is frozen while a case is open, and stays the seat's.
     function test_PayOfAConvictedSeat() public {
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(101), 6 ether, cold(2), 4 ether), 10 ether);
-        bytes32 caseId = byOthers();
+        Cheque memory c = postRecord(cheque(jobId, 1, cold(2), 4 ether, cold(101), 6 ether));
+        bytes32 caseId = court.report(s, 5 ether, votesOf(s, 5 ether, seatsOf(14)));
         vm.warp(T0 + 54);
-        bytes32[] memory proof = proofOf(jobId, cold(2), 4 ether);
-        vm.expectPartialRevert(IJobEscrow.ClaimFrozen.selector);
-        escrow.claim(jobId, 1, cold(101), 6 ether, proof);
         court.execute(caseId);
-        escrow.claim(jobId, 1, cold(101), 6 ether, proof);
-        eq(token.balanceOf(cold(101)), 6 ether, "paid");
+        eq(draw(c, 1), 5 ether, "what it earned before the offence");
+    }
+
+    function test_ASeatPledgesNoBondFromItsStake() public {
+        for (uint256 i = 0; i < 5; ++i) complainBy(cold(101), accuse(jobId, 0, 0, i));
+        quorate(a); // 10 of the reserve are left
+        appealBy(cold(101), byOthers());
+        complainBy(cold(101), accuse(jobId, 0, 0, 5));
+        eq(locked(cold(101)), SEAT_STAKE + RESERVE + SEAT_APPEAL + COMPLAINT_BOND, "both bonds come from free stake");
+    }
+
+    function test_ASeatThatIsConvictedTwiceCountsOnce() public {
+        bytes32 first = seatEquivocation(0, 1);
+        bytes32 second = byOthers();
+        appealBy(cold(101), second);
+        court.execute(first);
+        settles(first);
+        decided(second, Ruling.Upheld);
+        eq(bonded(cold(101)), STAKE - SEAT_STAKE - SEAT_ASK - SEAT_APPEAL, "the reserve pays the second slash");
+        eq(escrow.cover(jobId), 2 * SEAT_STAKE, "one seat of a quorum is gone");
+        nothingStays();
     }
 }

@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {IEvidenceDesk, SeatNumber, SeatStatement} from "../interfaces/IEvidenceDesk.sol";
 import {ISeatRegistry, SeatState} from "../interfaces/ISeatRegistry.sol";
-import {Accusation, Case, CaseState, IViolationCourt, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
+import {Accusation, Case, CaseState, FIRST_SEAT_ID, IViolationCourt, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
 /// @notice Two records of one step, or two driver roots of one round, both signed by a seat.
@@ -16,7 +16,7 @@ contract SeatEquivocationTest is ArbitrationFixture {
     }
 
     function said(uint256 key, uint256 salt) internal view returns (SeatStatement memory s) {
-        s.rest = new bytes32[](number.root ? 3 : 7);
+        s.rest = new bytes32[](number.root ? 3 : 4);
         for (uint256 i = 0; i < s.rest.length; ++i) s.rest[i] = bytes32(i + 1);
         s.rest[s.rest.length - 1] = bytes32(salt);
         s.signature = signed(key, desk.seatStatementDigest(number, s));
@@ -32,7 +32,7 @@ contract SeatEquivocationTest is ArbitrationFixture {
         uint8 seatIndex
     ) internal view returns (Vote memory) {
         bytes32 both = desk.seatEquivocationHash(number, x, y);
-        return vote(Accusation(number.jobId, number.seat, 0, ViolationKind.VerifierEquivocation, both), seatIndex);
+        return vote(Accusation(number.jobId, FIRST_SEAT_ID + number.seat, 0, ViolationKind.VerifierEquivocation, both), seatIndex);
     }
 
     function file(SeatStatement memory x, SeatStatement memory y, uint8 seatIndex) internal returns (bytes32) {
@@ -44,12 +44,11 @@ contract SeatEquivocationTest is ArbitrationFixture {
         isState(caseId, CaseState.Upheld);
         court.execute(caseId); // in the same second
         isOutcome(caseId, CaseState.Upheld);
-        eq(bonded(cold(101)), STAKE - SEAT_STAKE, "the whole lock, nothing else");
+        eq(bonded(cold(101)), STAKE - SEAT_STAKE, "the whole stake, not the reserve");
         yes(vault.isBanned(cold(101)), "banned");
         eq(uint8(registry.getSeat(jobId, 0).state), uint8(SeatState.Terminated), "the seat is ended");
         settles(caseId);
         eq(credits(cold(103)), 60 ether, "reward");
-        eq(locked(cold(103)), SEAT_STAKE, "bond back");
         eq(credits(treasury), 140 ether, "treasury");
         nothingStays();
     }
@@ -57,11 +56,11 @@ contract SeatEquivocationTest is ArbitrationFixture {
     function test_TwoRecordsOfOneStep() public {
         (SeatStatement memory x, SeatStatement memory y) = two();
         (uint256 ask, uint256 bond) = court.quoteBond(jobId, ViolationKind.VerifierEquivocation);
-        eq(ask, SEAT_STAKE, "the whole lock");
-        eq(bond, 1 ether, "the least");
+        eq(ask, SEAT_STAKE, "the whole stake");
+        eq(bond, 0, "no bond");
         bytes32 caseId = file(x, y, 2);
         Case memory c = court.getCase(caseId);
-        eq(c.quorum, 1, "one head");
+        eq(c.reporters, 1, "one head");
         eq(c.accused, cold(101), "accused");
         eq(c.appealUntil, 0, "no appeal");
         vm.expectRevert(
@@ -89,9 +88,9 @@ contract SeatEquivocationTest is ArbitrationFixture {
             else if (i == 2) number.seat = 1;
             else if (i == 3) number.jobId = post();
             else number.root = false;
-            if (i == 4) (x.rest, y.rest) = (new bytes32[](7), new bytes32[](7));
+            if (i == 4) (x.rest, y.rest) = (new bytes32[](4), new bytes32[](4));
             if (i == 4) y.rest[0] = bytes32(uint256(1));
-            if (i == 3) for (uint256 id = 101; id <= 103; ++id) seat(number.jobId, id);
+            if (i == 3) for (uint256 id = 101; id <= 104; ++id) seat(number.jobId, id);
             Vote memory v = votes(x, y, 2);
             vm.expectPartialRevert(ISeatRegistry.BadSeatSignature.selector);
             desk.reportSeatEquivocation(number, x, y, v);
@@ -126,21 +125,21 @@ contract SeatEquivocationTest is ArbitrationFixture {
         (SeatStatement memory x, SeatStatement memory y) = two();
         Vote memory v = votes(x, y, 2);
         x.rest = new bytes32[](8);
-        vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 7, 8));
+        vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 4, 8));
         desk.reportSeatEquivocation(number, x, y, v);
         number.root = true;
-        vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 3, 7));
+        vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 3, 4));
         desk.reportSeatEquivocation(number, y, y, v);
     }
 
     function test_AnotherSeatFilesIt() public {
         (SeatStatement memory x, SeatStatement memory y) = two();
         Vote memory v = votes(x, y, 0);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.SeatCannotVote.selector, 0, cold(101)));
+        vm.expectRevert(votesMissing(1, 0));
         desk.reportSeatEquivocation(number, x, y, v);
         Accusation memory what = Accusation(
             jobId,
-            0,
+            FIRST_SEAT_ID,
             0,
             ViolationKind.VerifierEquivocation,
             desk.seatEquivocationHash(number, x, y)
@@ -149,7 +148,7 @@ contract SeatEquivocationTest is ArbitrationFixture {
         vm.expectRevert(
             abi.encodeWithSelector(IViolationCourt.KindNotSupported.selector, ViolationKind.VerifierEquivocation)
         );
-        court.report(what, v); // never without its proof
+        court.report(what, 0, new Vote[](0)); // never without its proof
         bytes32 caseId = file(x, y, 2);
         vm.expectPartialRevert(IViolationCourt.WrongCaseState.selector);
         desk.reportSeatEquivocation(number, y, x, v); // the order makes no second case
@@ -157,7 +156,7 @@ contract SeatEquivocationTest is ArbitrationFixture {
         number.step = 5;
         (x, y) = two();
         v = votes(x, y, 2);
-        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.WrongSeatState.selector, jobId, 0, SeatState.Terminated));
+        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.WrongAccused.selector, what.kind, FIRST_SEAT_ID, 0));
         desk.reportSeatEquivocation(number, x, y, v);
     }
 }

@@ -2,11 +2,11 @@
 pragma solidity ^0.8.28;
 
 import {Ruling} from "../interfaces/IArbitrator.sol";
-import {IJobEscrow} from "../interfaces/IJobEscrow.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
 import {IJobMarket, JobTerms} from "../interfaces/IJobMarket.sol";
 import {ISeatRegistry} from "../interfaces/ISeatRegistry.sol";
 import {IStakeVault} from "../interfaces/IStakeVault.sol";
-import {Accusation, CaseState, IViolationCourt, Vote} from "../interfaces/IViolationCourt.sol";
+import {Accusation, IViolationCourt, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
 /// @notice Says yes to every signature, as a contract account may.
@@ -23,8 +23,8 @@ contract ThreatsTest is ArbitrationFixture {
     }
 
     /// @dev All that the accused and its friends own.
-    function wealth(address[4] memory who) internal view returns (uint256 sum) {
-        for (uint256 i = 0; i < 4; ++i) sum += bonded(who[i]) + credits(who[i]);
+    function wealth(address[5] memory who) internal view returns (uint256 sum) {
+        for (uint256 i = 0; i < who.length; ++i) sum += bonded(who[i]) + credits(who[i]);
     }
 
     function test_UnbondingDoesNotFrontRunASlash() public {
@@ -55,7 +55,7 @@ contract ThreatsTest is ArbitrationFixture {
     }
 
     function test_ASelfSlashToExitEarlyLosesMoney() public {
-        address[4] memory friends = [cold(1), cold(101), cold(102), submitter];
+        address[5] memory friends = [cold(1), cold(101), cold(102), cold(103), submitter];
         uint256 before = wealth(friends);
         bytes32 caseId = quorate(a);
         vm.warp(T0 + 4);
@@ -70,99 +70,98 @@ contract ThreatsTest is ArbitrationFixture {
     }
 
     function test_AKnownVoteDoesNotEndABatchEarly() public {
-        court.report(a, vote(a, 0));
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(a, 0), vote(a, 1));
-        isState(court.reportBatch(a, votes), CaseState.Appealable);
+        quorate(a);
+        eq(court.getCase(reportBy(a, 15)).reporters, 4, "the new vote after three known ones");
+    }
+
+    /// @dev What convicts at once takes the whole stake, whatever the parameters are.
+    function test_NobodyConfessesToALesserOffence() public view {
+        (uint256 ask, ) = court.quoteBond(jobId, ViolationKind.Equivocation);
+        eq(ask, SLOT_STAKE, "a worker");
+        (ask, ) = court.quoteBond(jobId, ViolationKind.VerifierEquivocation);
+        eq(ask, SEAT_STAKE, "a seat");
     }
 
     function test_AReportIsNotReplayed() public {
         uint256 other = post();
-        for (uint256 i = 101; i <= 103; ++i) seat(other, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(other, i);
         claimSlot(other, 0, 1);
-        Vote memory v = vote(a, 0);
+        Vote[] memory votes = votesOf(a, 0, quorum());
         Accusation[3] memory elsewhere;
         (elsewhere[0], elsewhere[1], elsewhere[2]) = (a, a, a);
         elsewhere[0].jobId = other;
-        elsewhere[1].slot = 3;
+        elsewhere[1].accusedId = 3;
         elsewhere[2].commitmentHash = bytes32(uint256(1));
         for (uint256 i = 0; i < 3; ++i) {
             vm.expectPartialRevert(IViolationCourt.BadReportSignature.selector);
-            court.report(elsewhere[i], v);
+            court.report(elsewhere[i], 0, votes);
         }
         vm.chainId(5);
         vm.expectPartialRevert(IViolationCourt.BadReportSignature.selector);
-        court.report(a, v);
+        court.report(a, 0, votes);
         vm.chainId(31337);
-        court.report(a, v);
+        court.report(a, 0, votes);
     }
 
     function test_AFlashStakedVerifierIsNoCandidate() public {
         uint256 other = post();
-        join(104);
+        join(105);
         vm.expectRevert(
             abi.encodeWithSelector(
                 ISeatRegistry.StakeTooYoung.selector,
-                cold(104),
-                SEAT_STAKE,
+                cold(105),
+                SEAT_LOCK,
                 0,
                 block.timestamp + 1,
                 block.timestamp
             )
         );
-        vm.prank(cold(104));
+        vm.prank(cold(105));
         registry.applySeat(other);
-        seat(other, 104);
+        seat(other, 105);
         vm.expectRevert(
             abi.encodeWithSelector(
                 IStakeVault.InsufficientFreeStake.selector,
-                cold(104),
+                cold(105),
                 STAKE,
-                STAKE - SEAT_STAKE
+                STAKE - SEAT_LOCK
             )
         );
-        vm.prank(cold(104)); // nor does it leave with the stake
+        vm.prank(cold(105)); // nor does it leave with the stake
         vault.requestUnbond(STAKE);
     }
 
     function test_SybilHeadsCostAStakeEach() public {
         uint256 other = post();
-        stake(cold(104), SEAT_STAKE + 75 ether - 1);
-        grant(104);
+        stake(cold(105), SEAT_LOCK - 1);
+        grant(105);
         vm.expectRevert(
             abi.encodeWithSelector(
                 ISeatRegistry.SeatStakeMissing.selector,
-                cold(104),
-                SEAT_STAKE + 75 ether,
-                SEAT_STAKE + 75 ether - 1
+                cold(105),
+                SEAT_LOCK,
+                SEAT_LOCK - 1
             )
         );
-        vm.prank(cold(104));
+        vm.prank(cold(105));
         registry.applySeat(other);
     }
 
-    function test_SpamReportsPayTheAccused() public {
-        for (uint256 i = 0; i < 3; ++i) {
-            Accusation memory spam = accuse(jobId, 0, 0, 10 + i);
-            bytes32 caseId = court.report(spam, vote(spam, 0));
-            vm.warp(block.timestamp + 6);
-            court.expire(caseId);
-            court.settleBond(caseId, 0);
-        }
-        eq(credits(cold(1)), 0.75 ether, "three times the fee");
-        eq(bonded(cold(101)), STAKE - 0.75 ether, "from the reporter");
+    function test_SpamComplaintsPayTheAccused() public {
+        for (uint256 i = 0; i < 2; ++i) decided(complainBy(cold(101), accuse(jobId, 0, 0, i)), Ruling.Overturned);
+        eq(credits(cold(1)), COMPLAINT_BOND, "half of each bond");
+        eq(bonded(cold(101)), STAKE - 2 * COMPLAINT_BOND, "from the seat");
         eq(bonded(cold(1)), STAKE, "and nothing of its stake");
     }
 
     function test_AFrontRunReportPaysWhoSignedIt() public {
-        Vote memory v = vote(a, 0);
+        Vote[] memory votes = votesOf(a, 0, quorum());
         vm.prank(address(0xBAD)); // copied it from the queue of transactions
-        bytes32 caseId = court.report(a, v);
-        court.report(a, vote(a, 1));
+        bytes32 caseId = court.report(a, 0, votes);
         vm.warp(T0 + 4);
         court.execute(caseId);
         settles(caseId);
-        eq(credits(cold(101)), 7.5 ether, "the seat");
+        eq(credits(cold(101)), 5 ether, "the seat");
         eq(credits(address(0xBAD)), 0, "not the carrier");
     }
 
@@ -189,7 +188,7 @@ contract ThreatsTest is ArbitrationFixture {
         uint256 one = costOfAClaim(20);
         for (uint256 i = 200; i < 300; ++i) stake(cold(i), STAKE);
         uint256 other = post();
-        for (uint256 i = 101; i <= 103; ++i) seat(other, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(other, i);
         uint256 many = costOfAClaim(21);
         yes(many < one + one / 50, "no more than two per cent apart");
     }
@@ -205,19 +204,14 @@ contract ThreatsTest is ArbitrationFixture {
 
     function test_AnOldWorkersClaimDoesNotDrainItsSuccessor() public {
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 5 ether, cold(2), 7 ether), 12 ether);
-        bytes32 caseId = quorate(a);
-        vm.warp(T0 + 54);
-        court.execute(caseId);
+        Cheque memory old = postRecord(cheque(jobId, 1, cold(1), 5 ether, cold(3), 0));
+        convicted(jobId, 0, 0, 1);
         join(3);
         claimSlot(jobId, 0, 3);
-        settlement(jobId, 2, twoLeaves(jobId, cold(3), 5 ether, cold(2), 7 ether), 12 ether);
+        Cheque memory c = postRecord(cheque(jobId, 2, cold(1), 5 ether, cold(3), 7 ether));
         vm.warp(T0 + 56);
-        bytes32[] memory proof = proofOf(jobId, cold(2), 7 ether);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RootTainted.selector, 2, 1));
-        escrow.claim(jobId, 1, cold(1), 5 ether, proof);
-        eq(escrow.claim(jobId, 2, cold(3), 5 ether, proof), 5 ether, "the successor");
-        eq(escrow.claim(jobId, 2, cold(2), 7 ether, proofOf(jobId, cold(3), 5 ether)), 7 ether, "and everybody else");
+        eq(draw(old, 0) + draw(c, 0), 0, "the convict");
+        eq(draw(c, 1), 7 ether, "the successor");
     }
 
     function test_DustStakesAreRefused() public {
@@ -252,22 +246,22 @@ contract ThreatsTest is ArbitrationFixture {
         market.postJob(t, "");
         t.claimDeadline = uint64(T0 + 30 days);
         uint256 longest = post(t);
-        for (uint256 i = 101; i <= 103; ++i) seat(longest, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(longest, i);
         claimSlot(longest, 0, 2);
         vm.warp(T0 + 300 days);
         market.pushTimeout(longest);
         vm.warp(T0 + 300 days + 4);
         market.settleJob(longest);
-        for (uint8 i = 0; i < 3; ++i) registry.releaseSeat(longest, i);
-        eq(locked(cold(101)), SEAT_STAKE, "only the seat of the other job binds it");
+        for (uint8 i = 0; i < 4; ++i) registry.releaseSeat(longest, i);
+        eq(locked(cold(101)), SEAT_STAKE + RESERVE, "only the seat of the other job binds it");
     }
 
     function test_AGiantJobIsRefused() public {
         JobTerms memory t = terms();
-        (t.stages, t.replicas) = (64, 22); // three seats: 4,224 streams, and 4,096 are the most
-        vm.expectRevert(abi.encodeWithSelector(IJobMarket.BadTerm.selector, "replicas", 1, 21, 22));
+        (t.stages, t.replicas) = (64, 17); // four seats: 4,352 streams, and 4,096 are the most
+        vm.expectRevert(abi.encodeWithSelector(IJobMarket.BadTerm.selector, "replicas", 1, 16, 17));
         market.postJob(t, "");
-        t.replicas = 21;
+        t.replicas = 16;
         params.requireTerms(t, uint64(T0));
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.BadTerm.selector, "uri", 0, 256, 257));
         market.postJob(t, string(new bytes(257)));
@@ -279,26 +273,27 @@ contract ThreatsTest is ArbitrationFixture {
     /// @dev Code at the address of a hot key (ERC-1271, or an account of ERC-7702) neither signs for it nor stops it.
     function test_CodeAtAKeysAddressDoesNotSignForIt() public {
         vm.etch(hot(101), address(new YesWallet()).code);
-        Vote memory v = vote(a, 0);
-        bytes memory good = v.signature;
-        v.signature = signed(hotKey(1), keccak256("anything"));
+        Vote[] memory votes = votesOf(a, 0, quorum());
+        bytes memory good = votes[0].signature;
+        votes[0].signature = signed(hotKey(1), keccak256("anything"));
         vm.expectPartialRevert(IViolationCourt.BadReportSignature.selector);
-        court.report(a, v);
-        v.signature = good;
-        court.report(a, v);
+        court.report(a, 0, votes);
+        votes[0].signature = good;
+        court.report(a, 0, votes);
     }
 
     /// @dev Windows run from the second in which a report comes in, whatever it says of time itself.
     function test_NoWindowRunsFromATimeThatAReportStates() public {
-        Vote memory v = vote(a, 0);
+        Vote[] memory votes = votesOf(a, 0, quorum());
+        Vote memory v = votes[0];
         v.deadline = type(uint64).max;
         v.signature = signed(
             hotKey(101),
-            court.reportDigest(court.caseIdOf(a), cold(101), a.kind, a.commitmentHash, v.evidenceHash, v.deadline)
+            court.reportDigest(court.caseIdOf(a), cold(101), 0, v.evidenceHash, v.deadline)
         );
         vm.warp(T0 + 9);
-        bytes32 caseId = court.report(a, v);
+        bytes32 caseId = court.report(a, 0, votes);
         eq(court.getCase(caseId).openedAt, T0 + 9, "opened when it came");
-        eq(court.getCase(caseId).collectUntil, T0 + 15, "and the window from then on");
+        eq(court.getCase(caseId).appealUntil, T0 + 13, "and the window from then on");
     }
 }

@@ -42,13 +42,19 @@ THREATS = {
     "ERC-1271/7702 ambiguity",
     "back-dated times",
     "evidence unavailable",
+    "one seat pays a friend",
+    "case against a seat takes a worker's pay",
+    "friendly seat loses a case on purpose",
+    "governor takes stake",
+    "job that stands still holds stakes",
+    "stolen hot key",
 }
 
 
 def test_every_threat_has_a_test() -> None:
     page = (ROOT / "docs" / "threats.md").read_text()
     rows = ROW.findall(page)
-    assert len(rows) == page.count("\n| ") - 1, "a row names no test"
+    assert len(rows) == page.count("\n| ") - page.count("\n| threat |"), "a row names no test"
     assert {threat for threat, _, _ in rows} >= THREATS
     for threat, file, name in rows:
         source = ROOT / "contracts" / "test" / f"{file}.t.sol"
