@@ -7,9 +7,22 @@ const here = path.dirname(fileURLToPath(import.meta.url));
 
 const fsPermissions = { readFile: ["./tests/vectors"], readDirectory: ["./tests/vectors"] };
 
+// The optimizer takes most of the time that tests need to compile. They go without it: the contracts that they deploy are built apart.
+function preprocessSolcInputBeforeBuilding(context, input, next) {
+  const tests = Object.keys(input.sources).some((name) => name.endsWith(".t.sol"));
+  return next(context, tests ? { ...input, settings: { ...input.settings, optimizer: { enabled: false } } } : input);
+}
+const unoptimizedTests = {
+  id: "unoptimized-tests",
+  hookHandlers: { solidity: async () => ({ default: async () => ({ preprocessSolcInputBeforeBuilding }) }) },
+};
+
 export default defineConfig({
+  plugins: [unoptimizedTests],
   solidity: {
     version: "0.8.37",
+    // Tests deploy compiled contracts by name. This builds the contracts first, also when only one test file runs.
+    splitTestsCompilation: true,
     path: path.join(here, "node_modules", "solc", "soljson.js"),
     settings: {
       evmVersion: "cancun",

@@ -4,6 +4,7 @@ pragma solidity ^0.8.28;
 import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {Ruling} from "../interfaces/IArbitrator.sol";
 import {Statement, WorkNumber} from "../interfaces/IEvidenceDesk.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
 import {Accusation, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 import {Vm} from "./Vm.sol";
@@ -44,7 +45,7 @@ abstract contract Gas is ArbitrationFixture {
     function earlierVerdict() internal {
         uint256 other = jobId;
         jobId = post(terms());
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(jobId, i);
         join(8);
         claimSlot(jobId, 0, 8);
         convicted(jobId, 0, 0, 1);
@@ -59,24 +60,41 @@ contract GasOfJobsTest is Gas {
         vm.stopPrank();
     }
 
-    function test_SettlementRoot() public {
-        uint8[] memory seats = new uint8[](3);
-        (seats[1], seats[2]) = (1, 2);
-        bytes32 root = twoLeaves(jobId, cold(1), 6 ether, cold(2), 4 ether);
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId, 1, root, 10 ether, root), seats);
-        bytes memory data = abi.encodeCall(escrow.submitSettlement, (jobId, 1, root, 10 ether, root, seats, signatures));
-        transact(address(escrow), data, "settlement root, 3 signatures");
+    function test_RecordOf2() public {
+        posts(2, "record, 3 signatures, 2 accounts");
+    }
+
+    function test_RecordOf10() public {
+        posts(10, "record, 3 signatures, 10 accounts");
+    }
+
+    function test_RecordOf100() public {
+        posts(100, "record, 3 signatures, 100 accounts");
+    }
+
+    function test_RecordOf1000() public {
+        posts(1_000, "record, 3 signatures, 1000 accounts");
+    }
+
+    /// @dev Zero bytes are cheaper in calldata, so addresses and amounts have as few as real ones.
+    function posts(uint256 accounts, string memory name) internal {
+        Cheque memory c = Cheque(jobId, 100, 0, false, keccak256("rest"), new uint256[](accounts));
+        for (uint256 i = 0; i < accounts; ++i) {
+            uint256 noise = uint256(keccak256(abi.encode(i)));
+            c.leaves[i] = leafOf(address(uint160(((0x1111 + i) << 144) | (noise >> 112))), noise % 0.5 ether);
+        }
+        transact(address(escrow), abi.encodeCall(escrow.postRecord, (c, quorum(), seatSigns(digestOf(c), quorum()))), name);
     }
 }
 
-/// @dev Four candidates for three seats.
+/// @dev Five candidates for four seats.
 contract GasOfSeatsTest is Gas {
     function setUp() public override {
         super.setUp();
         jobId = post();
-        for (uint256 i = 104; i <= 107; ++i) join(i);
+        for (uint256 i = 105; i <= 109; ++i) join(i);
         vm.warp(T0 + 51);
-        for (uint256 i = 104; i <= 106; ++i) {
+        for (uint256 i = 105; i <= 108; ++i) {
             vm.prank(hot(i));
             registry.applySeat(jobId);
         }
@@ -89,12 +107,12 @@ contract GasOfSeatsTest is Gas {
     }
 
     function test_Apply() public {
-        transactAs(hot(107), abi.encodeCall(registry.applySeat, (jobId)), "apply for a seat");
+        transactAs(hot(109), abi.encodeCall(registry.applySeat, (jobId)), "apply for a seat");
     }
 
     /// @dev The block that decides is named, and has a hash.
     function sealedRound() internal {
-        vm.prank(hot(107));
+        vm.prank(hot(109));
         registry.applySeat(jobId);
         vm.warp(T0 + 53);
         vm.roll(1_000);
@@ -104,51 +122,64 @@ contract GasOfSeatsTest is Gas {
 
     function test_Draw() public {
         sealedRound();
-        transactAs(hot(104), abi.encodeCall(registry.drawSeats, (jobId)), "draw, with the seed");
+        transactAs(hot(105), abi.encodeCall(registry.drawSeats, (jobId)), "draw, with the seed");
     }
 
     function test_Take() public {
         sealedRound();
         registry.drawSeats(jobId);
-        for (uint256 i = 104; i <= 106; ++i) {
+        for (uint256 i = 105; i <= 108; ++i) {
             vm.prank(hot(i));
             registry.rankSeat(jobId);
         }
         vm.warp(T0 + 55);
-        transactAs(hot(104), abi.encodeCall(registry.takeSeat, (jobId)), "take a seat, drawn");
+        transactAs(hot(105), abi.encodeCall(registry.takeSeat, (jobId)), "take a seat, drawn");
     }
 }
 
 contract GasOfPayTest is Gas {
     function setUp() public override {
         super.setUp();
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 6 ether, cold(2), 4 ether), 10 ether);
+        Cheque memory c = postRecord(cheque(jobId, 1, 6 ether, 4 ether));
         vm.warp(T0 + 52);
-        escrow.claim(jobId, 1, cold(2), 4 ether, proofOf(jobId, cold(1), 6 ether));
-        settlement(jobId, 2, twoLeaves(jobId, cold(1), 8 ether, cold(2), 5 ether), 13 ether);
+        draw(c, 1);
+        postRecord(cheque(jobId, 2, 8 ether, 5 ether));
         vm.warp(T0 + 54);
     }
 
     function test_ClaimPay() public {
-        bytes32[] memory proof = proofOf(jobId, cold(2), 5 ether);
+        bytes32[] memory proof = proofOf(cheque(jobId, 2, 8 ether, 5 ether), 0);
         transact(address(escrow), abi.encodeCall(escrow.claim, (jobId, 2, cold(1), 8 ether, proof)), "claim pay, first");
     }
 
     function test_ClaimPayAgain() public {
-        bytes32[] memory proof = proofOf(jobId, cold(1), 8 ether);
+        bytes32[] memory proof = proofOf(cheque(jobId, 2, 8 ether, 5 ether), 1);
         transact(address(escrow), abi.encodeCall(escrow.claim, (jobId, 2, cold(2), 5 ether, proof)), "claim pay, again");
     }
 }
 
 contract GasOfReportsTest is Gas {
-    function test_FirstReport() public {
-        transact(address(court), abi.encodeCall(court.report, (a, vote(a, 0))), "first report of a case");
+    function setUp() public override {
+        super.setUp();
+        postRecord(cheque(jobId, 1, 6 ether, 4 ether));
     }
 
-    function test_ReportOfAQuorum() public {
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(a, 0), vote(a, 1));
-        transact(address(court), abi.encodeCall(court.reportBatch, (a, votes)), "report of two seats at once");
+    function test_Report() public {
+        transact(address(court), abi.encodeCall(court.report, (a, 1 ether, votesOf(a, 1 ether, quorum()))), "report, 3 votes");
+    }
+
+    function complains(uint256 id, Accusation memory what, string memory name) internal {
+        vm.startPrank(hot(id));
+        transact(address(court), abi.encodeCall(court.complain, (what, keccak256("evidence"))), name);
+        vm.stopPrank();
+    }
+
+    function test_Complaint() public {
+        complains(101, a, "complaint of a seat");
+    }
+
+    function test_ComplaintOfAFalseRecord() public {
+        complains(2, falseRecord(cheque(jobId, 1, 6 ether, 4 ether)), "complaint of a worker, false record");
     }
 
     function test_ReportEquivocation() public {
@@ -167,28 +198,15 @@ contract GasOfReportsTest is Gas {
     }
 }
 
-contract GasOfALoneReportTest is Gas {
-    function setUp() public override {
-        super.setUp();
-        caseId = court.report(a, vote(a, 0));
-    }
-
-    function test_LaterReport() public {
-        transact(address(court), abi.encodeCall(court.report, (a, vote(a, 1))), "later report, with the quorum");
-    }
-
-    function test_Escalate() public {
-        vm.startPrank(cold(101));
-        transact(address(court), abi.encodeCall(court.escalate, (caseId)), "escalate");
-        vm.stopPrank();
-    }
-}
-
 contract GasOfAQuorumTest is Gas {
     function setUp() public override {
         super.setUp();
         earlierVerdict();
         caseId = quorate(a);
+    }
+
+    function test_LaterVote() public {
+        transact(address(court), abi.encodeCall(court.report, (a, 0, votesOf(a, 0, seatsOf(8)))), "later vote");
     }
 
     function appeals(address who, string memory name) internal {
@@ -202,7 +220,6 @@ contract GasOfAQuorumTest is Gas {
     }
 
     function test_AppealFromTheLock() public {
-        strip();
         appeals(cold(1), "appeal, pledged from the lock");
     }
 
@@ -239,11 +256,6 @@ contract GasOfAnAppealTest is Gas {
         transact(address(arbitrator), data, "ruling, 2 signatures");
     }
 
-    function test_TimeOut() public {
-        vm.warp(block.timestamp + 8);
-        transact(address(court), abi.encodeCall(court.timeOut, (caseId)), "time out");
-    }
-
     function test_ExecuteInconclusive() public {
         vm.warp(block.timestamp + 8);
         transact(address(court), abi.encodeCall(court.execute, (caseId)), "execute, inconclusive");
@@ -252,10 +264,10 @@ contract GasOfAnAppealTest is Gas {
 
 /// @dev An arbitration that is ruled, before and after it is executed.
 abstract contract GasOfARuling is Gas {
-    function ruled(bool lone, Ruling ruling) internal {
+    function ruled(bool complaint, Ruling ruling) internal {
         super.setUp();
         earlierVerdict();
-        caseId = lone ? escalated() : appealed();
+        caseId = complaint ? complained() : appealed();
         rules(caseId, ruling);
     }
 
@@ -274,13 +286,13 @@ contract GasOfALostAppealTest is GasOfARuling {
     }
 }
 
-contract GasOfAWonEscalationTest is GasOfARuling {
+contract GasOfAWonComplaintTest is GasOfARuling {
     function setUp() public override {
         ruled(true, Ruling.Upheld);
     }
 
     function test_Execute() public {
-        executes("execute, upheld after an escalation");
+        executes("execute, upheld after a complaint");
     }
 }
 

@@ -4,11 +4,10 @@ pragma solidity ^0.8.28;
 import {IAccessManaged} from "@openzeppelin/contracts/access/manager/IAccessManaged.sol";
 import {IAccessManager} from "@openzeppelin/contracts/access/manager/IAccessManager.sol";
 import {MarketAccess} from "../MarketAccess.sol";
-import {StakeVault} from "../StakeVault.sol";
 import {IMarketAccess} from "../interfaces/IMarketAccess.sol";
 import {PAY_AREA} from "../interfaces/IMarketClock.sol";
 import {IMarketParams, Params} from "../interfaces/IMarketParams.sol";
-import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Credit, Debit, IStakeVault} from "../interfaces/IStakeVault.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 
 /// @notice What the governor can do, and when; what the guardian can stop; how much can be slashed at a time.
@@ -51,7 +50,7 @@ contract GovernanceTest is MarketFixture {
 
     function test_OnlyTheDeployerIsEverAdmin() public {
         yes(access.isWired(), "the deployer renounced");
-        MarketAccess fresh = new MarketAccess(address(this), GOVERNOR, GUARDIAN, NOTICE, LONGEST_PAUSE);
+        MarketAccess fresh = MarketAccess(deployCode("MarketAccess", abi.encode(this, GOVERNOR, GUARDIAN, NOTICE, LONGEST_PAUSE)));
         yes(!fresh.isWired(), "not yet");
         vm.expectRevert(abi.encodeWithSelector(IAccessManager.AccessManagerLockedRole.selector, ADMIN));
         fresh.grantRole(ADMIN, cold(1), 0);
@@ -72,6 +71,15 @@ contract GovernanceTest is MarketFixture {
         access.execute(address(params), newSet);
         eq(params.get(2).feeBps, 300, "added");
         eq(params.get(1).feeBps, 200, "the old one stays");
+    }
+
+    function test_NotEvenTheGovernorAddsAController() public {
+        bytes memory data = abi.encodeCall(vault.wire, (GOVERNOR, GOVERNOR));
+        schedules(address(vault), data);
+        vm.warp(T0 + NOTICE);
+        vm.expectRevert(abi.encodeWithSelector(IStakeVault.AlreadyWired.selector));
+        vm.prank(GOVERNOR);
+        access.execute(address(vault), data);
     }
 
     function test_APauseMakesTheNoticeLonger() public {
@@ -161,44 +169,41 @@ contract GovernanceTest is MarketFixture {
     /// @dev Invariant 33, and: whoever dislikes a set can have left before it comes.
     function testFuzz_WhatIsTakenKeepsTheTimes(uint32[6] calldata times) public view {
         Params memory p = localParams();
-        (p.evidenceTail, p.collect, p.appeal) = (times[0] % 400, times[1] % 400, times[2] % 400);
+        (p.evidenceTail, p.standstill, p.appeal) = (times[0] % 400, times[1] % 400, times[2] % 400);
         (p.arbitration, p.margin, p.unbonding) = (times[3] % 400, times[4] % 100, times[5] % 1_500);
         bool taken = false;
         try params.requireBounds(p) {
             taken = true;
         } catch {}
-        uint256 needed = uint256(p.evidenceTail) + p.collect + p.appeal + p.arbitration + p.margin;
-        bool positive = p.evidenceTail > 0 && p.collect > 0 && p.appeal > 0 && p.arbitration > 0 && p.margin > 0;
+        uint256 needed = uint256(p.evidenceTail) + p.appeal + p.arbitration + p.margin;
+        bool positive = p.evidenceTail > 0 && p.standstill > 0 && p.appeal > 0 && p.arbitration > 0 && p.margin > 0;
         yes(taken == (positive && needed <= p.unbonding && p.unbonding <= params.maxUnbonding()), "taken iff the times hold");
     }
 }
 
 /// @notice The vault lets a tenth of all bonded stake be slashed in 100 seconds. This contract is its controller.
 contract SlashRateTest is MarketFixture {
-    StakeVault internal v;
+    IStakeVault internal v;
     uint256[4] internal locks;
-    address[] internal to;
-    uint256[] internal parts;
 
     function setUp() public {
         deploy();
-        v = new StakeVault(address(access), token, params, 1_000, 100);
-        v.addController(address(this));
+        v = IStakeVault(deployCode("StakeVault", abi.encode(access, token, params, 1_000, 100)));
+        v.wire(address(this), address(court));
         for (uint256 i = 0; i < 4; ++i) {
             token.faucet(cold(i), 250 ether);
             vm.startPrank(cold(i));
             token.approve(address(v), 250 ether);
             v.deposit(250 ether);
             vm.stopPrank();
-            locks[i] = v.lock(cold(i), 250 ether);
+            locks[i] = v.lock(cold(i), 250 ether, 250 ether);
         }
-        to.push(treasury);
-        parts.push(0);
     }
 
     function slashes(uint256 i, uint256 amount) internal {
-        parts[0] = amount;
-        v.slash(locks[i], to, parts);
+        Debit[] memory debits = new Debit[](1);
+        debits[0] = Debit(locks[i], amount);
+        v.slash(debits, new Credit[](0), treasury);
     }
 
     function refused(uint256 amount, uint256 from) internal {
@@ -240,6 +245,6 @@ contract SlashRateTest is MarketFixture {
 
     function test_AShareOutOfBoundsIsRefused() public {
         vm.expectRevert(abi.encodeWithSelector(IStakeVault.BadSlashRate.selector, 0, 100));
-        new StakeVault(address(access), token, params, 0, 100);
+        deployCode("StakeVault", abi.encode(access, token, params, 0, 100));
     }
 }

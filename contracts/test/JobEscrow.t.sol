@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {IJobEscrow} from "../interfaces/IJobEscrow.sol";
+import {Cheque, IJobEscrow, Record, RecordState} from "../interfaces/IJobEscrow.sol";
 import {IJobMarket, JobState} from "../interfaces/IJobMarket.sol";
 import {ISeatRegistry} from "../interfaces/ISeatRegistry.sol";
 import {MarketFixture} from "./MarketFixture.sol";
@@ -12,137 +12,158 @@ contract JobEscrowTest is MarketFixture {
     function setUp() public {
         deploy();
         jobId = running();
-        vm.warp(T0 + 50); // half the budget may have been promised by then
-    }
-
-    function rootOf(uint256 a, uint256 b) internal view returns (bytes32) {
-        return twoLeaves(jobId, cold(1), a, cold(2), b);
-    }
-
-    function claim(uint64 epoch, uint256 id, uint256 own, uint256 otherId, uint256 other) internal returns (uint256) {
-        return escrow.claim(jobId, epoch, cold(id), own, proofOf(jobId, cold(otherId), other));
+        vm.warp(T0 + 50); // 500 may have been promised by then
     }
 
     function test_ClaimPaysTheDifferenceOnce() public {
-        settlement(jobId, 1, rootOf(60 ether, 40 ether), 100 ether);
+        Cheque memory first = postRecord(cheque(jobId, 1, 60 ether, 40 ether));
         vm.warp(T0 + 52);
-        eq(claim(1, 1, 60 ether, 2, 40 ether), 60 ether, "first");
-        eq(claim(1, 1, 60 ether, 2, 40 ether), 0, "repeat pays nothing");
-        settlement(jobId, 2, rootOf(75 ether, 40 ether), 115 ether);
+        eq(draw(first, 0), 60 ether, "first");
+        eq(draw(first, 0), 0, "repeat pays nothing");
+        Cheque memory second = postRecord(cheque(jobId, 2, 75 ether, 40 ether));
         vm.warp(T0 + 54);
-        eq(claim(2, 1, 75 ether, 2, 40 ether), 15 ether, "the rest");
-        eq(claim(1, 2, 40 ether, 1, 60 ether), 40 ether, "an older root still pays");
-        eq(claim(2, 2, 40 ether, 1, 75 ether), 0, "but not twice");
+        vm.expectEmit();
+        emit IJobEscrow.PayClaimed(jobId, cold(1), 15 ether, 75 ether);
+        eq(draw(second, 0), 15 ether, "the rest");
+        eq(draw(first, 0), 0, "an older leaf pays nothing more");
+        eq(draw(first, 1), 40 ether, "an older record still pays");
+        eq(draw(second, 1), 0, "but not twice");
         eq(token.balanceOf(cold(1)), 75 ether, "worker 1");
         eq(token.balanceOf(cold(2)), 40 ether, "worker 2");
     }
 
-    function test_RootIsActiveAtTheEdge() public {
-        settlement(jobId, 1, rootOf(1, 2), 3);
+    function test_RecordIsActiveAtTheEdge() public {
+        Cheque memory c = postRecord(cheque(jobId, 1, 1, 2));
         vm.warp(T0 + 51);
-        eq(escrow.activeEpoch(jobId), 0, "not yet");
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RootNotActive.selector, T0 + 52, T0 + 51));
-        escrow.claim(jobId, 1, cold(1), 1, new bytes32[](0));
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.WrongRecordState.selector, idOf(c), RecordState.Waiting, T0 + 52));
+        draw(c, 0);
         vm.warp(T0 + 52);
-        eq(escrow.activeEpoch(jobId), 1, "now");
-        eq(claim(1, 1, 1, 2, 2), 1, "paid");
+        eq(draw(c, 0), 1, "paid");
+    }
+
+    function isUnknown(Cheque memory c) internal {
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.WrongRecordState.selector, idOf(c), RecordState.None, 0));
+        draw(c, 0);
     }
 
     function test_WrongLeavesAreRefused() public {
-        settlement(jobId, 1, rootOf(60 ether, 40 ether), 100 ether);
+        postRecord(cheque(jobId, 1, 60 ether, 40 ether));
         vm.warp(T0 + 52);
-        bytes32[] memory proof = proofOf(jobId, cold(2), 40 ether);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.BadProof.selector, jobId, cold(1), 61 ether));
-        escrow.claim(jobId, 1, cold(1), 61 ether, proof);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.BadProof.selector, jobId, cold(3), 60 ether));
-        escrow.claim(jobId, 1, cold(3), 60 ether, proof);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.UnknownRoot.selector, jobId, 2));
-        escrow.claim(jobId, 2, cold(1), 60 ether, proof);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.UnknownRoot.selector, jobId + 1, 1));
-        escrow.claim(jobId + 1, 1, cold(1), 60 ether, proof);
+        isUnknown(cheque(jobId, 1, 61 ether, 40 ether));
+        isUnknown(cheque(jobId, 1, cold(3), 60 ether, cold(2), 40 ether));
+        isUnknown(cheque(jobId, 2, 60 ether, 40 ether));
+        isUnknown(cheque(jobId + 1, 1, 60 ether, 40 ether));
     }
 
+    function testFuzz_EveryLeafOfAnyTreeIsPaid(uint8 size, uint256 seed) public {
+        Cheque memory c = Cheque(jobId, 7, 1, false, bytes32(seed), new uint256[](1 + (size % 17)));
+        for (uint256 i = 0; i < c.leaves.length; ++i) c.leaves[i] = leafOf(cold(i), uint64(seed >> i));
+        vm.expectEmit();
+        emit IJobEscrow.RecordPosted(jobId, idOf(c), 7, digestOf(c), 7, uint64(T0 + 52), c.leaves);
+        postRecord(c);
+        vm.warp(T0 + 52);
+        for (uint256 i = 0; i < c.leaves.length; ++i) eq(draw(c, i), uint64(seed >> i), "its leaf");
+        (, uint256 paid, uint256 drawn, , , , ) = escrow.jobMoney(jobId);
+        eq(paid, drawn, "the total is the sum of the leaves");
+    }
+
+    function test_AnAccountHasOneLeaf() public {
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.LeavesNotAscending.selector, cold(1), cold(1)));
+        postRecord(cheque(jobId, 1, cold(1), 1, cold(1), 2));
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.LeavesNotAscending.selector, cold(2), cold(1)));
+        postRecord(cheque(jobId, 1, cold(2), 1, cold(1), 2));
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.LeavesNotAscending.selector, 0, 0));
+        postRecord(cheque(jobId, 1, address(0), 1, cold(1), 2));
+    }
+
+    /// @dev Two records contradict each other. A larger one that still waits adds nothing.
     function test_LeavesBeyondTheTotalAreNotPaid() public {
-        settlement(jobId, 1, rootOf(60 ether, 50 ether), 100 ether); // an underfunded root
+        Cheque memory first = postRecord(cheque(jobId, 1, 60 ether, 40 ether));
+        Cheque memory second = postRecord(cheque(jobId, 2, 60 ether - 1, 40 ether + 1));
         vm.warp(T0 + 52);
-        claim(1, 1, 60 ether, 2, 50 ether);
-        bytes32[] memory proof = proofOf(jobId, cold(1), 60 ether);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.TotalExceeded.selector, 100 ether, 110 ether));
-        escrow.claim(jobId, 1, cold(2), 50 ether, proof);
+        postRecord(cheque(jobId, 3, 100 ether, 100 ether));
+        draw(first, 0);
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.TotalExceeded.selector, 100 ether, 100 ether + 1));
+        draw(second, 1);
+        eq(draw(first, 1), 40 ether, "up to the total");
     }
 
-    function submit(uint64 epoch, uint128 total, bytes memory expected) internal {
-        uint8[] memory seats = seatPair(1, 2);
-        bytes32 root = bytes32(uint256(5));
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId, epoch, root, total, 0), seats);
-        if (expected.length > 0) vm.expectRevert(expected);
-        escrow.submitSettlement(jobId, epoch, root, total, 0, seats, signatures);
-    }
-
-    function test_OneRootAtATimeAndEpochsAscend() public {
-        submit(3, 10 ether, "");
-        submit(4, 10 ether, abi.encodeWithSelector(IJobEscrow.RootPending.selector, T0 + 52, T0 + 50));
-        vm.warp(T0 + 52);
-        submit(3, 10 ether, abi.encodeWithSelector(IJobEscrow.EpochTooLow.selector, 4, 3));
-        submit(4, 9 ether, abi.encodeWithSelector(IJobEscrow.TotalDecreased.selector, 10 ether, 9 ether));
-        submit(9, 10 ether, "");
-    }
-
-    function test_TotalIsBoundByPaceCoverAndBudget() public {
-        // 10 s after the first claim: 2 x 1000 x 10 / 200 = 100.
-        vm.warp(T0 + 10);
-        eq(escrow.allowance(jobId), 100 ether, "pace");
-        submit(1, 100 ether + 1, abi.encodeWithSelector(IJobEscrow.RateExceeded.selector, 100 ether, 100 ether + 1));
-        submit(1, 100 ether, "");
-        eq(escrow.allowance(jobId), 100 ether, "nothing more while it is pending");
-        // Later: no more new than two seats' locks cover.
-        vm.warp(T0 + 90);
-        eq(escrow.allowance(jobId), 500 ether, "cover");
-        submit(2, 501 ether, abi.encodeWithSelector(IJobEscrow.RateExceeded.selector, 500 ether, 501 ether));
-        submit(2, 500 ether, "");
-        vm.warp(T0 + 100);
-        submit(3, 900 ether, "");
+    function test_TotalIsBoundByPaceAndBudget() public {
+        vm.warp(T0 + 10); // 2 x 600 x 10 / 120 = 100
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RateExceeded.selector, 100 ether, 100 ether + 1));
+        postRecord(cheque(jobId, 1, 100 ether, 1));
+        postRecord(cheque(jobId, 1, 100 ether, 0));
         vm.warp(T0 + 102);
-        uint256 most = (uint256(BUDGET) * 10_000) / 10_200;
-        eq(escrow.allowance(jobId), most, "budget less fee");
-        submit(
-            4,
-            uint128(most + 1),
-            abi.encodeWithSelector(IJobEscrow.BudgetExceeded.selector, BUDGET, BUDGET + 1)
-        );
-        submit(4, uint128(most), "");
+        uint256 most = (uint256(BUDGET) * 10_000) / 10_200; // the budget less the fee
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RateExceeded.selector, most, most + 1));
+        postRecord(cheque(jobId, 2, most, 1));
+        postRecord(cheque(jobId, 2, most, 0));
     }
 
-    function test_RootNeedsSeatsOfThisJobOnThisContract() public {
-        uint8[] memory seats = seatPair(0, 1);
-        bytes32 root = bytes32(uint256(5));
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId + 1, 1, root, 1, 0), seats);
-        vm.expectPartialRevert(ISeatRegistry.BadSeatSignature.selector);
-        escrow.submitSettlement(jobId, 1, root, 1, 0, seats, signatures);
-        seats[1] = 7;
-        vm.expectPartialRevert(ISeatRegistry.BadSeatSignature.selector);
-        escrow.submitSettlement(jobId, 1, root, 1, 0, seats, signatures);
+    function test_SignaturesCoverEveryMemberOfARecord() public {
+        uint256 other = post();
+        for (uint256 i = 101; i <= 104; ++i) seat(other, i);
+        bytes[] memory signatures = seatSigns(digestOf(cheque(jobId, 1, 1, 2)), quorum());
+        for (uint256 i = 0; i < 7; ++i) {
+            Cheque memory c = cheque(jobId, 1, 1, 2);
+            if (i == 0) c.jobId = other;
+            else if (i == 1) c.step = 2;
+            else if (i == 2) c.round = 1;
+            else if (i == 3) c.last = true;
+            else if (i == 4) c.rest = 0;
+            else if (i == 5) c = cheque(jobId, 1, 2, 1);
+            else vm.chainId(5);
+            vm.expectPartialRevert(ISeatRegistry.BadSeatSignature.selector);
+            escrow.postRecord(c, quorum(), signatures);
+        }
     }
 
-    function test_RootsEndWithTheEvidenceTail() public {
-        vm.prank(submitter);
-        market.closeJob(jobId);
+    function test_ARecordIsPostedAgainOnlyWithMoreSigners() public {
+        Cheque memory c = postRecord(cheque(jobId, 1, 1, 2));
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RecordKnown.selector, idOf(c)));
+        postRecord(c);
+        vm.warp(T0 + 51);
+        postRecord(c, seatsOf(14));
+        (Record memory record, ) = escrow.getRecord(idOf(c));
+        eq(record.signers, 15, "all four seats");
+        eq(record.activeAt, T0 + 52, "its window does not begin again");
+    }
+
+    /// @dev Else a record that is posted in the last second of the evidence tail could hide a signer for good.
+    function test_SignersAreAddedAfterTheEvidenceTail() public {
+        finish(jobId, 2);
         vm.warp(T0 + 53);
-        submit(1, 10 ether, "");
-        vm.warp(T0 + 55);
-        submit(2, 10 ether, abi.encodeWithSelector(IJobMarket.TooLate.selector, T0 + 54, T0 + 55));
-        market.settleJob(jobId);
-        submit(2, 10 ether, abi.encodeWithSelector(IJobEscrow.NotOpen.selector, jobId));
-    }
-
-    function test_SettleWaitsForTheLastRoot() public {
-        vm.prank(submitter);
-        market.closeJob(jobId);
-        vm.warp(T0 + 53);
-        submit(1, 10 ether, "");
+        Cheque memory c = postRecord(cheque(jobId, 1, 1, 2));
         vm.warp(T0 + 54);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RootPending.selector, T0 + 55, T0 + 54));
+        postRecord(c, seatsOf(15));
+        (Record memory record, ) = escrow.getRecord(idOf(c));
+        eq(record.signers, 15, "all four seats");
+    }
+
+    function test_RecordsEndWithTheEvidenceTail() public {
+        vm.prank(submitter);
+        market.closeJob(jobId);
+        vm.warp(T0 + 53);
+        postRecord(cheque(jobId, 1, 1, 2));
+        vm.warp(T0 + 54);
+        vm.expectRevert(abi.encodeWithSelector(IJobMarket.TooLate.selector, T0 + 54, T0 + 54));
+        postRecord(cheque(jobId, 2, 1, 2));
+        vm.warp(T0 + 55);
         market.settleJob(jobId);
+        vm.expectRevert(abi.encodeWithSelector(IJobMarket.WrongJobState.selector, jobId, JobState.Settled));
+        postRecord(cheque(jobId, 2, 1, 2));
+    }
+
+    function test_SettleWaitsForTheLastRecord() public {
+        vm.prank(submitter);
+        market.closeJob(jobId);
+        vm.warp(T0 + 53);
+        postRecord(cheque(jobId, 1, 1, 2));
+        vm.warp(T0 + 54);
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RecordsWaiting.selector, T0 + 55, T0 + 54));
+        market.settleJob(jobId);
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.NothingToPay.selector));
+        escrow.withdrawRefund(jobId);
     }
 
     function testFuzz_BudgetIsPaidPlusFeePlusRefund(uint128 total, uint128 share) public {
@@ -150,9 +171,8 @@ contract JobEscrowTest is MarketFixture {
         uint256 limit = escrow.allowance(jobId);
         total = uint128(total % (limit + 1));
         uint256 a = total == 0 ? 0 : share % total;
-        uint256 b = total - a;
-        settlement(jobId, 1, rootOf(a, b), total);
-        finish(jobId, 1);
+        Cheque memory c = postRecord(cheque(jobId, 1, a, total - a));
+        finish(jobId, 2);
         vm.warp(T0 + 204);
         market.settleJob(jobId);
         (uint256 budget, uint256 paid, , uint256 fee, uint256 refund, , bool settled) = escrow.jobMoney(jobId);
@@ -160,12 +180,14 @@ contract JobEscrowTest is MarketFixture {
         eq(budget, paid + fee + refund, "to the base unit");
         eq(budget, BUDGET, "the whole budget");
         eq(fee, (uint256(total) * 200 + 9_999) / 10_000, "fee, rounded up");
-        claim(1, 1, a, 2, b);
-        claim(1, 2, b, 1, a);
+        draw(c, 0);
+        draw(c, 1);
         if (refund > 0) escrow.withdrawRefund(jobId);
         if (fee > 0) escrow.withdrawFees(treasury);
         eq(token.balanceOf(address(escrow)), 0, "nothing stays");
         eq(escrow.owed(), 0, "nothing owed");
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.NothingToPay.selector));
+        escrow.withdrawFees(treasury);
         vm.expectRevert(abi.encodeWithSelector(IJobEscrow.NothingToPay.selector));
         escrow.withdrawRefund(jobId);
     }
@@ -173,11 +195,23 @@ contract JobEscrowTest is MarketFixture {
     function test_OnlyTheMarketMovesBudgets() public {
         bytes memory refused = abi.encodeWithSelector(IJobEscrow.NotMarket.selector, address(this));
         vm.expectRevert(refused);
-        escrow.fund(9, submitter, 1, 1, 1, 1, 0);
+        escrow.fund(jobId);
         vm.expectRevert(refused);
         escrow.settle(jobId);
-        vm.expectRevert(refused);
-        escrow.cancel(jobId);
         eq(uint8(market.getJob(jobId).state), uint8(JobState.Active), "untouched");
+    }
+
+    function test_OnlyTheCourtCapsPayAndHoldsRecords() public {
+        bytes memory refused = abi.encodeWithSelector(IJobEscrow.NotCourt.selector, address(this));
+        vm.expectRevert(refused);
+        escrow.capPay(jobId, cold(1), 0);
+        vm.expectRevert(refused);
+        escrow.endCap(jobId, cold(1), true);
+        vm.expectRevert(refused);
+        escrow.holdRecords(jobId, 0);
+        vm.expectRevert(refused);
+        escrow.releaseRecords(jobId, 0);
+        vm.expectRevert(refused);
+        escrow.seatSlashed(jobId);
     }
 }

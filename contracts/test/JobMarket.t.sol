@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {IJobMarket, JobState, JobTerms, SlashSplit, Slot, SlotState} from "../interfaces/IJobMarket.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
+import {IJobMarket, JobState, JobTerms, Slot, SlotState} from "../interfaces/IJobMarket.sol";
 import {IMarketParams, Params} from "../interfaces/IMarketParams.sol";
 import {ISeatRegistry} from "../interfaces/ISeatRegistry.sol";
 import {IStakeVault} from "../interfaces/IStakeVault.sol";
@@ -41,8 +42,10 @@ contract JobMarketTest is MarketFixture {
         t.stages = 129;
         expectTerm(t, "stages", 1, 128, 129);
         t = terms();
-        t.quorum = 1;
-        expectTerm(t, "quorum", 2, 3, 1);
+        t.quorum = 2;
+        expectTerm(t, "quorum", 3, 4, 2);
+        t.numSeats = 3; // exactly two thirds are too few
+        expectTerm(t, "quorum", 3, 3, 2);
         t = terms();
         t.slotStake = 9 ether;
         expectTerm(t, "slotStake", 10 ether, type(uint96).max, 9 ether);
@@ -50,9 +53,8 @@ contract JobMarketTest is MarketFixture {
         t.claimDeadline = uint64(T0);
         expectTerm(t, "claimDeadline", T0 + 6, T0 + 30 days, T0);
         t = terms();
-        // In one objection window (2 s of 20, at twice the pace) a fifth of the budget: 100 a seat of a quorum of two.
-        (t.plannedSeconds, t.seatStake) = (20, 99 ether);
-        expectTerm(t, "seatStake", 100 ether, type(uint96).max, 99 ether);
+        t.budget += 1; // the stakes of a quorum cover the budget
+        expectTerm(t, "seatStake", SEAT_STAKE + 1, type(uint96).max, SEAT_STAKE);
         t = terms();
         t.paramsVersion = 2;
         vm.expectRevert(abi.encodeWithSelector(IMarketParams.UnknownVersion.selector, 2, 1));
@@ -102,10 +104,10 @@ contract JobMarketTest is MarketFixture {
         vm.warp(T0 + 21);
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.NothingDue.selector, jobId));
         market.pushTimeout(jobId);
-        vm.warp(T0 + 619);
+        vm.warp(T0 + 379);
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.NothingDue.selector, jobId));
         market.pushTimeout(jobId);
-        vm.warp(T0 + 620);
+        vm.warp(T0 + 380);
         market.pushTimeout(jobId);
         isState(jobId, JobState.Closing);
     }
@@ -181,28 +183,28 @@ contract JobMarketTest is MarketFixture {
 
     function test_FinishNeedsAQuorumOfDistinctSeats() public {
         uint256 jobId = running();
-        bytes32 digest = market.finishDigest(jobId, 0, bytes32(uint256(9)));
-        uint8[] memory seats = seatPair(1, 1);
-        bytes[] memory signatures = seatSigns(digest, seats);
+        Cheque memory c = cheque(jobId, 0, 0, 0);
+        c.last = true;
+        uint8[] memory seats = quorum();
+        seats[0] = 1;
         vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.SeatsNotAscending.selector, 1, 1));
-        market.finishJob(jobId, 0, bytes32(uint256(9)), seats, signatures);
-        seats = seatPair(0, 1);
+        postRecord(c, seats);
         vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.BadSeatSignature.selector, 0, hot(101), hot(102)));
-        market.finishJob(jobId, 0, bytes32(uint256(9)), seats, signatures);
-        seats = new uint8[](1);
-        signatures = seatSigns(digest, seats);
-        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.QuorumMissing.selector, 2, 1));
-        market.finishJob(jobId, 0, bytes32(uint256(9)), seats, signatures);
-        finish(jobId, 0);
+        escrow.postRecord(c, quorum(), seatSigns(digestOf(c), seats));
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.QuorumMissing.selector, 3, 2));
+        postRecord(c, seatsOf(3));
+        postRecord(c);
         isState(jobId, JobState.Closing);
     }
 
-    function test_FinishNeedsTheLastRoot() public {
+    function test_OnlyTheLastRecordClosesAJobAndOnlyOnce() public {
         uint256 jobId = running();
-        uint8[] memory seats = seatPair(0, 1);
-        bytes[] memory signatures = seatSigns(market.finishDigest(jobId, 3, bytes32(0)), seats);
-        vm.expectRevert(abi.encodeWithSelector(IJobMarket.WrongEpoch.selector, 3, 0));
-        market.finishJob(jobId, 3, bytes32(0), seats, signatures);
+        postRecord(cheque(jobId, 0, 0, 0));
+        isState(jobId, JobState.Active);
+        finish(jobId, 1);
+        vm.warp(T0 + 3);
+        finish(jobId, 2);
+        eq(market.getJob(jobId).closingAt, T0, "the evidence tail does not begin again");
     }
 
     function test_SettleAtTheEdgeOfTheEvidenceTail() public {
@@ -217,9 +219,9 @@ contract JobMarketTest is MarketFixture {
         market.releaseSlot(jobId, 0, 0);
         market.pushTimeout(jobId);
         isState(jobId, JobState.Settled);
-        for (uint8 i = 0; i < 3; ++i) registry.releaseSeat(jobId, i);
+        for (uint8 i = 0; i < 4; ++i) registry.releaseSeat(jobId, i);
         market.releaseSlot(jobId, 3, 0);
-        for (uint256 i = 101; i <= 103; ++i) eq(locked(cold(i)), 0, "seat free");
+        for (uint256 i = 101; i <= 104; ++i) eq(locked(cold(i)), 0, "seat free");
         eq(locked(cold(1)) + locked(cold(2)), 0, "slots free");
         eq(uint8(held(jobId, 0).state), uint8(SlotState.Released), "for good");
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.WrongSlotState.selector, jobId, 0, SlotState.Released));
@@ -242,31 +244,33 @@ contract JobMarketTest is MarketFixture {
     function test_WiredOnceAndCourtOnly() public {
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.AlreadyWired.selector));
         market.wire(address(1), address(2), address(3));
-        bytes memory refused = abi.encodeWithSelector(IJobMarket.NotCourt.selector, address(this));
+        bytes memory refused = abi.encodeWithSelector(IJobMarket.WrongCaller.selector, court, this);
         vm.expectRevert(refused);
-        market.openCase(1, 0, 0);
+        market.openCase(1);
         vm.expectRevert(refused);
-        market.closeCase(1, cold(1), 1);
+        market.closeCase(1);
         vm.expectRevert(refused);
-        market.discharge(1, 0, 0, cold(1), 1, 1);
-        SlashSplit memory split;
+        market.holdSlot(1, 0, 0);
         vm.expectRevert(refused);
-        market.convict(1, 0, 0, cold(1), 1, 1, split);
-        refused = abi.encodeWithSelector(IJobMarket.NotSeatRegistry.selector, address(this));
+        market.unholdSlot(1, 0, 0, true);
+        refused = abi.encodeWithSelector(IJobMarket.WrongCaller.selector, registry, this);
         vm.expectRevert(refused);
         market.admitSeat(1, cold(1), 0);
         vm.expectRevert(refused);
         market.dropSeat(1, cold(1));
         vm.expectRevert(refused);
-        market.openCaseOfSeat(1, cold(1));
+        market.lockStake(1, cold(1), 1);
         vm.expectRevert(refused);
-        market.closeCaseOfSeat(1, cold(1));
+        market.releaseStake(1, cold(1), 1);
+        refused = abi.encodeWithSelector(IJobMarket.WrongCaller.selector, escrow, this);
+        vm.expectRevert(refused);
+        market.finishJob(1);
     }
 
     function test_ParamsKeepTheTimeInequality() public {
         Params memory p = localParams();
-        p.unbonding = 16;
-        vm.expectRevert(abi.encodeWithSelector(IMarketParams.UnbondingTooShort.selector, 17, 16));
+        p.unbonding = 10;
+        vm.expectRevert(abi.encodeWithSelector(IMarketParams.UnbondingTooShort.selector, 11, 10));
         params.add(p);
         p = localParams();
         p.treasuryFloorBps = 2_999;

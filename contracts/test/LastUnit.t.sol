@@ -14,7 +14,7 @@ contract LastUnitTest is MarketFixture {
         deploy();
         jobId = running();
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 60 ether, cold(2), 40 ether), 100 ether);
+        postRecord(cheque(jobId, 1, 60 ether, 40 ether));
     }
 
     function closes() internal {
@@ -37,8 +37,8 @@ contract LastUnitTest is MarketFixture {
         escrow.withdrawRefund(jobId);
     }
 
-    function claims(uint256 id, uint256 amount, uint256 other, uint256 others) internal returns (uint256) {
-        return escrow.claim(jobId, 1, cold(id), amount, proofOf(jobId, cold(other), others));
+    function claims(uint256 id) internal returns (uint256) {
+        return draw(cheque(jobId, 1, 60 ether, 40 ether), id - 1);
     }
 
     /// @dev The books add up to the budget, and nothing is left.
@@ -56,36 +56,29 @@ contract LastUnitTest is MarketFixture {
         eq(escrow.owed(), 0, "and owes nothing");
     }
 
-    /// @dev Receipts were paid before anybody showed the account's leaf, so that leaf is reserved beside them.
-    function test_WhatLeavesAndReceiptsBothPromisedGoesBack() public {
-        receipts.register(receiptOf(jobId, 0, 0, 9, 100), stagePay(0));
-        closes();
-        receipts.settle(jobId, 0, 0, 0);
-        escrow.collect(jobId, cold(1));
-        settles(); // 150 are promised: 100 by the root, 50 by receipts
-        eq(claims(2, 40 ether, 1, 60 ether), 40 ether, "worker 2");
-        nothingMore();
-        eq(claims(1, 60 ether, 2, 40 ether), 10 ether, "worker 1: the receipts were 50 of its 60");
-        eq(escrow.withdrawRefund(jobId), 50 ether, "they are the submitter's again");
-        nothingMore();
-        empty(100 ether, 3 ether);
-    }
-
-    /// @dev A root from before the quorum is dead for the convict, and nobody signed another one.
-    function test_WhatAConvictCannotDrawGoesBack() public {
-        vm.warp(T0 + 52);
-        convicted(jobId, 0, 0, 1);
+    function test_WhatNobodyDrawsGoesBackAtTheEdge() public {
+        eq(escrow.claimsUntil(jobId), 0, "the job goes on");
         closes();
         settles();
-        bytes32[] memory proof = proofOf(jobId, cold(2), 40 ether);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.RootTainted.selector, 2, 1));
-        escrow.claim(jobId, 1, cold(1), 60 ether, proof);
-        eq(claims(2, 40 ether, 1, 60 ether), 40 ether, "the other");
+        claims(2);
         vm.warp(endedAt + PERIOD - 1);
         nothingMore();
         vm.warp(endedAt + PERIOD);
-        eq(escrow.withdrawRefund(jobId), 60 ether, "the dead leaf");
+        eq(escrow.withdrawRefund(jobId), 60 ether, "the leaf of worker 1");
         nothingMore();
+        empty(40 ether, 2 ether);
+    }
+
+    /// @dev The convict's leaf is shown only after the job has settled.
+    function test_WhatAConvictCannotDrawGoesBack() public {
+        convicted(jobId, 0, 0, 1);
+        closes();
+        settles();
+        eq(claims(1), 0, "the convict keeps nothing");
+        eq(escrow.withdrawRefund(jobId), 60 ether, "its leaf");
+        claims(1);
+        nothingMore();
+        eq(claims(2), 40 ether, "the other");
         empty(40 ether, 2 ether);
     }
 
@@ -93,24 +86,12 @@ contract LastUnitTest is MarketFixture {
         closes();
         settles();
         vm.warp(endedAt + PERIOD);
-        eq(claims(1, 60 ether, 2, 40 ether), 60 ether, "late, but nobody has asked");
+        eq(claims(1), 60 ether, "late, but nobody has asked");
         (, uint256 paid, , , , , ) = escrow.jobMoney(jobId);
         eq(paid, 60 ether, "what else was promised is the submitter's");
         escrow.withdrawRefund(jobId);
-        bytes32[] memory proof = proofOf(jobId, cold(1), 60 ether);
-        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.TotalExceeded.selector, 60 ether, 100 ether));
-        escrow.claim(jobId, 1, cold(2), 40 ether, proof);
+        vm.expectRevert(abi.encodeWithSelector(IJobEscrow.TotalExceeded.selector, 100 ether, 140 ether));
+        claims(2);
         empty(60 ether, 2 ether);
-    }
-
-    function test_WhatReceiptsPaidStaysWithItsAccount() public {
-        receipts.register(receiptOf(jobId, 0, 0, 9, 100), stagePay(0));
-        closes();
-        receipts.settle(jobId, 0, 0, 0);
-        settles();
-        vm.warp(endedAt + PERIOD);
-        eq(escrow.withdrawRefund(jobId), 100 ether, "no leaf was shown");
-        eq(escrow.collect(jobId, cold(1)), 50 ether, "it was not on time, and is paid");
-        empty(50 ether, 3 ether);
     }
 }

@@ -1,22 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {CommitteeArbitrator} from "../CommitteeArbitrator.sol";
-import {EvidenceDesk} from "../EvidenceDesk.sol";
-import {JobEscrow} from "../JobEscrow.sol";
-import {JobMarket} from "../JobMarket.sol";
 import {MarketAccess} from "../MarketAccess.sol";
-import {ReceiptDesk} from "../ReceiptDesk.sol";
-import {MarketParams} from "../MarketParams.sol";
-import {RootCourt} from "../RootCourt.sol";
-import {SeatRegistry} from "../SeatRegistry.sol";
-import {StakeVault} from "../StakeVault.sol";
 import {TestToken} from "../TestToken.sol";
-import {ViolationCourt} from "../ViolationCourt.sol";
-import {JobTerms, Slot} from "../interfaces/IJobMarket.sol";
-import {Params} from "../interfaces/IMarketParams.sol";
-import {StagePay, WorkReceipt} from "../interfaces/IReceiptDesk.sol";
-import {Accusation, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
+import {ICommitteeArbitrator} from "../interfaces/ICommitteeArbitrator.sol";
+import {IEvidenceDesk, SeatNumber, SeatStatement} from "../interfaces/IEvidenceDesk.sol";
+import {Cheque, IJobEscrow, Record, RecordState} from "../interfaces/IJobEscrow.sol";
+import {IJobMarket, JobTerms, Slot} from "../interfaces/IJobMarket.sol";
+import {IMarketParams, Params} from "../interfaces/IMarketParams.sol";
+import {ISeatRegistry} from "../interfaces/ISeatRegistry.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Accusation, FIRST_SEAT_ID, IViolationCourt, SIGNERS_ID, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
 import {Check} from "./Vm.sol";
 
 /// @notice A deployed market with the local parameters, and people who use it.
@@ -25,7 +19,9 @@ abstract contract MarketFixture is Check {
     uint256 internal constant STAKE = 1_000 ether;
     uint128 internal constant SLOT_STAKE = 100 ether;
     uint128 internal constant SEAT_STAKE = 200 ether;
-    uint128 internal constant BUDGET = 1_000 ether;
+    uint128 internal constant BUDGET = 600 ether;
+    /// @dev The stake, and the bonds of votes against 12 slots and a seat (each rounded up), and of an appeal.
+    uint256 internal constant SEAT_LOCK = SEAT_STAKE + 12 * ((50 ether + 1) / 3) + (100 ether + 2) / 3 + 12 ether;
 
     address internal constant GOVERNOR = address(0x60F);
     address internal constant GUARDIAN = address(0x6A4D);
@@ -34,57 +30,61 @@ abstract contract MarketFixture is Check {
 
     MarketAccess internal access;
     TestToken internal token;
-    MarketParams internal params;
-    StakeVault internal vault;
-    JobMarket internal market;
-    SeatRegistry internal registry;
-    JobEscrow internal escrow;
-    ViolationCourt internal court;
-    CommitteeArbitrator internal arbitrator;
-    EvidenceDesk internal desk;
-    ReceiptDesk internal receipts;
-    RootCourt internal rootCourt;
+    IMarketParams internal params;
+    IStakeVault internal vault;
+    IJobMarket internal market;
+    ISeatRegistry internal registry;
+    IJobEscrow internal escrow;
+    IViolationCourt internal court;
+    ICommitteeArbitrator internal arbitrator;
+    IEvidenceDesk internal desk;
     address internal treasury = address(0x7EA5);
     address internal submitter = address(0x5AB);
+    bytes32 private _domain;
+
+    /// @dev Deploys a compiled contract, and reverts as its constructor does. With `new`, the compiler would optimise a copy of the
+    /// contract for each test contract, which takes minutes. For the stack trace of a failure, run Hardhat with -vvvvv.
+    function deployCode(string memory name, bytes memory arguments) internal returns (address made) {
+        bytes memory code = bytes.concat(vm.getCode(string.concat(name, ".sol:", name)), arguments);
+        // solhint-disable-next-line no-inline-assembly
+        assembly ("memory-safe") {
+            made := create(0, add(code, 32), mload(code))
+            if iszero(made) {
+                returndatacopy(code, 0, returndatasize())
+                revert(code, returndatasize())
+            }
+        }
+    }
 
     function deploy() internal {
-        deploy(new TestToken(18));
+        deploy(TestToken(deployCode("TestToken", abi.encode(18))));
     }
 
     function deploy(TestToken token_) internal {
         vm.warp(T0);
-        access = new MarketAccess(address(this), GOVERNOR, GUARDIAN, NOTICE, LONGEST_PAUSE);
         token = token_;
-        params = new MarketParams(address(access), 1, 400 days);
-        vault = new StakeVault(address(access), token, params, 10_000, 0);
-        market = new JobMarket(address(access), vault, params);
-        registry = new SeatRegistry(address(access), vault, market, params);
-        desk = new EvidenceDesk(market);
-        receipts = new ReceiptDesk(vault, market, registry, params, desk);
-        rootCourt = new RootCourt(vault, market, registry, params);
-        escrow = new JobEscrow(token, market, registry, params, receipts, rootCourt);
-        court = new ViolationCourt(vault, market, registry, escrow, params, address(desk));
-        arbitrator = new CommitteeArbitrator(address(access), vault, market, params);
+        access = MarketAccess(deployCode("MarketAccess", abi.encode(this, GOVERNOR, GUARDIAN, NOTICE, LONGEST_PAUSE)));
+        params = IMarketParams(deployCode("MarketParams", abi.encode(access, 1, 400 days)));
+        vault = IStakeVault(deployCode("StakeVault", abi.encode(access, token, params, 10_000, 0)));
+        market = IJobMarket(deployCode("JobMarket", abi.encode(access, vault, params)));
+        registry = ISeatRegistry(deployCode("SeatRegistry", abi.encode(access, vault, market, params)));
+        desk = IEvidenceDesk(deployCode("EvidenceDesk", abi.encode(market)));
+        escrow = IJobEscrow(deployCode("JobEscrow", abi.encode(token, market, registry, params)));
+        court = IViolationCourt(deployCode("ViolationCourt", abi.encode(vault, market, registry, escrow, params, desk)));
+        arbitrator = ICommitteeArbitrator(deployCode("CommitteeArbitrator", abi.encode(access, vault, market, params)));
         market.wire(address(escrow), address(court), address(registry));
-        address[] memory judges = new address[](3);
-        (judges[0], judges[1], judges[2]) = (address(court), address(rootCourt), address(receipts));
-        registry.wire(judges);
-        vault.addController(address(market));
-        vault.addController(address(registry));
-        vault.addController(address(court));
-        vault.addController(address(rootCourt));
+        vault.wire(address(market), address(court));
+        _domain = market.domainSeparator();
         arbitrator.addSet(panel(), 2);
         params.add(localParams());
     }
 
     function localParams() internal view returns (Params memory p) {
-        (p.evidenceTail, p.collect, p.appeal, p.arbitration, p.margin, p.unbonding) = (4, 6, 4, 2, 1, 17);
+        (p.evidenceTail, p.standstill, p.appeal, p.arbitration, p.margin, p.unbonding) = (4, 6, 4, 2, 1, 17);
         (p.objectionWindow, p.exitNotice, p.feeBps, p.slashBadComputeBps) = (2, 1, 200, 5_000);
         (p.activation, p.stakeAge, p.candidacy, p.drawWindow) = (30, 1, 2, 2);
-        (p.slashEquivocationBps, p.slashBadAggregateBps) = (10_000, 5_000);
-        (p.slashVerifierEquivocationBps, p.slashFalseRootBps) = (10_000, 10_000);
         (p.verifierShareBps, p.submitterShareBps, p.treasuryFloorBps) = (3_000, 4_000, 3_000);
-        (p.quorumStakeBps, p.gammaBps, p.spamFeeBps, p.kappaBps) = (5_000, 10_000, 100, 10_000);
+        (p.slashBadAggregateBps, p.gammaBps, p.kappaBps) = (5_000, 10_000, 10_000);
         (p.treasury, p.minBond, p.minSlotStake, p.minSeatStake) = (treasury, 1 ether, 10 ether, 10 ether);
         (p.arbitrator, p.appealShareBps, p.arbitrationFee) = (address(arbitrator), 1_000, 2 ether);
     }
@@ -114,7 +114,7 @@ abstract contract MarketFixture is Check {
         return vm.addr(hotKey(id));
     }
 
-    /// @dev An account with stake and a hot key.
+    /// @dev An account with stake, and a hot key that may lock all of it.
     function join(uint256 id) internal {
         stake(cold(id), STAKE);
         grant(id);
@@ -135,6 +135,8 @@ abstract contract MarketFixture is Check {
         address signer = hot(id);
         vm.prank(cold(id));
         vault.registerSigner(signer, deadline, signature);
+        vm.prank(cold(id));
+        vault.setLimits(type(uint128).max, type(uint128).max);
     }
 
     function signed(uint256 key, bytes32 digest) internal pure returns (bytes memory) {
@@ -142,47 +144,13 @@ abstract contract MarketFixture is Check {
         return abi.encodePacked(r, s, v);
     }
 
-    // --- jobs: workers are people 1.., verifiers 101..103
+    // --- jobs: workers are people 1.., verifiers 101..104
 
     function terms() internal view returns (JobTerms memory t) {
-        (t.specDigest, t.stages, t.replicas, t.numSeats, t.quorum) = (keccak256("spec"), 4, 3, 3, 2);
-        (t.slotStake, t.seatStake, t.budget, t.plannedSeconds) = (SLOT_STAKE, SEAT_STAKE, BUDGET, 200);
-        (t.epochs, t.paramsVersion, t.payRoot) = (5, 1, payRoot());
-        t.claimDeadline = uint64(block.timestamp + 20); // so anyone may close the job after 620
-    }
-
-    // --- what a pass costs: per stage, of 6 microbatches a step
-
-    uint256 internal constant POT = 200 ether; // of each stage
-
-    function priceAt(uint256 stage) internal pure returns (uint256) {
-        return 1 ether + stage; // for two passes: odd numbers leave half a base unit
-    }
-
-    function stageLeaf(uint256 stage) internal view returns (bytes32) {
-        return receipts.stageLeaf(stage, priceAt(stage), POT, 6);
-    }
-
-    function payRoot() internal view returns (bytes32) {
-        return pair(pair(stageLeaf(0), stageLeaf(1)), pair(stageLeaf(2), stageLeaf(3)));
-    }
-
-    function stagePay(uint256 stage) internal view returns (StagePay memory pay) {
-        (pay.price, pay.pot, pay.microbatches, pay.proof) = (priceAt(stage), POT, 6, new bytes32[](2));
-        pay.proof[0] = stageLeaf(stage ^ 1);
-        pay.proof[1] = stage < 2 ? pair(stageLeaf(2), stageLeaf(3)) : pair(stageLeaf(0), stageLeaf(1));
-    }
-
-    /// @dev What a seat (101..103) signs for a worker.
-    function receiptOf(
-        uint256 jobId,
-        uint32 slot,
-        uint8 seatIndex,
-        uint64 step,
-        uint64 units
-    ) internal view returns (WorkReceipt memory r) {
-        (r.jobId, r.slot, r.nonce, r.seat, r.step, r.units) = (jobId, slot, 0, seatIndex, step, units);
-        r.signature = signed(hotKey(101 + seatIndex), receipts.receiptDigest(r));
+        (t.specDigest, t.stages, t.replicas, t.numSeats, t.quorum) = (keccak256("spec"), 4, 3, 4, 3);
+        (t.slotStake, t.seatStake, t.budget, t.plannedSeconds) = (SLOT_STAKE, SEAT_STAKE, BUDGET, 120);
+        t.paramsVersion = 1;
+        t.claimDeadline = uint64(block.timestamp + 20); // so anyone may close the job after 380
     }
 
     function post() internal returns (uint256) {
@@ -219,26 +187,34 @@ abstract contract MarketFixture is Check {
         vm.warp(present);
     }
 
-    /// @dev A running job: three seats (101..103), workers 1 and 2 on slots 0 and 3.
+    /// @dev A running job: four seats (101..104), workers 1 and 2 on slots 0 and 3.
     function running() internal returns (uint256) {
         return running(terms());
     }
 
     function running(JobTerms memory t) internal returns (uint256 jobId) {
-        for (uint256 i = 101; i <= 103; ++i) join(i);
+        for (uint256 i = 101; i <= 100 + t.numSeats; ++i) join(i);
         join(1);
         join(2);
         jobId = post(t);
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
+        for (uint256 i = 101; i <= 100 + t.numSeats; ++i) seat(jobId, i);
         claimSlot(jobId, 0, 1);
         claimSlot(jobId, 3, 2);
     }
 
     // --- signatures of seats
 
-    function seatPair(uint8 a, uint8 b) internal pure returns (uint8[] memory seats) {
-        seats = new uint8[](2);
-        (seats[0], seats[1]) = (a, b);
+    /// @dev Seats 0, 1 and 2.
+    function quorum() internal pure returns (uint8[] memory) {
+        return seatsOf(7);
+    }
+
+    /// @dev The seats of a bit mask, ascending.
+    function seatsOf(uint256 mask) internal pure returns (uint8[] memory seats) {
+        uint256 count;
+        for (uint256 rest = mask; rest != 0; rest >>= 1) count += rest & 1;
+        seats = new uint8[](count);
+        for (uint8 i = 0; count != 0; ++i) if ((mask >> i) & 1 == 1) seats[seats.length - count--] = i;
     }
 
     function seatSigns(bytes32 digest, uint8[] memory seats) internal pure returns (bytes[] memory signatures) {
@@ -246,63 +222,144 @@ abstract contract MarketFixture is Check {
         for (uint256 i = 0; i < seats.length; ++i) signatures[i] = signed(hotKey(101 + seats[i]), digest);
     }
 
-    function settlement(uint256 jobId, uint64 epoch, bytes32 root, uint128 total) internal {
-        uint8[] memory seats = seatPair(0, 1);
-        bytes[] memory signatures = seatSigns(
-            escrow.settlementDigest(jobId, epoch, root, total, bytes32(uint256(7))),
-            seats
-        );
-        escrow.submitSettlement(jobId, epoch, root, total, bytes32(uint256(7)), seats, signatures);
+    // --- cheques: hashed here, not by the escrow. So `postRecord` and `draw` make one call, and may follow `vm.expectRevert`.
+
+    function leafOf(address account, uint256 amount) internal pure returns (uint256) {
+        return (uint256(uint160(account)) << 96) | amount;
     }
 
-    function finish(uint256 jobId, uint64 epoch) internal {
-        uint8[] memory seats = seatPair(0, 2);
-        bytes[] memory signatures = seatSigns(market.finishDigest(jobId, epoch, bytes32(uint256(9))), seats);
-        market.finishJob(jobId, epoch, bytes32(uint256(9)), seats, signatures);
+    /// @dev A record that pays workers 1 and 2.
+    function cheque(uint256 jobId, uint64 step, uint256 first, uint256 second) internal pure returns (Cheque memory) {
+        return cheque(jobId, step, cold(1), first, cold(2), second);
     }
+
+    /// @dev A record that pays two accounts, the lower address first.
+    function cheque(uint256 jobId, uint64 step, address x, uint256 toX, address y, uint256 toY) internal pure returns (Cheque memory c) {
+        (c.jobId, c.step, c.rest, c.leaves) = (jobId, step, keccak256("rest"), new uint256[](2));
+        (c.leaves[0], c.leaves[1]) = (leafOf(x, toX), leafOf(y, toY));
+    }
+
+    /// @dev Node 1 is the root, node i is over nodes 2i and 2i + 1, and the first leaf is the last node.
+    function treeOf(Cheque memory c) internal pure returns (bytes32[] memory nodes) {
+        uint256 count = c.leaves.length;
+        if (count == 0) return new bytes32[](2);
+        nodes = new bytes32[](2 * count);
+        for (uint256 i = 0; i < count; ++i) {
+            nodes[2 * count - 1 - i] = keccak256(abi.encode(keccak256(abi.encode(c.jobId, c.leaves[i] >> 96, uint96(c.leaves[i])))));
+        }
+        for (uint256 i = count - 1; i > 0; --i) nodes[i] = pair(nodes[2 * i], nodes[2 * i + 1]);
+    }
+
+    function pair(bytes32 x, bytes32 y) internal pure returns (bytes32) {
+        return x < y ? keccak256(abi.encode(x, y)) : keccak256(abi.encode(y, x));
+    }
+
+    function proofOf(Cheque memory c, uint256 index) internal pure returns (bytes32[] memory proof) {
+        bytes32[] memory nodes = treeOf(c);
+        uint256 node = nodes.length - 1 - index;
+        uint256 depth;
+        while (node >> depth > 1) ++depth;
+        proof = new bytes32[](depth);
+        for (uint256 i = 0; i < depth; ++i) proof[i] = nodes[(node >> i) ^ 1];
+    }
+
+    function totalOf(Cheque memory c) internal pure returns (uint256 total) {
+        for (uint256 i = 0; i < c.leaves.length; ++i) total += uint96(c.leaves[i]);
+    }
+
+    function idOf(Cheque memory c) internal pure returns (bytes32) {
+        return keccak256(abi.encode(c.jobId, c.step, treeOf(c)[1]));
+    }
+
+    function digestOf(Cheque memory c) internal view returns (bytes32) {
+        bytes32 kind = keccak256("StepRecord(uint256 jobId,uint64 step,uint32 view,bytes32 payRoot,uint128 total,bool last,bytes32 rest)");
+        bytes32 members = keccak256(abi.encode(kind, c.jobId, c.step, c.round, treeOf(c)[1], totalOf(c), c.last, c.rest));
+        return keccak256(abi.encodePacked(hex"1901", _domain, members));
+    }
+
+    function postRecord(Cheque memory c) internal returns (Cheque memory) {
+        return postRecord(c, quorum());
+    }
+
+    function postRecord(Cheque memory c, uint8[] memory seats) internal returns (Cheque memory) {
+        escrow.postRecord(c, seats, seatSigns(digestOf(c), seats));
+        return c;
+    }
+
+    /// @dev Claims leaf `index` for its account.
+    function draw(Cheque memory c, uint256 index) internal returns (uint256) {
+        return escrow.claim(c.jobId, c.step, address(uint160(c.leaves[index] >> 96)), uint96(c.leaves[index]), proofOf(c, index));
+    }
+
+    /// @dev Closes the job by a last record that pays nobody.
+    function finish(uint256 jobId, uint64 step) internal {
+        postRecord(Cheque(jobId, step, 0, true, 0, new uint256[](0)));
+    }
+
+    function activeAt(Cheque memory c) internal view returns (uint256) {
+        (Record memory record, ) = escrow.getRecord(idOf(c));
+        return record.activeAt;
+    }
+
+    function isRecord(Cheque memory c, RecordState wanted) internal view {
+        (, RecordState state) = escrow.getRecord(idOf(c));
+        eq(uint8(state), uint8(wanted), "record state");
+    }
+
+    // --- cases
 
     function accuse(uint256 jobId, uint32 slot, uint32 nonce, uint256 salt) internal pure returns (Accusation memory) {
         return Accusation(jobId, slot, nonce, ViolationKind.BadCompute, keccak256(abi.encode("commitment", salt)));
     }
 
-    function vote(Accusation memory a, uint8 seatIndex) internal view returns (Vote memory v) {
+    function falseRecord(Cheque memory c) internal pure returns (Accusation memory) {
+        return Accusation(c.jobId, SIGNERS_ID, 0, ViolationKind.FalseRecord, idOf(c));
+    }
+
+    function vote(Accusation memory a, uint8 seatIndex) internal view returns (Vote memory) {
+        return vote(a, seatIndex, 0);
+    }
+
+    function vote(Accusation memory a, uint8 seatIndex, uint96 keep) internal view returns (Vote memory v) {
         v.seat = seatIndex;
         v.evidenceHash = keccak256(abi.encode("evidence", seatIndex));
         v.deadline = uint64(block.timestamp + 60);
-        bytes32 digest = court.reportDigest(
-            court.caseIdOf(a),
-            cold(101 + seatIndex),
-            a.kind,
-            a.commitmentHash,
-            v.evidenceHash,
-            v.deadline
-        );
+        bytes32 digest = court.reportDigest(court.caseIdOf(a), cold(101 + seatIndex), keep, v.evidenceHash, v.deadline);
         v.signature = signed(hotKey(101 + seatIndex), digest);
     }
 
+    function votesOf(Accusation memory a, uint96 keep, uint8[] memory seats) internal view returns (Vote[] memory votes) {
+        votes = new Vote[](seats.length);
+        for (uint256 i = 0; i < seats.length; ++i) votes[i] = vote(a, seats[i], keep);
+    }
+
+    function reported(Accusation memory a, uint96 keep) internal returns (bytes32 caseId) {
+        return court.report(a, keep, votesOf(a, keep, quorum()));
+    }
+
+    /// @dev A report with a `keep` of 0, executed four seconds later.
     function convicted(uint256 jobId, uint32 slot, uint32 nonce, uint256 salt) internal returns (bytes32 caseId) {
-        Accusation memory a = accuse(jobId, slot, nonce, salt);
-        Vote[] memory votes = new Vote[](2);
-        (votes[0], votes[1]) = (vote(a, 0), vote(a, 1));
-        caseId = court.reportBatch(a, votes);
+        caseId = reported(accuse(jobId, slot, nonce, salt), 0);
         vm.warp(block.timestamp + 4);
         court.execute(caseId);
     }
 
-    // --- Merkle trees of two leaves
-
-    function pair(bytes32 a, bytes32 b) internal pure returns (bytes32) {
-        return a < b ? keccak256(abi.encode(a, b)) : keccak256(abi.encode(b, a));
+    /// @dev A seat signs two records of one step, and is slashed at once.
+    function slashSeat(uint256 jobId, uint8 accused, uint8 reporter) internal returns (bytes32 caseId) {
+        SeatNumber memory number = SeatNumber(jobId, accused, false, 3, 0);
+        SeatStatement[2] memory both;
+        for (uint256 i = 0; i < 2; ++i) {
+            both[i].rest = new bytes32[](4);
+            both[i].rest[3] = bytes32(i);
+            both[i].signature = signed(hotKey(101 + accused), desk.seatStatementDigest(number, both[i]));
+        }
+        bytes32 hash = desk.seatEquivocationHash(number, both[0], both[1]);
+        Vote memory v = vote(Accusation(jobId, FIRST_SEAT_ID + accused, 0, ViolationKind.VerifierEquivocation, hash), reporter);
+        caseId = desk.reportSeatEquivocation(number, both[0], both[1], v);
+        court.execute(caseId);
     }
 
-    function twoLeaves(uint256 jobId, address a, uint256 ca, address b, uint256 cb) internal view returns (bytes32) {
-        return pair(escrow.leaf(jobId, a, ca), escrow.leaf(jobId, b, cb));
-    }
-
-    function proofOf(uint256 jobId, address other, uint256 cumulative) internal view returns (bytes32[] memory proof) {
-        proof = new bytes32[](1);
-        proof[0] = escrow.leaf(jobId, other, cumulative);
-    }
+    // --- reading
 
     function bonded(address account) internal view returns (uint256 amount) {
         (amount, , , , , ) = vault.stakeOf(account);

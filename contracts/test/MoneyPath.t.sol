@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {Cheque, IJobEscrow} from "../interfaces/IJobEscrow.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 
 /// @notice The whole money path once, until everybody has taken its money out and the contracts are empty.
@@ -23,23 +24,24 @@ contract MoneyPathTest is MarketFixture {
     function test_EverybodyGetsItsMoneyOutToTheBaseUnit() public {
         uint256 jobId = running();
         vm.warp(T0 + 50);
-        bytes32 caseId = convicted(jobId, 0, 0, 1);
+        bytes32 caseId = reported(accuse(jobId, 0, 0, 1), 11 ether + 1);
+        vm.warp(T0 + 54);
+        court.execute(caseId);
         join(3);
         claimSlot(jobId, 0, 3);
         vm.warp(T0 + 100);
         // Worker 1 was caught and is paid for its clean work; workers 2 and 3 for theirs; a seat's pay in odd units.
-        bytes32 left = twoLeaves(jobId, cold(1), 11 ether + 1, cold(2), 77 ether + 3);
-        bytes32 right = twoLeaves(jobId, cold(3), 30 ether, cold(101), 7 ether + 7);
+        Cheque memory c = Cheque(jobId, 4, 0, true, 0, new uint256[](4));
+        (c.leaves[0], c.leaves[1]) = (leafOf(cold(1), 13 ether), leafOf(cold(2), 77 ether + 3));
+        (c.leaves[2], c.leaves[3]) = (leafOf(cold(3), 30 ether), leafOf(cold(101), 7 ether + 7));
         uint128 total = 125 ether + 11;
-        settlement(jobId, 4, pair(left, right), total);
-        finish(jobId, 4);
+        postRecord(c);
         vm.warp(T0 + 104);
+        for (uint256 i = 0; i < 4; ++i) draw(c, i);
         market.settleJob(jobId);
         for (uint32 i = 0; i < 12; i += 3) if (held(jobId, i).account != address(0)) market.releaseSlot(jobId, i, held(jobId, i).nonce);
-        for (uint8 i = 0; i < 3; ++i) registry.releaseSeat(jobId, i);
-        court.settleBond(caseId, 0);
-        court.settleBond(caseId, 1);
-        draw(jobId, left, right);
+        for (uint8 i = 0; i < 3; ++i) court.settleBond(caseId, i);
+        for (uint8 i = 0; i < 4; ++i) registry.releaseSeat(jobId, i);
         escrow.withdrawRefund(jobId);
         escrow.withdrawFees(treasury);
         uint256 fee = (uint256(total) * 200 + 9_999) / 10_000;
@@ -47,33 +49,24 @@ contract MoneyPathTest is MarketFixture {
         eq(token.balanceOf(submitter), BUDGET - total - fee, "refund");
         eq(token.balanceOf(address(escrow)), 0, "escrow empty");
         for (uint256 i = 1; i <= 3; ++i) departs(cold(i));
-        for (uint256 i = 101; i <= 103; ++i) departs(cold(i));
+        for (uint256 i = 101; i <= 104; ++i) departs(cold(i));
         vm.prank(treasury);
         vault.withdrawCredits();
         eq(token.balanceOf(address(vault)), 0, "vault empty");
         eq(token.balanceOf(cold(1)), STAKE - 50 ether + 11 ether + 1, "the offender lost its slash, kept clean pay");
         eq(token.balanceOf(cold(2)), STAKE + 77 ether + 3, "an honest worker");
-        eq(token.balanceOf(cold(101)), STAKE + 7.5 ether + 7 ether + 7, "a seat");
+        eq(token.balanceOf(cold(101)), STAKE + 5 ether + 7 ether + 7, "a seat");
         eq(token.balanceOf(treasury), fee + 35 ether, "the treasury");
     }
 
-    function draw(uint256 jobId, bytes32 left, bytes32 right) internal {
-        bytes32[] memory proof = new bytes32[](2);
-        proof[1] = right;
-        proof[0] = escrow.leaf(jobId, cold(2), 77 ether + 3);
-        escrow.claim(jobId, 4, cold(1), 11 ether + 1, proof);
-        proof[0] = escrow.leaf(jobId, cold(1), 11 ether + 1);
-        escrow.claim(jobId, 4, cold(2), 77 ether + 3, proof);
-        proof[1] = left;
-        proof[0] = escrow.leaf(jobId, cold(101), 7 ether + 7);
-        escrow.claim(jobId, 4, cold(3), 30 ether, proof);
-        proof[0] = escrow.leaf(jobId, cold(3), 30 ether);
-        escrow.claim(jobId, 4, cold(101), 7 ether + 7, proof);
-    }
-
-    /// @dev A leaf is a double hash, so an inner node of the tree is no leaf of anything.
-    function testFuzz_InnerNodeIsNoLeaf(uint96 a, uint96 b) public view {
-        bytes32 node = twoLeaves(1, cold(1), a, cold(2), b);
-        yes(node != escrow.leaf(1, cold(1), a), "not a leaf");
+    /// @dev A node hashes 64 bytes and a leaf 32. So the children of a node, given as account and amount, prove nothing.
+    function testFuzz_InnerNodeIsNoLeaf(uint64 a, uint64 b) public {
+        uint256 jobId = running();
+        vm.warp(T0 + 50);
+        bytes32[] memory nodes = treeOf(postRecord(cheque(jobId, 1, a, b)));
+        eq(escrow.leaf(jobId, cold(1), a), nodes[3], "a leaf is hashed twice");
+        vm.warp(T0 + 52);
+        vm.expectPartialRevert(IJobEscrow.WrongRecordState.selector);
+        escrow.claim(jobId, 1, address(uint160(uint256(nodes[2]))), uint256(nodes[3]), new bytes32[](0));
     }
 }

@@ -2,10 +2,10 @@
 pragma solidity ^0.8.28;
 
 import {ActiveClock} from "../ActiveClock.sol";
-import {MarketAccess} from "../MarketAccess.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
 import {ALL_AREAS, IMarketClock, PAY_AREA, STAKE_AREA} from "../interfaces/IMarketClock.sol";
 import {IStakeVault} from "../interfaces/IStakeVault.sol";
-import {Accusation, CaseState, IViolationCourt, Vote} from "../interfaces/IViolationCourt.sol";
+import {CaseState, IViolationCourt} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
 /// @notice Tells what reading the time costs a contract.
@@ -97,7 +97,7 @@ contract PauseTest is ArbitrationFixture {
         uint32[2] memory wrong = [uint32(0), 14 days + 1];
         for (uint256 i = 0; i < 2; ++i) {
             vm.expectRevert(abi.encodeWithSelector(IMarketClock.PauseTooLong.selector, 14 days, wrong[i]));
-            new MarketAccess(address(this), GOVERNOR, GUARDIAN, NOTICE, wrong[i]);
+            deployCode("MarketAccess", abi.encode(this, GOVERNOR, GUARDIAN, NOTICE, wrong[i]));
         }
     }
 
@@ -146,7 +146,7 @@ contract PauseTest is ArbitrationFixture {
         vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooEarly.selector, T0 + 4, T0 + 3));
         court.execute(caseId);
         vm.warp(T0 + 4 + lasts);
-        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.TooLate.selector, T0 + 4, T0 + 4));
+        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Upheld));
         vm.prank(cold(APPELLANT));
         court.appeal(caseId);
         court.execute(caseId);
@@ -178,8 +178,8 @@ contract PauseTest is ArbitrationFixture {
         eq(bonded(cold(50)), 1 ether, "stake comes in");
         vm.warp(T0 + 100);
         pause(STAKE_AREA, 50);
-        settlement(jobId, 1, keccak256("r"), 0);
-        eq(escrow.lastEpoch(jobId), 1, "roots come in");
+        postRecord(cheque(jobId, 0, 1, 2));
+        eq(escrow.stepsPosted(jobId), 1, "records come in");
     }
 
     function test_PausedStakeMovesNowhereButOut() public {
@@ -187,15 +187,17 @@ contract PauseTest is ArbitrationFixture {
         vm.prank(cold(2));
         uint256 id = vault.requestUnbond(1 ether);
         (, uint64 maturesAt) = vault.getUnbond(cold(2), id);
+        vm.prank(cold(2));
+        market.exitSlot(jobId, 3);
         vm.warp(maturesAt);
         pause(STAKE_AREA, 50);
 
         vm.expectRevert(closed(STAKE_AREA, maturesAt + 50));
         court.execute(caseId);
-        Accusation memory other = accuse(jobId, 3, 0, 2);
-        Vote memory v = vote(other, 0);
         vm.expectRevert(closed(STAKE_AREA, maturesAt + 50));
-        court.report(other, v);
+        claimSlot(jobId, 6, 2);
+        vm.expectRevert(closed(STAKE_AREA, maturesAt + 50));
+        market.releaseSlot(jobId, 3, 0);
         vm.expectRevert(closed(STAKE_AREA, maturesAt + 50));
         vault.deposit(1);
 
@@ -206,15 +208,15 @@ contract PauseTest is ArbitrationFixture {
         isOutcome(caseId, CaseState.Upheld);
     }
 
-    function test_PausedPayTakesNoRootsAndPaysWhatIsPromised() public {
+    function test_PausedPayTakesNoRecordsAndPaysWhatIsPromised() public {
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 6 ether, cold(2), 4 ether), 10 ether);
+        Cheque memory c = postRecord(cheque(jobId, 1, 6 ether, 4 ether));
         vm.warp(T0 + 52);
         pause(PAY_AREA, 50);
-        eq(escrow.claim(jobId, 1, cold(2), 4 ether, proofOf(jobId, cold(1), 6 ether)), 4 ether, "claims go on");
-        uint8[] memory seats = seatPair(0, 1);
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId, 2, keccak256("r"), 11 ether, 0), seats);
+        eq(draw(c, 1), 4 ether, "claims go on");
         vm.expectRevert(closed(PAY_AREA, T0 + 102));
-        escrow.submitSettlement(jobId, 2, keccak256("r"), 11 ether, 0, seats, signatures);
+        postRecord(cheque(jobId, 2, 7 ether, 4 ether));
+        vm.expectRevert(closed(PAY_AREA, T0 + 102));
+        market.postJob(terms(), "");
     }
 }

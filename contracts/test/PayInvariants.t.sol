@@ -1,123 +1,121 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
+import {Math} from "@openzeppelin/contracts/utils/math/Math.sol";
 import {Ruling} from "../interfaces/IArbitrator.sol";
-import {Verdict} from "../interfaces/ICommitteeArbitrator.sol";
+import {Cheque, RecordState} from "../interfaces/IJobEscrow.sol";
 import {JobState} from "../interfaces/IJobMarket.sol";
-import {WorkReceipt} from "../interfaces/IReceiptDesk.sol";
-import {ObjectionState} from "../interfaces/IRootCourt.sol";
+import {Accusation, CaseState} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
-/// @notice Two workers, three seats and a submitter act on the pay of one job at random. Seats acknowledge work and sign
-/// roots over anything; roots are objected to and ruled on by a die.
+/// @notice Two workers, four seats and a submitter act on the pay of one job at random. Seats sign records, which are posted in any
+/// order. Records are complained of, worker 1 is reported, seats are slashed, and the committee rules at random.
 contract PayActors is ArbitrationFixture {
-    uint64[3][3] public units; // of worker 1 and 2, by seat
-    uint64 internal step = 1;
-    uint64 public epoch;
-    mapping(uint64 epoch => uint256[3]) internal leaves;
-    uint256[3] internal drawn;
-    bytes32[] internal objections;
-    mapping(ObjectionState outcome => uint256) public outcomes;
+    /// @dev An honest quorum lets no leaf shrink, and at most two of its seats are slashed.
+    bool internal honest;
+    uint256[2][] internal amounts; // by step: the leaves of workers 1 and 2
+    uint64[] internal posted; // steps
+    mapping(uint64 step => RecordState) internal lastState;
+    bytes32[] internal cases;
+    bytes32 internal report; // against worker 1
+    uint256 internal keep; // that it names
+    uint256 internal drawnAtReport;
+    /// @notice A bit for each state that a record has had, and bit 0 when a convict's pay was returned.
+    uint256 public seen;
 
-    function start() external {
-        if (jobId == 0) begin();
+    function start(bool honest_) external {
+        if (jobId != 0) return;
+        begin();
+        honest = honest_;
+        amounts.push();
+        vm.warp(T0 + 20);
     }
 
-    function slotOf(uint256 id) internal pure returns (uint32) {
-        return id == 1 ? 0 : 3;
+    function chequeAt(uint256 step) internal view returns (Cheque memory) {
+        return cheque(jobId, uint64(step), amounts[step][0], amounts[step][1]);
+    }
+
+    /// @dev The most that a worker (0 or 1) may have drawn, by the court's verdict.
+    function capOf(uint256 index) internal view returns (uint256) {
+        bool capped = index == 0 && report != 0 && court.getCase(report).outcome != CaseState.Overturned;
+        return capped ? Math.max(keep, drawnAtReport) : type(uint256).max;
     }
 
     // --- acts
 
-    function tick(uint8 secondsOn) public {
-        vm.warp(block.timestamp + (secondsOn % 5));
+    /// @dev Acts by a number. The hash spreads the fuzzer's favourite numbers.
+    function act(uint256 seed) external {
+        seed = uint256(keccak256(abi.encode(seed, amounts.length, block.timestamp)));
+        (uint256 what, uint256 x, uint256 y) = (seed % 20, uint96(seed >> 32), uint96(seed >> 128));
+        if (what < 4) vm.warp(block.timestamp + (x % 4));
+        else if (what < 7) signs(x, y);
+        else if (what < 10) posts(amounts.length - 1 - (x % Math.min(4, amounts.length)), y % 5);
+        else if (what < 13) claims(x, y % 2);
+        else if (what == 13) complains();
+        else if (what == 14) reports(uint96(amounts[x % amounts.length][0]), y % 2 == 0);
+        else if (what < 17) decides(x % 2 == 0);
+        else if (what == 17) try this.slashes(uint8(x)) {} catch {}
+        else if (what == 18 && !honest && x % 8 == 0) closes();
+        else pushes();
     }
 
-    /// @dev At most 100 passes a seat and worker: within the seat's share of the pots.
-    function works(uint8 who, uint8 seatIndex, uint8 passes) public {
-        uint64 had = units[1 + (who % 2)][seatIndex % 3];
-        units[1 + (who % 2)][seatIndex % 3] = had + passes > 100 ? 100 : had + passes;
-        ++step;
+    function signs(uint256 x, uint256 y) internal {
+        uint256[2] memory next = amounts[amounts.length - 1];
+        next = honest ? [next[0] + (x % 40 ether), next[1] + (y % 40 ether)] : [x % 300 ether, y % 300 ether];
+        if (!honest || next[0] + next[1] <= escrow.allowance(jobId)) amounts.push(next);
     }
 
-    function registers(uint8 who, uint8 seatIndex) public {
-        uint256 id = 1 + (who % 2);
-        seatIndex = seatIndex % 3;
-        if (units[id][seatIndex] == 0) return;
-        WorkReceipt memory r = receiptOf(jobId, slotOf(id), seatIndex, step, units[id][seatIndex]);
-        try receipts.register(r, stagePay(slotOf(id) / 3)) {} catch {}
-    }
-
-    /// @dev Any leaves, up to half of the budget in all: smaller ones than before too.
-    function roots(uint96 a, uint96 b) public {
-        uint256[3] memory next;
-        (next[1], next[2]) = (a % 250 ether, b % 250 ether);
-        uint8[] memory seats = seatPair(0, 1);
-        bytes32 root = twoLeaves(jobId, cold(1), next[1], cold(2), next[2]);
-        uint128 total = uint128(next[1] + next[2]);
-        uint64 number = escrow.lastEpoch(jobId) + 1;
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId, number, root, total, 0), seats);
-        try escrow.submitSettlement(jobId, number, root, total, 0, seats, signatures) {
-            (epoch, leaves[number]) = (number, next);
+    function posts(uint256 step, uint256 absentSeat) internal {
+        Cheque memory c = chequeAt(step);
+        uint8[] memory seats = seatsOf(15 & ~(1 << absentSeat));
+        bool known = activeAt(c) != 0;
+        try escrow.postRecord(c, seats, seatSigns(digestOf(c), seats)) {
+            if (!known) posted.push(uint64(step));
         } catch {}
     }
 
-    function claims(uint8 who, uint8 back) public {
-        (uint256 id, uint256 other) = who % 2 == 0 ? (uint256(1), uint256(2)) : (uint256(2), uint256(1));
-        uint64 which = epoch - (epoch == 0 ? 0 : back % epoch);
-        uint256[3] memory said = leaves[which];
-        uint256 had = token.balanceOf(cold(id));
-        try escrow.claim(jobId, which, cold(id), said[id], proofOf(jobId, cold(other), said[other])) {
-            yes(token.balanceOf(cold(id)) - had <= said[id], "never more than the leaf");
+    function claims(uint256 which, uint256 index) internal {
+        if (posted.length == 0) return;
+        uint64 step = posted[which % posted.length];
+        try escrow.claim(jobId, step, cold(1 + index), amounts[step][index], proofOf(chequeAt(step), index)) {} catch {}
+    }
+
+    function complains() internal {
+        if (posted.length == 0) return;
+        vm.prank(cold(2));
+        try court.complain(falseRecord(chequeAt(posted[posted.length - 1])), 0) returns (bytes32 caseId) {
+            cases.push(caseId);
         } catch {}
     }
 
-    function settlesReceipt(uint8 who, uint8 seatIndex) public {
-        try receipts.settle(jobId, slotOf(1 + (who % 2)), 0, seatIndex % 3) {} catch {}
-    }
-
-    function collects(uint8 who) public {
-        try escrow.collect(jobId, cold(1 + (who % 2))) {} catch {}
-    }
-
-    function objects(uint8 who) public {
-        vm.prank(who % 3 == 0 ? cold(103) : cold(who % 3));
-        try rootCourt.object(jobId, epoch) returns (bytes32 id) {
-            objections.push(id);
+    function reports(uint96 keep_, bool appeals) internal {
+        if (report != 0) return;
+        Accusation memory what = a;
+        try court.report(what, keep_, votesOf(what, keep_, seatsOf(15))) returns (bytes32 caseId) {
+            (report, keep, drawnAtReport) = (caseId, keep_, token.balanceOf(cold(1)));
+            cases.push(caseId);
+            if (appeals) appealBy(cold(1), caseId);
         } catch {}
     }
 
-    function rulings(uint8 dice) public {
-        if (objections.length == 0) return;
-        bytes32 id = objections[objections.length - 1];
-        Ruling ruling = dice % 2 == 0 ? Ruling.Upheld : Ruling.Overturned;
-        Verdict[] memory list = new Verdict[](2);
-        for (uint8 i = 0; i < 2; ++i) {
-            (list[i].member, list[i].deadline) = (i, uint64(block.timestamp + 60));
-            bytes32 digest = rootCourt.verdictDigest(id, 1, uint8(ruling), 0, list[i].deadline);
-            list[i].signature = signed(panelKey(i), digest);
-        }
-        try arbitrator.submitRuling(id, ruling, list) {
-            ++outcomes[rootCourt.stateOf(id)];
-        } catch {}
+    function decides(bool upheld) internal {
+        if (cases.length == 0) return;
+        bytes32 caseId = cases[cases.length - 1];
+        if (court.getCase(caseId).state != CaseState.Arbitrating) return;
+        rules(caseId, upheld && (caseId == report || !honest) ? Ruling.Upheld : Ruling.Overturned);
     }
 
-    function settlesObjections() public {
-        for (uint256 i = 0; i < objections.length; ++i) {
-            try rootCourt.timeOut(objections[i]) {
-                ++outcomes[ObjectionState.Inconclusive];
-            } catch {}
-            for (uint8 s = 0; s < 3; ++s) try rootCourt.settleSigner(objections[i], s) {} catch {}
-        }
+    function slashes(uint8 x) external {
+        slashSeat(jobId, x % (honest ? 2 : 3), 3);
     }
 
-    function closes(uint8 dice) public {
-        if (dice % 8 != 0) return;
+    function closes() internal {
         vm.prank(submitter);
         try market.closeJob(jobId) {} catch {}
     }
 
-    function pushes() public {
+    function pushes() internal {
+        for (uint256 i = 0; i < cases.length; ++i) try court.execute(cases[i]) {} catch {}
         try market.settleJob(jobId) {} catch {}
         try escrow.withdrawRefund(jobId) {} catch {}
     }
@@ -125,92 +123,76 @@ contract PayActors is ArbitrationFixture {
     // --- what must hold
 
     function checkMoney() public {
-        (uint256 budget, uint256 paid, uint256 claimed, uint256 fee, uint256 refund, , bool settled) = escrow.jobMoney(
-            jobId
-        );
+        (uint256 budget, uint256 paid, uint256 claimed, uint256 fee, uint256 refund, , bool settled) = escrow.jobMoney(jobId);
         eq(token.balanceOf(address(escrow)), escrow.owed(), "the escrow holds what it owes");
-        yes(claimed <= paid, "claimed <= paid");
+        yes(claimed <= paid && paid <= escrow.allowance(jobId), "claimed <= paid <= pace cap");
         yes(paid + fee <= budget, "paid + fee <= budget");
         if (settled) eq(paid + fee + refund, budget, "budget = paid + fee + refund");
-        uint256 sum = 0;
-        for (uint256 id = 1; id <= 2; ++id) {
-            uint256 now_ = escrow.claimed(jobId, cold(id));
-            eq(now_, token.balanceOf(cold(id)), "what was paid is on the account");
-            yes(now_ >= drawn[id], "claimed never decreases");
-            drawn[id] = now_;
-            sum += now_ + escrow.allotted(jobId, cold(id));
-        }
-        eq(sum, claimed, "claimed and allotted = sum");
+        eq(token.balanceOf(cold(1)) + token.balanceOf(cold(2)), claimed, "claimed is the sum over the accounts");
+        checkRecords(claimed);
     }
 
-    /// @dev From wherever the job is: it ends, the workers show their receipts in time, and anyone pushes what is due.
+    function checkRecords(uint256 claimed) internal {
+        uint256[3] memory most; // of the active records: the leaves of both workers, and the total
+        for (uint256 i = 0; i < posted.length; ++i) {
+            (, RecordState state) = escrow.getRecord(idOf(chequeAt(posted[i])));
+            RecordState had = lastState[posted[i]];
+            yes(state == had || had < RecordState.Active, "active and void are final");
+            lastState[posted[i]] = state;
+            seen |= uint256(1) << uint8(state);
+            if (state != RecordState.Active) continue;
+            uint256[2] memory own = amounts[posted[i]];
+            most = [Math.max(most[0], own[0]), Math.max(most[1], own[1]), Math.max(most[2], own[0] + own[1])];
+        }
+        (, , uint256 returned) = escrow.keepOf(jobId, cold(1));
+        if (returned != 0) seen |= 1;
+        yes(claimed + returned <= most[2], "no more than the largest active total");
+        for (uint256 i = 0; i < 2; ++i) {
+            uint256 drawn = escrow.claimed(jobId, cold(1 + i));
+            eq(drawn, token.balanceOf(cold(1 + i)), "what was paid is on the account");
+            yes(drawn <= most[i] && drawn <= capOf(i), "no more than an active leaf, nor than keep");
+        }
+    }
+
+    /// @dev From wherever the job is: it is closed, the newest record is posted, and anyone pushes what is due.
     function ends() external {
-        if (market.getJob(jobId).state == JobState.Settled) return;
-        vm.prank(submitter);
-        try market.closeJob(jobId) {} catch {}
-        for (uint8 i = 0; i < 6; ++i) registers(i % 2, i / 2);
-        for (uint256 round = 0; round < 12; ++round) {
-            settlesObjections();
-            claims(0, 0);
-            claims(1, 0);
-            for (uint8 i = 0; i < 6; ++i) settlesReceipt(i % 2, i / 2);
-            collects(0);
-            collects(1);
+        closes();
+        uint256 newest = amounts.length - 1;
+        posts(newest, 3);
+        for (uint256 round = 0; round < 2; ++round) {
+            vm.warp(block.timestamp + 8);
             pushes();
-            vm.warp(block.timestamp + 4);
         }
         eq(uint8(market.getJob(jobId).state), uint8(JobState.Settled), "driven to its end by anyone");
-        checkMoney();
-        for (uint256 id = 1; id <= 2; ++id) {
-            uint256 said = units[id][0] + units[id][1] + units[id][2];
-            yes(escrow.claimed(jobId, cold(id)) >= (said * priceAt(slotOf(id) / 3)) / 2, "paid for all its receipts");
+        for (uint256 i = 0; honest && i < 2; ++i) {
+            draw(chequeAt(newest), i);
+            eq(token.balanceOf(cold(1 + i)), Math.min(amounts[newest][i], capOf(i)), "paid what the newest record says");
         }
-        empties();
-        eq(credits(address(rootCourt)), 0, "the root court keeps nothing");
-        eq(credits(address(receipts)), 0, "nor does the desk");
-    }
-
-    /// @dev All leaves are shown and the time for claims is over: nothing is left of the budget.
-    function empties() internal {
-        for (uint8 back = 0; back < epoch; ++back) {
-            claims(0, back);
-            claims(1, back);
-        }
-        pushes();
-        vm.warp(escrow.claimsUntil(jobId));
+        if (!honest) vm.warp(escrow.claimsUntil(jobId));
         pushes();
         try escrow.withdrawFees(treasury) {} catch {}
         checkMoney();
         eq(token.balanceOf(address(escrow)), 0, "every base unit has an owner");
-        eq(escrow.owed(), 0, "and the books know it");
-    }
-
-    /// @dev Acts by a number.
-    function act(uint256 seed) external {
-        (uint8 what, uint8 x, uint8 y, uint8 z) = (uint8(seed), uint8(seed >> 8), uint8(seed >> 16), uint8(seed >> 24));
-        what = what % 16;
-        if (what < 3) tick(x);
-        else if (what < 6) works(x, y, z);
-        else if (what == 6) registers(x, y);
-        else if (what < 10) roots(uint96(seed >> 32), uint96(seed >> 128));
-        else if (what == 10) claims(x, y);
-        else if (what == 11) objects(x);
-        else if (what == 12) rulings(x);
-        else if (what == 13) settlesObjections();
-        else if (what == 14) settlesReceipt(x, y);
-        else pushes();
-        checkMoney();
     }
 }
 
 contract PayInvariantsTest {
-    error NotReached(uint256 what);
+    struct FuzzSelector {
+        address addr;
+        bytes4[] selectors;
+    }
+
+    error NotReached(uint256 seen, uint256 wanted);
 
     PayActors internal actors;
 
     function setUp() public {
+        begin(false);
+    }
+
+    function begin(bool honest) internal {
         actors = new PayActors();
-        actors.start();
+        actors.start(honest);
     }
 
     function targetContracts() public view returns (address[] memory targets) {
@@ -218,20 +200,37 @@ contract PayInvariantsTest {
         targets[0] = address(actors);
     }
 
+    /// @dev Only `act`: with `ends` among them, most calls would find a job that is over.
+    function targetSelectors() public view returns (FuzzSelector[] memory targets) {
+        targets = new FuzzSelector[](1);
+        targets[0] = FuzzSelector(address(actors), new bytes4[](1));
+        targets[0].selectors[0] = PayActors.act.selector;
+    }
+
     function invariant_MoneyIsConserved() public {
         actors.checkMoney();
     }
 
-    /// @dev Whatever submitter and seats did before: whoever shows its receipts in time is paid for them.
-    function test_NoReceiptHolderIsLeftUnpaid() public {
-        uint256[5] memory seen;
-        for (uint256 markets = 0; markets < 16; ++markets) {
-            actors = new PayActors();
-            actors.start();
-            for (uint256 i = 0; i < 60; ++i) actors.act(uint256(keccak256(abi.encode(markets, i))));
+    /// @dev `wanted`: what the histories must reach, as in `PayActors.seen`.
+    function histories(bool honest, uint256 wanted) internal {
+        uint256 seen;
+        for (uint256 markets = 0; markets < 10; ++markets) {
+            begin(honest);
+            for (uint256 i = 0; i < 70; ++i) {
+                actors.act(markets * 1_000 + i);
+                actors.checkMoney();
+            }
             actors.ends();
-            for (uint8 i = 2; i < 5; ++i) seen[i] += actors.outcomes(ObjectionState(i));
+            seen |= actors.seen();
         }
-        for (uint256 i = 2; i < 5; ++i) if (seen[i] == 0) revert NotReached(i);
+        if (seen != wanted) revert NotReached(seen, wanted);
+    }
+
+    function test_NoChequeHolderIsLeftUnpaid() public {
+        histories(true, 15); // all but a void record
+    }
+
+    function test_WhateverAQuorumSignsTheJobEndsAndNothingStays() public {
+        histories(false, 31);
     }
 }

@@ -62,13 +62,6 @@ contract PayMathTest is Check {
         }
     }
 
-    function test_EscalationBond() public view {
-        for (uint256 i = 0; i < ROWS; ++i) {
-            uint256[] memory r = row("escalationBond", i);
-            eq(PayMath.escalationBond(r[0], r[1], r[2]), r[3], "escalationBond");
-        }
-    }
-
     function test_DisputeStake() public view {
         for (uint256 i = 0; i < ROWS; ++i) {
             uint256[] memory r = row("disputeStake", i);
@@ -86,27 +79,18 @@ contract PayMathTest is Check {
     function test_Forfeit() public view {
         for (uint256 i = 0; i < ROWS; ++i) {
             uint256[] memory r = row("forfeit", i);
-            (uint256 toAccused, uint256 toArbitrator, uint256 toTreasury) = PayMath.forfeit(r[0], r[1], r[2]);
+            (uint256 toAccused, uint256 toArbitrator) = PayMath.forfeit(r[0], r[1], r[2]);
             eq(toAccused, r[3], "to the accused");
             eq(toArbitrator, r[4], "to the arbitrator");
-            eq(toTreasury, r[5], "to the treasury");
         }
     }
 
     function test_Split() public view {
         for (uint256 i = 0; i < ROWS; ++i) {
             uint256[] memory r = row("split", i);
-            (uint256 each, uint256 toReporters, uint256 toSubmitter, uint256 toTreasury) = PayMath.split(
-                r[0],
-                r[1],
-                r[2],
-                r[3],
-                r[4]
-            );
-            eq(each, r[5], "each");
-            eq(toReporters, r[6], "to the reporters");
-            eq(toSubmitter, r[7], "to the submitter");
-            eq(toTreasury, r[8], "to the treasury");
+            (uint256 toReporters, uint256 toSubmitter) = PayMath.split(r[0], r[1], r[2], r[3], r[4]);
+            eq(toReporters, r[5], "to the reporters");
+            eq(toSubmitter, r[6], "to the submitter");
         }
     }
 }

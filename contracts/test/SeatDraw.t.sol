@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {IJobMarket, JobState} from "../interfaces/IJobMarket.sol";
+import {IJobMarket, JobState, JobTerms} from "../interfaces/IJobMarket.sol";
 import {DrawPhase, ISeatRegistry, SeatDraw, SeatState} from "../interfaces/ISeatRegistry.sol";
-import {StagePay, WorkReceipt} from "../interfaces/IReceiptDesk.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
 import {Accusation, Vote} from "../interfaces/IViolationCourt.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 
@@ -16,7 +16,9 @@ contract SeatDrawTest is MarketFixture {
         deploy();
         for (uint256 i = 101; i <= 105; ++i) join(i);
         vm.warp(T0 + 10);
-        jobId = post();
+        JobTerms memory t = terms();
+        t.numSeats = 3;
+        jobId = post(t);
     }
 
     function applies(uint256 id) internal {
@@ -106,7 +108,7 @@ contract SeatDrawTest is MarketFixture {
         eq(takes(102), 0, "the first to come takes the first");
         vm.warp(T0 + 13);
         eq(takes(101), 1, "in the last second");
-        eq(locked(cold(101)), SEAT_STAKE, "its stake is locked");
+        eq(locked(cold(101)), SEAT_LOCK, "its stake is locked");
         isPhase(DrawPhase.Idle);
         applies(103); // the next round, at once
         isPhase(DrawPhase.Applying);
@@ -147,10 +149,10 @@ contract SeatDrawTest is MarketFixture {
     function test_WhoSitsDownHasTheMeansStill() public {
         applies(101);
         vm.prank(cold(101));
-        vault.requestUnbond(STAKE - SEAT_STAKE - 74 ether);
+        vault.requestUnbond(STAKE - SEAT_LOCK + 1);
         vm.warp(T0 + 12);
         vm.expectRevert(
-            abi.encodeWithSelector(ISeatRegistry.SeatStakeMissing.selector, cold(101), 275 ether, 274 ether)
+            abi.encodeWithSelector(IStakeVault.InsufficientFreeStake.selector, cold(101), SEAT_LOCK, SEAT_LOCK - 1)
         );
         takes(101);
     }
@@ -196,8 +198,8 @@ contract SeatDrawTest is MarketFixture {
         takes(ids[4]);
         vm.warp(T0 + 16); // the other two did not come: their seats are free for the next round
         applies(ids[4]);
-        (, SeatDraw memory draw) = registry.getDraw(jobId);
-        eq(draw.places, 2, "two are left");
+        (, SeatDraw memory last) = registry.getDraw(jobId);
+        eq(last.places, 2, "two are left");
     }
 
     function test_OnlyCandidatesHaveARank() public {
@@ -254,7 +256,7 @@ contract SeatDrawTest is MarketFixture {
             abi.encodeWithSelector(
                 ISeatRegistry.StakeTooYoung.selector,
                 cold(106),
-                SEAT_STAKE,
+                SEAT_LOCK,
                 0,
                 T0 + 11,
                 T0 + 10
@@ -269,7 +271,7 @@ contract SeatDrawTest is MarketFixture {
     function test_OldStakeCountsOnce() public {
         seat(jobId, 101);
         vm.prank(cold(101));
-        vault.requestUnbond(STAKE - SEAT_STAKE);
+        vault.requestUnbond(STAKE - SEAT_LOCK);
         vm.warp(T0 + 20);
         stake(cold(101), STAKE);
         jobId = post();
@@ -277,8 +279,8 @@ contract SeatDrawTest is MarketFixture {
             abi.encodeWithSelector(
                 ISeatRegistry.StakeTooYoung.selector,
                 cold(101),
-                2 * SEAT_STAKE,
-                SEAT_STAKE,
+                2 * SEAT_LOCK,
+                SEAT_LOCK,
                 T0 + 21,
                 T0 + 20
             )
@@ -347,30 +349,35 @@ contract SeatDrawTest is MarketFixture {
         leaves(101, 0);
     }
 
-    /// @dev Else a seat could sign, leave, and its successor answer for it.
+    /// @dev Else a seat could sign, leave, and its successor answer for it. This job has four seats.
     function test_SeatsDecideNothingBeforeAllAreTaken() public {
-        seat(jobId, 101);
-        seat(jobId, 102);
+        jobId = post();
+        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
         join(1);
         claimSlot(jobId, 0, 1);
-        bytes memory missing = abi.encodeWithSelector(IJobMarket.SeatsMissing.selector, jobId, 2, 3);
-        uint8[] memory seats = seatPair(0, 1);
-        bytes32 root = bytes32(uint256(5));
-        bytes[] memory signatures = seatSigns(escrow.settlementDigest(jobId, 1, root, 0, root), seats);
+        bytes memory missing = abi.encodeWithSelector(IJobMarket.SeatsMissing.selector, jobId, 3, 4);
         Accusation memory a = accuse(jobId, 0, 0, 1);
-        Vote memory v = vote(a, 0);
-        (WorkReceipt memory r, StagePay memory pay) = (receiptOf(jobId, 0, 0, 1, 1), stagePay(0));
+        Vote[] memory votes = votesOf(a, 0, quorum());
         vm.expectRevert(missing);
-        escrow.submitSettlement(jobId, 1, root, 0, root, seats, signatures);
+        postRecord(cheque(jobId, 0, 0, 0));
         vm.expectRevert(missing);
-        court.report(a, v);
+        court.report(a, 0, votes);
         vm.expectRevert(missing);
-        vm.prank(address(court));
-        registry.openSeatCase(jobId, 0);
-        vm.expectRevert(missing);
-        receipts.register(r, pay);
-        seat(jobId, 103);
-        escrow.submitSettlement(jobId, 1, root, 0, root, seats, signatures);
+        vm.prank(cold(101));
+        court.complain(a, 0);
+        seat(jobId, 104);
+        postRecord(cheque(jobId, 0, 0, 0));
+    }
+
+    function test_AQuorumOfSeatsIsEnoughFromTheClaimDeadlineOn() public {
+        jobId = post();
+        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
+        join(1);
+        claimSlot(jobId, 0, 1);
+        vm.warp(T0 + 30);
+        vm.expectRevert(abi.encodeWithSelector(IJobMarket.NothingDue.selector, jobId));
+        market.pushTimeout(jobId);
+        postRecord(cheque(jobId, 0, 1, 0));
     }
 
     function test_ASeatIsGivenBackWhenSeatsWereMissingAtTheClaimDeadline() public {

@@ -22,7 +22,7 @@ contract Candidates is MarketFixture {
         vm.warp(T0 + 5);
         vm.roll(height);
         JobTerms memory t = terms();
-        t.claimDeadline = uint64(T0 + 400);
+        (t.numSeats, t.claimDeadline) = (3, uint64(T0 + 400));
         jobId = post(t);
     }
 
@@ -53,31 +53,31 @@ contract Candidates is MarketFixture {
         bytes32 seed = blockhash(had.seedBlock);
         vm.prank(cold(who(x)));
         try registry.rankSeat(jobId) {
-            (, SeatDraw memory draw) = registry.getDraw(jobId);
-            if (draw.drawn == had.drawn && rankOf[draw.round][who(x)] == 0) ++seen[3];
+            (, SeatDraw memory last) = registry.getDraw(jobId);
+            if (last.drawn == had.drawn && rankOf[last.round][who(x)] == 0) ++seen[3];
             if (seed != 0) {
                 bytes32 all = keccak256(abi.encode(seed, jobId, cold(who(x))));
-                rankOf[draw.round][who(x)] = 1 + (uint256(all) >> 160);
+                rankOf[last.round][who(x)] = 1 + (uint256(all) >> 160);
             }
         } catch {}
     }
 
     function takes(uint8 x) external {
         uint256 id = who(x);
-        (, SeatDraw memory draw) = registry.getDraw(jobId);
+        (, SeatDraw memory last) = registry.getDraw(jobId);
         uint256 before = locked(cold(id));
         vm.prank(cold(id));
         try registry.takeSeat(jobId) {
             ++seen[0];
-            eq(locked(cold(id)), before + SEAT_STAKE, "a seat locks its stake");
-            if (draw.ranksUntil == 0) return;
+            eq(locked(cold(id)), before + SEAT_LOCK, "a seat locks its stake");
+            if (last.ranksUntil == 0) return;
             ++seen[1];
             uint256 better = 0;
             for (uint256 i = 101; i < 101 + CANDIDATES; ++i) {
-                uint256 rank = rankOf[draw.round][i];
-                if (rank != 0 && rank < rankOf[draw.round][id]) ++better;
+                uint256 rank = rankOf[last.round][i];
+                if (rank != 0 && rank < rankOf[last.round][id]) ++better;
             }
-            yes(better < draw.places, "only the lowest ranks sit down");
+            yes(better < last.places, "only the lowest ranks sit down");
         } catch {}
     }
 
@@ -86,7 +86,7 @@ contract Candidates is MarketFixture {
         vm.prank(cold(who(x)));
         try registry.leaveSeat(jobId, number % 3) {
             ++seen[2];
-            eq(locked(cold(who(x))), had - SEAT_STAKE, "who leaves has its stake back");
+            eq(locked(cold(who(x))), had - SEAT_LOCK, "who leaves has its stake back");
         } catch {}
     }
 
@@ -113,16 +113,16 @@ contract Candidates is MarketFixture {
             ++count;
             Lock memory l = vault.getLock(seats[i].lockId);
             yes(l.state == LockState.Live && l.account == seats[i].account, "who sits has a live lock for it");
-            (, , , uint8 plusOne) = market.accountInJob(jobId, seats[i].account);
+            uint8 plusOne = market.memberOf(jobId, seats[i].account).seatPlusOne;
             eq(plusOne, i + 1, "an account has one seat, and the market knows it");
         }
         eq(market.getJob(jobId).seatsTaken, count, "seats taken");
-        (DrawPhase phase, SeatDraw memory draw) = registry.getDraw(jobId);
-        yes(draw.drawn <= draw.places && count + draw.drawn <= 3, "no more are drawn than there are seats");
-        if (phase == DrawPhase.Taking && draw.ranksUntil == 0) yes(count + draw.candidates <= 3, "room for all");
+        (DrawPhase phase, SeatDraw memory last) = registry.getDraw(jobId);
+        yes(last.drawn <= last.places && count + last.drawn <= 3, "no more are drawn than there are seats");
+        if (phase == DrawPhase.Taking && last.ranksUntil == 0) yes(count + last.candidates <= 3, "room for all");
         for (uint256 i = 101; i < 101 + CANDIDATES; ++i) {
-            (, , , uint8 plusOne) = market.accountInJob(jobId, cold(i));
-            eq(locked(cold(i)), plusOne == 0 ? 0 : SEAT_STAKE, "only seats lock stake");
+            uint8 plusOne = market.memberOf(jobId, cold(i)).seatPlusOne;
+            eq(locked(cold(i)), plusOne == 0 ? 0 : SEAT_LOCK, "only seats lock stake");
         }
         yes(market.getJob(jobId).state != JobState.Cancelled, "nobody cancels it here");
     }

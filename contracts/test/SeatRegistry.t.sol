@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-import {CaseSubject, IJobMarket, SlashSplit} from "../interfaces/IJobMarket.sol";
+import {IJobMarket} from "../interfaces/IJobMarket.sol";
 import {ISeatRegistry, SeatState} from "../interfaces/ISeatRegistry.sol";
-import {Lock, LockState} from "../interfaces/IStakeVault.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Accusation, FIRST_SEAT_ID, ViolationKind} from "../interfaces/IViolationCourt.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 
 contract SeatRegistryTest is MarketFixture {
@@ -13,7 +14,7 @@ contract SeatRegistryTest is MarketFixture {
 
     function test_SeatsAndWorkersAreApart() public {
         uint256 jobId = running();
-        vm.expectRevert(abi.encodeWithSelector(IJobMarket.NoSeatLeft.selector, jobId, 3));
+        vm.expectRevert(abi.encodeWithSelector(IJobMarket.NoSeatLeft.selector, jobId, 4));
         vm.prank(cold(1));
         registry.applySeat(jobId);
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.SeatHeld.selector, jobId, cold(101)));
@@ -28,125 +29,101 @@ contract SeatRegistryTest is MarketFixture {
 
     function test_SeatNeedsFreeStakeForItselfAndItsBonds() public {
         uint256 jobId = post();
-        // Slash 50, half of it a reporter, for a quarter of 12 slots.
-        eq(registry.seatBondReserve(jobId), 75 ether, "reserve");
-        stake(cold(104), SEAT_STAKE + 74 ether);
+        stake(cold(104), SEAT_LOCK - 1);
         grant(104);
-        vm.expectRevert(
-            abi.encodeWithSelector(ISeatRegistry.SeatStakeMissing.selector, cold(104), 275 ether, 274 ether)
-        );
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.SeatStakeMissing.selector, cold(104), SEAT_LOCK, SEAT_LOCK - 1));
         vm.prank(cold(104));
         registry.applySeat(jobId);
-        stake(cold(104), 1 ether);
+        stake(cold(104), 1);
         seat(jobId, 104);
-        eq(locked(cold(104)), SEAT_STAKE, "only the seat's stake is locked");
+        eq(locked(cold(104)), SEAT_LOCK, "its bonds are locked with its stake");
     }
 
-    // --- judges: the court's address stands for one
+    // --- seats and cases
 
-    function opens(uint256 jobId, uint8 seatIndex) internal returns (CaseSubject memory) {
-        vm.prank(address(court));
-        return registry.openSeatCase(jobId, seatIndex);
+    function againstSeat3(uint256 jobId, uint256 salt) internal pure returns (Accusation memory) {
+        return Accusation(jobId, FIRST_SEAT_ID + 3, 0, ViolationKind.BadAggregate, bytes32(salt));
     }
 
-    function closes(uint256 jobId, uint8 seatIndex) internal {
-        vm.prank(address(court));
-        registry.closeSeatCase(jobId, seatIndex);
+    function complains(uint256 jobId, uint256 salt) internal returns (bytes32) {
+        vm.prank(cold(1));
+        return court.complain(againstSeat3(jobId, salt), 0);
     }
 
-    function convicts(uint256 jobId, uint8 seatIndex, uint256 toJudge, uint256 toTreasury) internal {
-        SlashSplit memory split;
-        (split.toReporters, split.toTreasury, split.treasury) = (toJudge, toTreasury, treasury);
-        vm.prank(address(court));
-        registry.convictSeat(jobId, seatIndex, split);
+    function settles(uint256 jobId) internal {
+        finish(jobId, 0);
+        vm.warp(block.timestamp + 4);
+        market.settleJob(jobId);
     }
 
-    function seatState(uint256 jobId, uint8 seatIndex) internal view returns (uint8) {
-        return uint8(registry.getSeat(jobId, seatIndex).state);
-    }
-
-    function test_OnlyJudgesJudgeAndTheyAreNamedOnce() public {
+    function test_OnlyTheCourtEndsASeat() public {
         uint256 jobId = running();
-        bytes memory refused = abi.encodeWithSelector(ISeatRegistry.NotJudge.selector, address(this));
-        vm.expectRevert(refused);
-        registry.openSeatCase(jobId, 0);
-        vm.expectRevert(refused);
-        registry.closeSeatCase(jobId, 0);
-        SlashSplit memory split;
-        vm.expectRevert(refused);
-        registry.convictSeat(jobId, 0, split);
-        address[] memory judges = new address[](1);
-        judges[0] = address(this);
-        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.JudgesNamed.selector));
-        registry.wire(judges);
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.NotCourt.selector, address(this)));
+        registry.terminateSeat(jobId, 0);
     }
 
     function test_ACaseHoldsTheSeatAndTheJobUntilItEnds() public {
         uint256 jobId = running();
-        CaseSubject memory subject = opens(jobId, 1);
-        eq(subject.account, cold(102), "accused");
-        eq(subject.stake, SEAT_STAKE, "stake");
-        eq(vault.getLock(subject.lockId).holds, 1, "held");
-        settlement(jobId, 1, bytes32(uint256(5)), 0); // the accused still signs
-        vm.warp(T0 + 2);
-        finish(jobId, 1);
+        bytes32 caseId = complains(jobId, 1);
+        finish(jobId, 0);
         vm.warp(T0 + 6);
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.CasesOpen.selector, jobId, 1));
         market.settleJob(jobId);
-        closes(jobId, 1);
+        vm.expectPartialRevert(IJobMarket.WrongJobState.selector);
+        registry.releaseSeat(jobId, 3);
+        court.execute(caseId);
         market.settleJob(jobId);
-        registry.releaseSeat(jobId, 1);
-        eq(locked(cold(102)), 0, "all as before");
-        eq(bonded(cold(102)), STAKE, "nothing lost");
+        registry.releaseSeat(jobId, 3);
+        eq(locked(cold(104)), 0, "all as before");
+        eq(bonded(cold(104)), STAKE, "nothing lost");
     }
 
     function test_NoCaseOpensOnceTheJobMaySettle() public {
         uint256 jobId = running();
         finish(jobId, 0);
         vm.warp(T0 + 3);
-        opens(jobId, 0);
+        complains(jobId, 1);
         vm.warp(T0 + 4);
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.TooLate.selector, T0 + 4, T0 + 4));
-        vm.prank(address(court));
-        registry.openSeatCase(jobId, 1);
+        complains(jobId, 2);
     }
 
-    function test_AConvictedSeatIsSlashedBannedAndSignsNoMore() public {
+    function test_AConvictedSeatGetsTheRestOfItsLockWhenTheJobIsOver() public {
         uint256 jobId = running();
-        opens(jobId, 1);
-        convicts(jobId, 1, 30 ether, 70 ether);
-        eq(seatState(jobId, 1), uint8(SeatState.Terminated), "terminated");
-        yes(vault.isBanned(cold(102)), "banned");
-        eq(credits(address(court)), 30 ether, "the judge divides its part");
-        eq(credits(treasury), 70 ether, "treasury");
-        eq(bonded(cold(102)), STAKE - 100 ether, "slashed");
-        eq(locked(cold(102)), 0, "the rest is free");
-        uint8[] memory signers = seatPair(0, 1);
-        bytes[] memory signatures = seatSigns(market.finishDigest(jobId, 0, 0), signers);
-        vm.expectRevert(
-            abi.encodeWithSelector(ISeatRegistry.WrongSeatState.selector, jobId, 1, SeatState.Terminated)
-        );
-        market.finishJob(jobId, 0, 0, signers, signatures);
-        vm.expectRevert(
-            abi.encodeWithSelector(ISeatRegistry.WrongSeatState.selector, jobId, 1, SeatState.Terminated)
-        );
-        vm.prank(address(court));
-        registry.openSeatCase(jobId, 1);
-        finish(jobId, 0); // seats 0 and 2 are still a quorum
+        slashSeat(jobId, 3, 0);
+        yes(vault.isBanned(cold(104)), "banned");
+        eq(locked(cold(104)), SEAT_LOCK - SEAT_STAKE, "the rest still answers for its records");
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.WrongSeatState.selector, jobId, 3, SeatState.Terminated));
+        vm.prank(cold(104));
+        market.activateSlots(jobId, 3, new uint32[](0));
+        settles(jobId);
+        registry.releaseSeat(jobId, 3);
+        eq(locked(cold(104)), 0, "free");
+        eq(bonded(cold(104)), STAKE - SEAT_STAKE, "slashed");
+        eq(uint8(registry.getSeat(jobId, 3).state), uint8(SeatState.Terminated), "for good");
+        vm.expectPartialRevert(IStakeVault.LockNotLive.selector);
+        registry.releaseSeat(jobId, 3);
     }
 
-    function test_ASecondCaseKeepsTheRestOfTheLock() public {
+    function test_ASeatThatIsSlashedTwiceCountsOnce() public {
         uint256 jobId = running();
-        uint256 lockId = opens(jobId, 1).lockId;
-        opens(jobId, 1);
-        opens(jobId, 1);
-        convicts(jobId, 1, 0, 100 ether);
-        eq(locked(cold(102)), SEAT_STAKE - 100 ether, "still answers");
-        convicts(jobId, 1, 0, 60 ether);
-        closes(jobId, 1);
-        Lock memory lock = vault.getLock(lockId);
-        eq(uint8(lock.state), uint8(LockState.Released), "free at last");
-        eq(bonded(cold(102)), STAKE - 160 ether, "slashed by both");
-        eq(market.getJob(jobId).openCases, 0, "no case left");
+        bytes32 first = reported(againstSeat3(jobId, 1), 0);
+        bytes32 second = reported(againstSeat3(jobId, 2), 0);
+        vm.warp(T0 + 4);
+        court.execute(first);
+        court.execute(second);
+        eq(bonded(cold(104)), STAKE - 200 ether, "slashed by both");
+        eq(escrow.cover(jobId), 2 * SEAT_STAKE, "one seat less");
+    }
+
+    function test_ASeatIsReleasedAfterItsBondsAreSettled() public {
+        uint256 jobId = running();
+        bytes32 caseId = convicted(jobId, 0, 0, 1);
+        settles(jobId);
+        vm.expectPartialRevert(IStakeVault.LockPledged.selector);
+        registry.releaseSeat(jobId, 0);
+        court.settleBond(caseId, 0);
+        registry.releaseSeat(jobId, 0);
+        eq(locked(cold(101)), 0, "free");
     }
 }

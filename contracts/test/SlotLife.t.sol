@@ -28,13 +28,13 @@ contract SlotLifeTest is MarketFixture {
     }
 
     function evicts(uint32 slot, uint32 nonce, uint64 deadline) internal {
-        uint8[] memory seats = seatPair(0, 2);
+        uint8[] memory seats = seatsOf(13);
         bytes[] memory signatures = seatSigns(market.evictionDigest(jobId, slot, nonce, deadline), seats);
         market.evictSlot(jobId, slot, nonce, deadline, seats, signatures);
     }
 
     function refuses(uint32 slot, uint32 nonce, uint64 deadline, bytes memory why) internal {
-        uint8[] memory seats = seatPair(0, 2);
+        uint8[] memory seats = seatsOf(13);
         bytes[] memory signatures = seatSigns(market.evictionDigest(jobId, slot, nonce, deadline), seats);
         vm.expectRevert(why);
         market.evictSlot(jobId, slot, nonce, deadline, seats, signatures);
@@ -110,7 +110,7 @@ contract SlotLifeTest is MarketFixture {
         vm.prank(cold(3));
         market.exitSlot(jobId, 0);
         refuses(0, 1, until, abi.encodeWithSelector(IJobMarket.WrongSlotState.selector, jobId, 0, SlotState.Exiting));
-        uint8[] memory seats = seatPair(0, 1);
+        uint8[] memory seats = quorum();
         bytes[] memory signatures = seatSigns(market.evictionDigest(jobId, 0, 0, until), seats);
         vm.expectPartialRevert(ISeatRegistry.BadSeatSignature.selector);
         market.evictSlot(jobId, 3, 0, until, seats, signatures);
@@ -144,7 +144,7 @@ contract SlotLifeTest is MarketFixture {
         vm.warp(T0 + 4);
         vm.expectRevert(abi.encodeWithSelector(IJobMarket.TooLate.selector, T0 + 4, T0 + 4));
         vm.prank(address(court));
-        market.openCase(jobId, 0, 0);
+        market.holdSlot(jobId, 0, 0);
     }
 
     // --- exit

@@ -4,10 +4,11 @@ pragma solidity ^0.8.28;
 import {IERC20Errors} from "@openzeppelin/contracts/interfaces/draft-IERC6093.sol";
 import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
-import {IJobEscrow} from "../interfaces/IJobEscrow.sol";
+import {Cheque, IJobEscrow} from "../interfaces/IJobEscrow.sol";
 import {JobState, JobTerms} from "../interfaces/IJobMarket.sol";
 import {Params} from "../interfaces/IMarketParams.sol";
 import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {Accusation} from "../interfaces/IViolationCourt.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 import {OddToken} from "./OddToken.sol";
 
@@ -24,6 +25,15 @@ contract TokenZooTest is MarketFixture {
         odd = new OddToken(decimals);
         deploy(odd);
         unit = 10 ** decimals;
+    }
+
+    /// @dev All four seats vote, so their reward of 15 tokens does not divide without decimals.
+    function convictsWorker1(uint256 jobId, uint256 keep) internal {
+        Accusation memory a = accuse(jobId, 0, 0, 1);
+        bytes32 caseId = court.report(a, uint96(keep), votesOf(a, uint96(keep), seatsOf(15)));
+        vm.warp(block.timestamp + 4);
+        court.execute(caseId);
+        for (uint8 i = 0; i < 4; ++i) court.settleBond(caseId, i);
     }
 
     // --- decimals
@@ -58,44 +68,42 @@ contract TokenZooTest is MarketFixture {
         return post(t);
     }
 
-    /// @dev Two workers, three seats, one conviction, one root: everybody leaves, nothing stays behind.
+    /// @dev Two workers, four seats, one conviction, one record: everybody leaves, nothing stays behind.
     function moneyPath(uint8 decimals) internal {
         begin(decimals);
-        for (uint256 i = 101; i <= 103; ++i) enter(i);
+        for (uint256 i = 101; i <= 104; ++i) enter(i);
         enter(1);
         enter(2);
         uint256 jobId = postScaled();
-        for (uint256 i = 101; i <= 103; ++i) seat(jobId, i);
+        for (uint256 i = 101; i <= 104; ++i) seat(jobId, i);
         claimSlot(jobId, 0, 1);
         claimSlot(jobId, 3, 2);
         vm.warp(T0 + 50);
-        bytes32 caseId = convicted(jobId, 0, 0, 1);
+        convictsWorker1(jobId, 48 * unit);
         uint256 total = 125 * unit;
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 48 * unit, cold(2), 77 * unit), uint128(total));
-        finish(jobId, 1);
+        Cheque memory c = postRecord(cheque(jobId, 1, 48 * unit, 77 * unit));
+        finish(jobId, 2);
         vm.warp(block.timestamp + 4);
         market.settleJob(jobId);
         market.releaseSlot(jobId, 3, 0);
-        for (uint8 i = 0; i < 3; ++i) registry.releaseSeat(jobId, i);
-        court.settleBond(caseId, 0);
-        court.settleBond(caseId, 1);
-        escrow.claim(jobId, 1, cold(1), 48 * unit, proofOf(jobId, cold(2), 77 * unit));
-        escrow.claim(jobId, 1, cold(2), 77 * unit, proofOf(jobId, cold(1), 48 * unit));
+        for (uint8 i = 0; i < 4; ++i) registry.releaseSeat(jobId, i);
+        draw(c, 0);
+        draw(c, 1);
         escrow.withdrawRefund(jobId);
         escrow.withdrawFees(treasury);
-        for (uint256 i = 101; i <= 103; ++i) departs(cold(i));
+        for (uint256 i = 101; i <= 104; ++i) departs(cold(i));
         departs(cold(1));
         departs(cold(2));
         departs(treasury);
         eq(token.balanceOf(address(escrow)), 0, "escrow empty");
         eq(token.balanceOf(address(vault)), 0, "vault empty");
-        uint256 each = (15 * unit) / 2; // of a slash of 50; what does not divide is the treasury's
+        uint256 each = (15 * unit) / 4; // of a slash of 50; what does not divide is the treasury's
         uint256 fee = (total * 200 + 9_999) / 10_000;
         eq(token.balanceOf(cold(101)), 1_000 * unit + each, "a reporter");
         eq(token.balanceOf(cold(1)), 998 * unit, "the convict: less its slash, with its clean pay");
         eq(token.balanceOf(cold(2)), 1_077 * unit, "an honest worker");
-        eq(token.balanceOf(submitter), 875 * unit - fee, "the submitter");
-        eq(token.balanceOf(treasury), fee + 50 * unit - 2 * each, "the treasury has the dust");
+        eq(token.balanceOf(submitter), 475 * unit - fee, "the submitter");
+        eq(token.balanceOf(treasury), fee + 50 * unit - 4 * each, "the treasury has the dust");
     }
 
     function test_MoneyPathWith0Decimals() public {
@@ -210,9 +218,9 @@ contract TokenZooTest is MarketFixture {
     function test_ReentrantTokenClaimsOnce() public {
         uint256 jobId = running();
         vm.warp(T0 + 50);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 60 ether, cold(2), 40 ether), 100 ether);
+        Cheque memory c = postRecord(cheque(jobId, 1, 60 ether, 40 ether));
         vm.warp(T0 + 52);
-        bytes32[] memory proof = proofOf(jobId, cold(2), 40 ether);
+        bytes32[] memory proof = proofOf(c, 0);
         odd.callBack(address(escrow), abi.encodeCall(escrow.claim, (jobId, 1, cold(1), 60 ether, proof)));
         escrow.claim(jobId, 1, cold(1), 60 ether, proof);
         wasRefused("claim in claim");
@@ -229,19 +237,17 @@ contract TokenZooTest is MarketFixture {
         vm.warp(T0 + 50);
         address[4] memory refused = [cold(1), submitter, treasury, cold(101)];
         for (uint256 i = 0; i < 4; ++i) odd.refuse(refused[i]);
-        bytes32 caseId = convicted(jobId, 0, 0, 1);
-        court.settleBond(caseId, 0);
-        court.settleBond(caseId, 1);
-        settlement(jobId, 1, twoLeaves(jobId, cold(1), 60 ether, cold(2), 40 ether), 100 ether);
-        finish(jobId, 1);
+        convictsWorker1(jobId, 60 ether);
+        Cheque memory c = postRecord(cheque(jobId, 1, 60 ether, 40 ether));
+        finish(jobId, 2);
         vm.warp(block.timestamp + 4);
         market.settleJob(jobId);
         eq(uint8(market.getJob(jobId).state), uint8(JobState.Settled), "settled");
-        bytes32[] memory proof = proofOf(jobId, cold(2), 40 ether);
+        bytes32[] memory proof = proofOf(c, 0);
         vm.expectRevert(abi.encodeWithSelector(OddToken.BlockedAccount.selector, cold(1)));
         escrow.claim(jobId, 1, cold(1), 60 ether, proof);
-        eq(escrow.claim(jobId, 1, cold(2), 40 ether, proofOf(jobId, cold(1), 60 ether)), 40 ether, "the others draw");
+        eq(draw(c, 1), 40 ether, "the others draw");
         vm.prank(cold(102));
-        eq(vault.withdrawCredits(), 7.5 ether, "and the other reporter");
+        eq(vault.withdrawCredits(), 3.75 ether, "and another reporter");
     }
 }

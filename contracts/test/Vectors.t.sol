@@ -2,13 +2,10 @@
 pragma solidity ^0.8.28;
 
 import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
-import {EvidenceDesk} from "../EvidenceDesk.sol";
-import {JobEscrow} from "../JobEscrow.sol";
-import {JobMarket} from "../JobMarket.sol";
-import {StakeVault} from "../StakeVault.sol";
-import {ViolationCourt} from "../ViolationCourt.sol";
-import {SeatNumber, Statement, WorkNumber} from "../interfaces/IEvidenceDesk.sol";
-import {ViolationKind} from "../interfaces/IViolationCourt.sol";
+import {IEvidenceDesk, SeatNumber, Statement, WorkNumber} from "../interfaces/IEvidenceDesk.sol";
+import {IJobMarket} from "../interfaces/IJobMarket.sol";
+import {IStakeVault} from "../interfaces/IStakeVault.sol";
+import {IViolationCourt} from "../interfaces/IViolationCourt.sol";
 import {EvidenceLib} from "../libraries/EvidenceLib.sol";
 import {MarketFixture} from "./MarketFixture.sol";
 
@@ -53,25 +50,8 @@ contract VectorsTest is MarketFixture {
         eq(ECDSA.recover(digest, signature), vm.parseJsonAddress(json, "$.signer"), base);
     }
 
-    function test_Settlement() public {
-        JobEscrow c = JobEscrow(placed("JobEscrow", address(escrow)));
-        for (uint256 i = 0; i < CASES; ++i) {
-            string memory b = path("Settlement", i);
-            same(
-                b,
-                c.settlementDigest(
-                    num(b, "jobId"),
-                    uint64(num(b, "epoch")),
-                    word(b, "root"),
-                    uint128(num(b, "totalCumulative")),
-                    word(b, "stepRecordHash")
-                )
-            );
-        }
-    }
-
     function test_SignerGrant() public {
-        StakeVault c = StakeVault(placed("StakeVault", address(vault)));
+        IStakeVault c = IStakeVault(placed("StakeVault", address(vault)));
         for (uint256 i = 0; i < CASES; ++i) {
             string memory b = path("SignerGrant", i);
             same(
@@ -82,18 +62,15 @@ contract VectorsTest is MarketFixture {
     }
 
     function test_ViolationReport() public {
-        ViolationCourt c = ViolationCourt(placed("ViolationCourt", address(court)));
+        IViolationCourt c = IViolationCourt(placed("ViolationCourt", address(court)));
         for (uint256 i = 0; i < CASES; ++i) {
             string memory b = path("ViolationReport", i);
-            // A kind that the contract does not know cannot be passed to it: such vectors are for the signers only.
-            if (num(b, "kind") > uint8(type(ViolationKind).max)) continue;
             same(
                 b,
                 c.reportDigest(
                     word(b, "caseId"),
                     who(b, "verifier"),
-                    ViolationKind(num(b, "kind")),
-                    word(b, "commitmentHash"),
+                    uint128(num(b, "keep")),
                     word(b, "evidenceHash"),
                     uint64(num(b, "deadline"))
                 )
@@ -102,7 +79,7 @@ contract VectorsTest is MarketFixture {
     }
 
     function test_ArbitrationVerdict() public {
-        ViolationCourt c = ViolationCourt(placed("ViolationCourt", address(court)));
+        IViolationCourt c = IViolationCourt(placed("ViolationCourt", address(court)));
         for (uint256 i = 0; i < CASES; ++i) {
             string memory b = path("ArbitrationVerdict", i);
             same(
@@ -132,7 +109,7 @@ contract VectorsTest is MarketFixture {
     }
 
     function test_FrameCommitment() public {
-        EvidenceDesk c = new EvidenceDesk(JobMarket(placed("JobMarket", address(market))));
+        IEvidenceDesk c = IEvidenceDesk(deployCode("EvidenceDesk", abi.encode(placed("JobMarket", address(market)))));
         for (uint256 i = 0; i < CASES; ++i) {
             string memory b = path("FrameCommitment", i);
             Statement memory s;
@@ -146,7 +123,7 @@ contract VectorsTest is MarketFixture {
     }
 
     function test_StageGradient() public {
-        EvidenceDesk c = new EvidenceDesk(JobMarket(placed("JobMarket", address(market))));
+        IEvidenceDesk c = IEvidenceDesk(deployCode("EvidenceDesk", abi.encode(placed("JobMarket", address(market)))));
         for (uint256 i = 0; i < CASES; ++i) {
             string memory b = path("StageGradient", i);
             Statement memory s;
@@ -172,10 +149,9 @@ contract VectorsTest is MarketFixture {
             string memory b = path("StepRecord", i);
             SeatNumber memory number;
             (number.jobId, number.step, number.round) = (num(b, "jobId"), uint64(num(b, "step")), uint32(num(b, "view")));
-            bytes32[] memory rest = new bytes32[](7);
-            (rest[0], rest[1], rest[2]) = (word(b, "previous"), word(b, "liveSeats"), word(b, "driverRoots"));
-            (rest[3], rest[4], rest[5]) = (word(b, "multisets"), word(b, "aggregates"), word(b, "quarantines"));
-            rest[6] = word(b, "checkpoint");
+            bytes32[] memory rest = new bytes32[](4);
+            (rest[0], rest[1], rest[3]) = (word(b, "payRoot"), bytes32(num(b, "total")), word(b, "rest"));
+            if (vm.parseJsonBool(json, string.concat(b, ".message.last"))) rest[2] = bytes32(uint256(1));
             same(b, this.seatDigest(number, address(0), rest));
         }
     }
@@ -193,7 +169,7 @@ contract VectorsTest is MarketFixture {
     }
 
     function test_JobMarketDomain() public {
-        JobMarket c = JobMarket(placed("JobMarket", address(market)));
+        IJobMarket c = IJobMarket(placed("JobMarket", address(market)));
         eq(
             c.domainSeparator(),
             vm.parseJsonBytes32(json, "$.domains.JobMarket.separator"),
@@ -201,15 +177,8 @@ contract VectorsTest is MarketFixture {
         );
     }
 
-    function test_JobFinish() public {
-        JobMarket c = JobMarket(placed("JobMarket", address(market)));
-        for (uint256 i = 0; i < CASES; ++i) {
-            string memory b = path("JobFinish", i);
-            same(b, c.finishDigest(num(b, "jobId"), uint64(num(b, "epoch")), word(b, "stepRecordHash")));
-        }
-    }
     function test_SlotEviction() public {
-        JobMarket c = JobMarket(placed("JobMarket", address(market)));
+        IJobMarket c = IJobMarket(placed("JobMarket", address(market)));
         for (uint256 i = 0; i < CASES; ++i) {
             string memory b = path("SlotEviction", i);
             same(

@@ -21,8 +21,8 @@ contract ViewsTest is MarketFixture {
         eq(slots[3].account, cold(2), "the fourth");
         eq(uint8(slots[11].state), uint8(SlotState.Vacant), "the last");
         Seat[] memory seats = registry.getSeats(jobId);
-        eq(seats.length, 3, "seats");
-        for (uint256 i = 0; i < 3; ++i) eq(seats[i].account, cold(101 + i), "a seat");
+        eq(seats.length, 4, "seats");
+        for (uint256 i = 0; i < 4; ++i) eq(seats[i].account, cold(101 + i), "a seat");
     }
 
     function test_UntilWhenAWorkerAnswers() public {
@@ -47,5 +47,11 @@ contract ViewsTest is MarketFixture {
         eq(vault.token(), address(token), "stakes");
         eq(escrow.token(), address(token), "budgets");
         eq(token.decimals(), 18, "decimals");
+    }
+
+    function test_TheMarketNamesItsPeers() public view {
+        eq(market.escrow(), address(escrow), "escrow");
+        eq(market.court(), address(court), "court");
+        eq(market.seatRegistry(), address(registry), "seats");
     }
 }
