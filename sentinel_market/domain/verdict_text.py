@@ -30,7 +30,7 @@ _CHARGES: Final = {
     ViolationKind.BAD_COMPUTE: "a wrong result",
     ViolationKind.BAD_AGGREGATE: "a wrong weight update",
     ViolationKind.VERIFIER_EQUIVOCATION: "signing two statements that contradict each other",
-    ViolationKind.FALSE_ROOT: "signing false pay",
+    ViolationKind.FALSE_RECORD: "signing false pay",
 }
 _BY_EVENT: Final = {
     "CaseArbitrating": "The case went to the arbitrators.",
