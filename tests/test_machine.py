@@ -58,7 +58,7 @@ def test_a_journal_on_a_full_disk_is_not_called_damaged(tmp_path: Path, monkeypa
     with pytest.raises(OSError, match="No space left") as caught:
         Journal(path)
     assert f"no space is left for {path}" in disk_trouble(caught.value)
-    room_for(5)
+    room_for(7)
     opened = Journal(path)
     with pytest.raises(OSError, match="No space left"), opened.exclusive():
         opened.prepare(Entry("0x01", 0, "a deposit", "0x02", b"", bytes(20_000)))

@@ -10,6 +10,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Container
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -139,10 +140,14 @@ class _Agent:
 
     async def run(self) -> int:
         self.server, self.port = listen(*self.address)  # held from here on: a seat without its port would be lost
+        # Calls that wait for the chain hold a thread each. The steps must still find one.
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(32))
         client = await asyncio.to_thread(
             ChainClient.connect, self.network, key=self.key, journal_dir=self.settings.journal_dir
         )
         roster = ChainRoster(client)
+        if task := asyncio.current_task():  # the program cannot end while a thread waits
+            task.add_done_callback(lambda _: client.stop_waiting())
         url = self.network.require_coordinator()
         with CoordinatorClient(
             url,

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from types import FrameType
 
 import torch
@@ -113,9 +114,9 @@ class _Agent:
         self._start: StartBlobs = {}
 
     def run(self) -> int:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
         client = ChainClient.connect(self.network, key=self.key, journal_dir=self.settings.journal_dir)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, partial(self._on_signal, client))
         roster = ChainRoster(client)
         url = self.network.require_coordinator()
         with CoordinatorClient(url) as coordinator:
@@ -146,8 +147,9 @@ class _Agent:
                 paying.join()
         return code
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, client: ChainClient, number: int, frame: FrameType | None) -> None:
         del frame
+        client.stop_waiting()
         self.stopping.set()
         if self._downloading:  # that can take an hour, and does not look at the flag
             raise KeyboardInterrupt

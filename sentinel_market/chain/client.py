@@ -3,24 +3,26 @@
 ``ChainClient.connect`` refuses a chain that is not ours before anything is written. Sending simulates first
 (a refusal costs no gas and no nonce), journals the signed transaction, sends it, waits for the receipt and
 checks it. Without a key the client is dry: it simulates and stops there; with a plan it tells what it is about to send.
+Reads wait for a node that answers wrongly, and never go back to an older block: see docs/chain.md.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
 from eth_abi.exceptions import DecodingError
+from eth_account.typed_transactions import TypedTransaction
+from hexbytes import HexBytes
 from web3 import Web3
-from web3.exceptions import TransactionNotFound, Web3Exception
-from web3.types import RPCEndpoint
+from web3.exceptions import TransactionNotFound
 
 from sentinel_market.chain.abis import function as function_codec
 from sentinel_market.chain.committee_arbitrator import CommitteeArbitrator
@@ -29,7 +31,7 @@ from sentinel_market.chain.identity import require_ours
 from sentinel_market.chain.job_escrow import JobEscrow
 from sentinel_market.chain.job_market import JobMarket
 from sentinel_market.chain.journal import Entry, Journal
-from sentinel_market.chain.logs import POOL_LAG, ChainEvent, LogReader
+from sentinel_market.chain.logs import ChainEvent, LogReader
 from sentinel_market.chain.market_access import MarketAccess
 from sentinel_market.chain.market_params import MarketParams
 from sentinel_market.chain.network import Network
@@ -37,7 +39,7 @@ from sentinel_market.chain.plan import Plan, Planned
 from sentinel_market.chain.receipt_desk import ReceiptDesk
 from sentinel_market.chain.reverts import rejected
 from sentinel_market.chain.root_court import RootCourt
-from sentinel_market.chain.rpc import Block, FallbackProvider, RevertError, RpcError
+from sentinel_market.chain.rpc import POOL_LAG, Block, FallbackProvider, RevertError, RpcError
 from sentinel_market.chain.seat_registry import SeatRegistry
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.chain.stake_vault import StakeVault
@@ -52,6 +54,13 @@ GAS_MARGIN_PERCENT: Final = 130
 """Gas limit over the estimate: state may change between simulation and block."""
 GAS_EXTRA: Final = 20_000
 RECEIPT_TIMEOUT_SECONDS: Final = 60.0
+RESEND_SECONDS: Final = 5.0
+"""A transaction that is not mined is sent again this often."""
+PATIENCE_SECONDS: Final = 120.0
+"""A read waits this long for a node that answers wrongly."""
+_NO_FUNDS: Final = ("insufficient funds", "enough funds", "enough balance")
+_INVALID: Final = (*_NO_FUNDS, "gas limit", "intrinsic gas", "oversized", "configured cap", "nonce too high")
+"""How nodes say that they did not take a transaction. After any other error it may be on its way."""
 _ZERO: Final = "0x" + "0" * 40
 
 
@@ -74,15 +83,15 @@ class ChainClient:
         self.key = key
         self.address = key.address if key is not None else (account or _ZERO)
         self.confirmations = network.confirmations
-        self.journal = journal
+        self.journal = journal or Journal()
         self.plan = plan
         self.provider = provider or FallbackProvider(network.rpc)
         self.w3 = Web3(self.provider, middleware=[])
         self._sleep = sleep
         self._receipt_timeout = receipt_timeout
-        self._send_lock = threading.RLock()
         self._addresses = {name: Web3.to_checksum_address(where) for name, where in network.contracts.items()}
-        self._logs = LogReader(self._addresses)
+        access = network.manifest.contracts.get("MarketAccess")
+        self._logs = LogReader(self.provider, self._addresses, witness=access.block if access else 0)
         self.vault = StakeVault(self)
         self.market = JobMarket(self)
         self.seats = SeatRegistry(self)
@@ -110,24 +119,28 @@ class ChainClient:
 
         ChainMismatch names the value that is wrong and what to change; nothing is written before that.
         """
-        provider = FallbackProvider(network.rpc)
+        provider = FallbackProvider(network.rpc, patience=PATIENCE_SECONDS)
         require_ours(provider, network)
         client = cls(network, key=key, account=account, provider=provider, plan=plan)
         if key is not None and journal_dir is not None:
             client.journal = Journal.open(journal_dir, network.chain_id, client.genesis(), key.address)
+            provider.highest = max((entry.block or 0 for entry in client.journal.entries()), default=0)
             client.reconcile()
         return client
 
     def close(self) -> None:
         """Close the journal."""
-        if self.journal is not None:
-            self.journal.close()
+        self.journal.close()
+
+    def stop_waiting(self) -> None:
+        """From now on a wrong answer is ChainUnavailable at once, also for reads that are waiting."""
+        self.provider.patience = 0.0
 
     # --- reading
 
     def genesis(self) -> bytes:
         """Hash of block 0: tells a local chain from the one before it, which had the same chain id."""
-        return bytes(self.w3.eth.get_block(0)["hash"])
+        return bytes.fromhex(self.block_hash(0)[2:])
 
     @cached_property
     def label(self) -> str:
@@ -136,8 +149,12 @@ class ChainClient:
         return f"{self.network.chain_id}-{self.genesis()[:4].hex()}-{market[:8].lower()}"
 
     def block_number(self) -> int:
-        """Height of the chain."""
-        return int(self.w3.eth.block_number)
+        """Height of the chain. It never falls."""
+        return self.provider.patiently(self.provider.head)
+
+    def block_hash(self, number: int) -> str:
+        """Hash of the block that has this number now, in hex."""
+        return str(self._header(number)["hash"])
 
     def confirmed_block(self) -> int:
         """Height up to which blocks are deep enough to count; -1 while there is none."""
@@ -149,14 +166,14 @@ class ChainClient:
 
     def head_time(self) -> int:
         """Time of the newest block in seconds."""
-        return int(self.w3.eth.get_block("latest")["timestamp"])
+        return int(self._header("latest")["timestamp"], 16)
 
     def block_at(self, seconds: int) -> int:
         """The first block of the deployment's life that is not older than a time."""
         low, high = self.network.deployed_block, self.block_number()
         while low < high:
             middle = (low + high) // 2
-            if int(self.w3.eth.get_block(middle)["timestamp"]) < seconds:
+            if int(self._header(middle)["timestamp"], 16) < seconds:
                 low = middle + 1
             else:
                 high = middle
@@ -168,56 +185,38 @@ class ChainClient:
 
     def gas_balance(self, address: str | None = None) -> int:
         """Native balance in wei."""
-        return int(self.w3.eth.get_balance(Web3.to_checksum_address(address or self.address)))
+        return self._number("eth_getBalance", address or self.address, "latest")
 
     def gas_price(self) -> int:
         """Wei a unit of gas that a transaction would offer now."""
-        base = int(self.w3.eth.get_block("latest").get("baseFeePerGas") or 0)
-        return 2 * base + self._tip()
+        base, tip = self._fees()
+        return 2 * base + tip
 
     def call(self, contract: str, function: str, *args: Any, block: Block = "latest") -> Any:
         """Read a view. Rejected when it reverts."""
         codec = function_codec(contract, function, len(args))
-        request = {
-            "from": self.address,
-            "to": self._addresses[contract],
-            "data": "0x" + codec.encode(args).hex(),
-        }
+        request = self._request(self._addresses[contract], codec.encode(args))
+
+        def read() -> Any:
+            answer = self.provider.ask("eth_call", request, self._at(block))
+            try:
+                return codec.decode(bytes.fromhex(answer[2:]))
+            except (DecodingError, ValueError):  # ``connect`` has seen our code there
+                raise self.provider.wrong(f"{contract}.{function} was answered with {answer[:40]}") from None
+
         try:
-            answer = self.provider.make_request(
-                RPCEndpoint("eth_call"), [request, block if isinstance(block, str) else hex(block)]
-            )
+            return self.provider.patiently(read)
         except RevertError as exc:
             raise self._rejected(exc, f"{contract}.{function}") from None
-        try:
-            return codec.decode(bytes.fromhex(str(answer["result"])[2:]))
-        except (DecodingError, ValueError):  # ``connect`` has seen our code there
-            raise ChainUnavailable(
-                f"{contract}.{function} was answered with {str(answer['result'])[:40]}: the node may be behind"
-            ) from None
 
     def fetch_events(self, from_block: int, to_block: int) -> list[ChainEvent]:
         """Events of our contracts in the blocks [from_block, to_block], in chain order."""
-        return self._logs.fetch(self.w3, from_block, to_block)
+        return self.provider.patiently(lambda: self._logs.fetch(from_block, to_block))
 
     def all_events(self, *names: str) -> list[ChainEvent]:
         """Everything of these names that has happened by now."""
         found = self.fetch_events(self.network.deployed_block, self.block_number())
         return [event for event in found if event.name in names]
-
-    def follow_events(self, from_block: int, to_block: int) -> list[ChainEvent]:
-        """The same for who reads each block only once: nothing is missing, though a node may be behind, and another
-        chain than that of the first call is ChainUnavailable."""
-        if self.genesis() != self._first_genesis:
-            raise ChainUnavailable(
-                f"{self.provider.hosts} answers for another chain than before; waiting for the right one. Where a "
-                "local network was started anew, start this anew, too; else mend the endpoint, or set SENTINEL_RPC"
-            )
-        return self._logs.fetch(self.w3, from_block, to_block, self.block_number() - POOL_LAG)
-
-    @cached_property
-    def _first_genesis(self) -> bytes:
-        return self.genesis()
 
     # --- writing
 
@@ -241,42 +240,39 @@ class ChainClient:
         """Like ``send``, with an address and calldata of any kind. An empty ``target`` creates a contract."""
         if self.key is None:
             raise ValueError(f"{intent} needs a key")
-        with self._send_lock, self.journal.exclusive() if self.journal else nullcontext():
-            entry = self.sent_before(contract, intent) if once else self._unfinished_twin(target, data)
+        with self.journal.exclusive():
+            twins = [one for one in self._review() if (one.target, one.data) == (target, data)]
+            entry = next(iter(self.journal.untold(target, intent) if once else twins), None)
+            self._resend()  # a later nonce would wait for ever behind one that is lost
             if entry is None:
-                self._push_unfinished()
                 gas = self._limit(self._estimate(target, data, intent))
                 self._tell(contract, function, intent, gas)
-                entry = self._sign(self.key, target, data, intent, gas, once)
+                nonce = self.journal.next_nonce(max(self._nonce("latest"), self._nonce("pending")))
+                base, tip = self._fees()
+                raw, tx_hash = self._sign(nonce, target, data, gas, 2 * base + tip, tip)
+                entry = Entry(tx_hash, nonce, intent, target, data, raw)
+                self.journal.prepare(entry, untold=once)
+                self._broadcast(entry)
             else:
                 sent = datetime.fromtimestamp(entry.created, UTC).isoformat(" ", "seconds")
                 log.warning("%s: sent before, at %s as %s, and not again now", intent, sent, entry.hash)
-            self._broadcast(entry)
         receipt = self._await(entry)
-        if once and self.journal is not None:
+        if once:
             told = partial(self.journal.told, entry.hash)
             told() if self.plan is None else self.plan.at_end.append(told)
         return receipt
 
     def sent_before(self, contract: str, intent: str) -> Entry | None:
         """What was sent ``once`` with this intent, unless it failed, was lost, or its end was told."""
-        return self._first_alive(self.journal.untold(self._addresses[contract], intent) if self.journal else [])
+        with self.journal.exclusive():
+            self._review()
+            return next(iter(self.journal.untold(self._addresses[contract], intent)), None)
 
     def reconcile(self) -> None:
-        """Settle what an earlier process left unfinished: find its receipts, or send it again. Transactions whose nonce
-        the chain has spent on something else are marked dropped."""
-        if self.journal is None:
-            return
-        with self._send_lock, self.journal.exclusive():
-            spent = self._long_spent()
-            for entry in self.journal.unfinished():
-                found = self._find_receipt(entry.hash)
-                if found is not None:
-                    self._finish(entry, found)
-                elif entry.nonce < spent:
-                    self.journal.finish(entry.hash, "dropped")
-                    log.warning("transaction %s (%s) was replaced by another", entry.hash, entry.intent)
-            self._push_unfinished()
+        """Bring the journal up to date with the chain, and send again what is not mined."""
+        with self.journal.exclusive():
+            self._review()
+            self._resend()
 
     def wait(self, tx_hash: str, intent: str = "") -> Receipt:
         """Wait for a transaction and check its receipt, its confirmations included."""
@@ -287,13 +283,39 @@ class ChainClient:
     def _data(self, contract: str, function: str, args: Sequence[Any]) -> bytes:
         return function_codec(contract, function, len(args)).encode(args)
 
+    def _at(self, block: Block) -> str:
+        """The newest block is asked for by number: a node that is behind refuses that, but would answer "latest"."""
+        block = self.provider.head() if block == "latest" else block
+        return block if isinstance(block, str) else hex(block)
+
+    def _header(self, block: Block) -> Any:
+        return self.provider.patiently(lambda: self.provider.ask("eth_getBlockByNumber", self._at(block), False))
+
+    def _number(self, method: str, address: str, block: Block) -> int:
+        return int(self.provider.patiently(lambda: self.provider.ask(method, address, self._at(block))), 16)
+
+    def _ask(self, method: str, *params: Any) -> Any:
+        return self.provider.patiently(lambda: self.provider.ask(method, *params))
+
     def _estimate(self, target: str, data: bytes, intent: str) -> int:
-        try:
-            return int(self.w3.eth.estimate_gas(self._request(target, data)))
-        except RevertError as exc:
-            raise self._rejected(exc, intent) from None
-        except RpcError as exc:
-            raise _refused(exc, intent, self.address) from None
+        request = self._request(target, data)
+
+        def read() -> int:
+            try:
+                gas = int(self.provider.ask("eth_estimateGas", request), 16)
+            except RevertError as exc:
+                try:  # a node that is behind refuses what depends on our last transaction
+                    self.provider.ask("eth_call", request, self._at("latest"))
+                except RevertError:
+                    raise self._rejected(exc, intent) from None
+                raise self.provider.wrong(f"{intent} was refused, though the newest block allows it") from None
+            except RpcError as exc:
+                raise _refused(exc, intent, self.address) from None
+            if not 21_000 <= gas < 2**63:
+                raise self.provider.wrong(f"{intent} cannot cost {gas} gas")
+            return gas
+
+        return self.provider.patiently(read)
 
     def _dry(self, contract: str, function: str, target: str, data: bytes, intent: str) -> int:
         """Gas; 0 for what fails now and may depend on what the plan holds already."""
@@ -335,116 +357,112 @@ class ChainClient:
         return rejected(error.data, intent=intent, fallback=str(error), behind=behind)
 
     def _request(self, target: str, data: bytes) -> Any:
-        request = {"from": self._from(), "data": data}
+        request = {"from": self.address, "data": "0x" + data.hex()}
         return {**request, "to": target} if target else request  # without a target it creates a contract
 
-    def _from(self) -> Any:
-        return Web3.to_checksum_address(self.address)
-
-    def _tip(self) -> int:
-        return int(self.w3.eth.max_priority_fee)
+    def _fees(self) -> tuple[int, int]:
+        """The base fee and the usual tip, in wei a unit of gas."""
+        return int(self._header("latest")["baseFeePerGas"] or "0", 16), int(self._ask("eth_maxPriorityFeePerGas"), 16)
 
     def _nonce(self, block: Block) -> int:
-        return int(self.w3.eth.get_transaction_count(self._from(), block))  # type: ignore[arg-type]
+        return self._number("eth_getTransactionCount", self.address, block)
 
-    def _long_spent(self) -> int:
-        """Whatever has a lower nonce and no receipt was replaced: each node of a pool has the blocks up to here."""
-        return self._nonce(max(0, self.block_number() - POOL_LAG))
+    def _review(self) -> list[Entry]:
+        """Record what became of our transactions. Returns those that were unfinished and are not lost."""
+        for entry in self.journal.mined_from(self._nonce("latest")):
+            if self._find_receipt(entry) is None:
+                log.warning("transaction %s (%s) was undone by a reorganisation", entry.hash, entry.intent)
+                self.journal.reopen(entry.hash)
+        alive = []
+        for entry in self.journal.unfinished():
+            if (found := self._find_receipt(entry)) is not None:
+                self._finish(entry, found)
+            elif entry.nonce < self._nonce(max(0, self.block_number() - POOL_LAG)) and self._is_unknown(entry):
+                self.journal.finish(entry.hash, "dropped")
+                log.warning("the nonce of transaction %s (%s) was used by another one", entry.hash, entry.intent)
+                continue
+            alive.append(entry)
+        return alive
 
-    def _unfinished_twin(self, target: str, data: bytes) -> Entry | None:
-        entries = self.journal.unfinished() if self.journal else []
-        return self._first_alive([entry for entry in entries if (entry.target, entry.data) == (target, data)])
+    def _is_unknown(self, entry: Entry) -> bool:
+        return not any(self._ask("eth_getTransactionByHash", one) for one in self.journal.versions(entry.hash))
 
-    def _first_alive(self, entries: list[Entry]) -> Entry | None:
-        """The first that is mined or can still be."""
-        for entry in entries:
-            if entry.nonce >= self._long_spent() or self._find_receipt(entry.hash) is not None:
-                return entry
-        return None
+    def _resend(self) -> None:
+        for entry in self.journal.unfinished():
+            try:
+                self._broadcast(self._repriced(entry))
+            except (Rejected, ChainUnavailable) as exc:
+                log.warning("%s could not be sent again: %s", entry.hash, exc)
 
-    def _push_unfinished(self) -> None:
-        """Send again what may never have reached the node: a later nonce would wait behind it for ever."""
-        entries = self.journal.unfinished() if self.journal else []
-        spent = self._long_spent() if entries else 0
-        for entry in entries:
-            if entry.nonce >= spent:
-                try:
-                    self._broadcast(entry)
-                except Rejected as exc:
-                    log.warning("%s was refused when it was sent again: %s", entry.hash, exc)
+    def _repriced(self, entry: Entry) -> Entry:
+        """The transaction with a higher fee, if it offers less than the chain asks now."""
+        old, (base, tip) = TypedTransaction.from_bytes(HexBytes(entry.raw)).as_dict(), self._fees()
+        if old["maxFeePerGas"] >= base + tip and old["maxPriorityFeePerGas"] >= tip:
+            return entry
+        # Nodes take a replacement only if both numbers rise by a tenth or more.
+        tip = max(tip, old["maxPriorityFeePerGas"] * 9 // 8 + 1)
+        price = max(2 * base + tip, old["maxFeePerGas"] * 9 // 8 + 1)
+        if price * old["gas"] > self.gas_balance():
+            log.warning("%s: fees have risen; send %s more of the chain's coin", entry.intent, self.address)
+            return entry
+        raw, tx_hash = self._sign(entry.nonce, entry.target, entry.data, old["gas"], price, tip)
+        self.journal.replace(entry.hash, tx_hash, raw)
+        log.warning("%s: fees have risen; transaction %s offers %d wei a unit of gas", entry.intent, tx_hash, price)
+        return replace(entry, raw=raw)
 
-    def _sign(self, key: HotKey, target: str, data: bytes, intent: str, gas: int, once: bool) -> Entry:
-        nonce = self._nonce("pending")
-        if self.journal is not None:
-            nonce = self.journal.next_nonce(nonce)
-        tip = self._tip()
-        price = self.gas_price()
-        raw, tx_hash = key.sign_transaction(
-            {
-                "type": 2,
-                "chainId": self.network.chain_id,
-                "nonce": nonce,
-                "to": target,
-                "value": 0,
-                "data": data,
-                "gas": gas,
-                "maxFeePerGas": price,
-                "maxPriorityFeePerGas": tip,
-            }
-        )
-        entry = Entry(tx_hash, nonce, intent, target, data, raw)
-        if self.journal is not None:
-            self.journal.prepare(entry, untold=once)
-        return entry
+    def _sign(self, nonce: int, target: str, data: bytes, gas: int, price: int, tip: int) -> tuple[bytes, str]:
+        assert self.key is not None
+        call = {"type": 2, "chainId": self.network.chain_id, "nonce": nonce, "to": target, "value": 0, "data": data}
+        return self.key.sign_transaction({**call, "gas": gas, "maxFeePerGas": price, "maxPriorityFeePerGas": tip})
 
     def _broadcast(self, entry: Entry) -> None:
+        """Raises only for a transaction that is invalid. In all other cases the receipt tells what became of it."""
         try:
-            self.w3.eth.send_raw_transaction(entry.raw)
-        except RevertError:
-            return  # mined at once and reverted: the receipt tells
-        except RpcError as exc:
-            text = str(exc).lower()
-            known = "already known" in text or "known transaction" in text
-            if known or entry.nonce < self._nonce("latest") or self._find_receipt(entry.hash) is not None:
-                return  # a node has it, or had it, though its receipt may be late
-            # A gateway that ran out of time may have passed it on all the same.
-            if self.journal is not None and not ("timeout" in text or "timed out" in text):
-                self.journal.finish(entry.hash, "dropped")
-            raise _refused(exc, entry.intent, self.address) from None
+            self.provider.ask("eth_sendRawTransaction", "0x" + entry.raw.hex())
+        except (RevertError, ChainUnavailable) as exc:
+            if isinstance(exc, RpcError) and _says(exc, _INVALID) and self._is_unknown(entry):
+                if self.journal.next_nonce(0) == entry.nonce + 1:  # else later ones need this nonce to be used
+                    self.journal.finish(entry.hash, "dropped")
+                raise _refused(exc, entry.intent, self.address) from None
+            if not isinstance(exc, RevertError) and not _says(exc, ("known", "nonce too low")):
+                log.warning("%s: %s; the same transaction is sent again until it is mined", entry.intent, exc)
 
-    def _find_receipt(self, tx_hash: str) -> Any | None:
-        try:
-            return self.w3.eth.get_transaction_receipt(tx_hash)  # type: ignore[arg-type]
-        except TransactionNotFound:
-            return None
+    def _find_receipt(self, entry: Entry) -> Any | None:
+        """The receipt of the version that is in a block of the present chain."""
+        for tx_hash in self.journal.versions(entry.hash):
+            with suppress(TransactionNotFound):
+                found = self.provider.patiently(partial(self.w3.eth.get_transaction_receipt, HexBytes(tx_hash)))
+                block = found["blockNumber"]
+                if block <= self.block_number() and found["blockHash"] == HexBytes(self.block_hash(block)):
+                    return {**found, "transactionHash": tx_hash}
+        return None
 
     def _await(self, entry: Entry) -> Receipt:
-        deadline = time.monotonic() + self._receipt_timeout
-        pause, mined = 0.02, False
+        waited, resent, pause = 0.0, 0.0, 0.02  # only pauses count: the time of an outage does not
         while True:
-            found = self._find_receipt(entry.hash)
-            if found is not None and not mined:
-                mined = True  # the blocks above it take their time as well
-                deadline = time.monotonic() + self._receipt_timeout * (1 + self.confirmations)
-            if found is not None and self.block_number() - int(found["blockNumber"]) >= self.confirmations:
+            found = self._find_receipt(entry)
+            if found is not None and self.provider.highest - found["blockNumber"] >= self.confirmations:
                 return self._finish(entry, found, check=True)
-            if time.monotonic() > deadline:
+            if waited >= self._receipt_timeout * (1 if found is None else 2 + self.confirmations):
                 raise ChainUnavailable(
                     f"{entry.intent}: transaction {entry.hash} was not mined in {self._receipt_timeout:.0f} s; it is "
                     "in the journal. Try again: it will be looked up, and not sent twice"
                 )
+            if found is None and waited - resent >= RESEND_SECONDS:
+                resent = waited
+                self.provider.next_endpoint()  # this one may take transactions and pass none on
+                self.reconcile()
             self._sleep(pause)
-            pause = min(0.25, pause * 1.5)
+            waited, pause = waited + pause, min(0.25, pause * 1.5)
 
     def _finish(self, entry: Entry, found: Any, *, check: bool = False) -> Receipt:
         block, good = int(found["blockNumber"]), found["status"] == 1
-        if self.journal is not None:
-            self.journal.finish(entry.hash, "mined" if good else "reverted", block)
+        self.journal.finish(entry.hash, "mined" if good else "reverted", block)
         if not good and check:
             log.error("transaction %s (%s) was mined and failed", entry.hash, entry.intent)
             raise self._why(entry, block)
         return Receipt(
-            hash=entry.hash,
+            hash=found["transactionHash"],
             block=block,
             gas_used=int(found["gasUsed"]),
             events=tuple(self._logs.decode(found["logs"])),
@@ -456,21 +474,23 @@ class ChainClient:
         another transaction of that block was the cause)."""
         for state in (block - 1, block):
             try:
-                self.w3.eth.call(self._request(entry.target, entry.data), state)
+                self.provider.ask("eth_call", self._request(entry.target, entry.data), hex(state))
             except RevertError as exc:
                 return self._rejected(exc, entry.intent)
-            except (RpcError, Web3Exception, ValueError):
+            except ChainUnavailable:
                 break
         return rejected(b"", intent=entry.intent, fallback=f"transaction {entry.hash} failed in block {block}")
 
 
+def _says(error: Exception, phrases: Sequence[str]) -> bool:
+    return any(phrase in str(error).lower() for phrase in phrases)
+
+
 def _refused(exc: RpcError, intent: str, address: str) -> Rejected | ChainUnavailable:
-    text = str(exc)
-    low = text.lower()
-    if "insufficient funds" in low or "enough funds" in low or "enough balance" in low:
+    if _says(exc, _NO_FUNDS):
         return Rejected(
             "InsufficientGas",
             f"{intent}: {address} cannot pay for gas; send it some of the chain's coin (local network: "
             "`sentinel faucet`)",
         )
-    return ChainUnavailable(f"{intent}: the node refused: {text}")
+    return ChainUnavailable(f"{intent}: the node refused: {exc}")

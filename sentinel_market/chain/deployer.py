@@ -231,8 +231,7 @@ class Deployer:
 
     def _done(self) -> dict[tuple[str, bytes], str]:
         """Hashes of what this deployment has behind it."""
-        journal = self._client.journal
-        entries = journal.entries() if journal is not None else []
+        entries = self._client.journal.entries()
         return {(e.target, e.data): e.hash for e in entries if e.state == "mined" and e.nonce >= self._since}
 
     def _params(self, where: Callable[[str], str]) -> dict[str, int | str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from web3 import Web3
+from functools import partial
 
 from sentinel_market.chain.abis import artifact
 from sentinel_market.chain.network import Network
@@ -13,7 +13,7 @@ from sentinel_market.errors import ChainMismatch, ChainUnavailable
 def chain_id_of(provider: FallbackProvider) -> int:
     """Which chain a node is of; ChainMismatch when it is none."""
     try:
-        return int(Web3(provider, middleware=[]).eth.chain_id)
+        return int(provider.patiently(partial(provider.ask, "eth_chainId")), 16)
     except RpcError as exc:
         raise ChainMismatch(f"{provider.hosts} is no Ethereum RPC endpoint: {exc}; set SENTINEL_RPC") from None
     except ChainUnavailable as exc:
@@ -31,11 +31,10 @@ def require_ours(provider: FallbackProvider, network: Network) -> None:
             f"{provider.hosts} is chain {found}, the network file says {network.chain_id}; set SENTINEL_RPC to a node "
             f"of chain {network.chain_id}, or SENTINEL_NETWORK to the file of chain {found}"
         )
-    w3 = Web3(provider, middleware=[])
     missing = [
         f"{name} ({address})"
-        for name, where in network.contracts.items()
-        if not w3.eth.get_code(address := Web3.to_checksum_address(where))
+        for name, address in network.contracts.items()
+        if provider.patiently(partial(provider.ask, "eth_getCode", address, "latest")) == "0x"
     ]
     if missing:
         raise ChainMismatch(

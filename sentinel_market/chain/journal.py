@@ -2,7 +2,8 @@
 
 A process that dies between signing and the receipt must neither send the same intent twice nor leave a gap in
 its nonces. So (nonce, intent, hash, raw transaction) is committed with an fsync first; at the next start what is
-unfinished is looked up on the chain, and sent again byte for byte where the chain has forgotten it.
+unfinished is looked up on the chain, and sent again where the chain has forgotten it. A transaction keeps its nonce and
+its entry when its fee is raised, so at most one of its versions can be mined.
 
 What a contract would take a second time, such as a deposit, is also marked as untold, until whoever asked for it knows
 its end: asked for again before that, it is the same wish.
@@ -29,6 +30,7 @@ from sentinel_market.machine import database_trouble
 
 State = Literal["prepared", "mined", "reverted", "dropped"]
 
+_MEMORY: Final = Path(":memory:")
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS tx (
   hash TEXT PRIMARY KEY,
@@ -42,12 +44,13 @@ CREATE TABLE IF NOT EXISTS tx (
   created REAL NOT NULL
 );
 CREATE TABLE IF NOT EXISTS untold (hash TEXT PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS replacement (hash TEXT PRIMARY KEY, original TEXT NOT NULL);
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One transaction as it was signed. ``intent`` says in words what it is for."""
+    """One transaction: ``hash`` is of its first version, ``raw`` is its newest. ``intent`` says what it is for."""
 
     hash: str
     nonce: int
@@ -63,9 +66,9 @@ class Entry:
 
 class Journal:
     """Transactions of one sender on one chain, in one SQLite file. ConfigError for a file that is damaged, OSError for
-    one that the disk does not take or give."""
+    one that the disk does not take or give. Without a path it is kept in memory."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path = _MEMORY) -> None:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.path = path
         self._thread_lock = threading.RLock()
@@ -98,22 +101,23 @@ class Journal:
     def exclusive(self) -> Iterator[None]:
         """One sender of transactions at a time, over all threads and processes of this machine."""
         with self._thread_lock:
+            if self.path == _MEMORY:
+                yield
+                return
             fd = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX)
                 yield
-            except sqlite3.Error as error:
-                raise database_trouble(error, self.path) or error from None
             finally:
                 os.close(fd)
 
     def prepare(self, entry: Entry, *, untold: bool = False) -> None:
-        """Record a signed transaction; durable when this returns."""
-        with self._thread_lock, self._db:
+        """Record a signed transaction; durable when this returns. One that was refused may be signed again."""
+        with self._writing():
             if untold:
-                self._db.execute("INSERT INTO untold VALUES (?)", (entry.hash,))
+                self._db.execute("REPLACE INTO untold VALUES (?)", (entry.hash,))
             self._db.execute(
-                "INSERT INTO tx (hash, nonce, intent, target, data, raw, state, created) VALUES (?,?,?,?,?,?,?,?)",
+                "REPLACE INTO tx (hash, nonce, intent, target, data, raw, state, created) VALUES (?,?,?,?,?,?,?,?)",
                 (
                     entry.hash,
                     entry.nonce,
@@ -126,14 +130,32 @@ class Journal:
                 ),
             )
 
+    def replace(self, original: str, tx_hash: str, raw: bytes) -> None:
+        """Record a version with a higher fee; durable when this returns."""
+        with self._writing():
+            self._db.execute("REPLACE INTO replacement VALUES (?, ?)", (tx_hash, original))
+            self._db.execute("UPDATE tx SET raw = ? WHERE hash = ?", (raw, original))
+
+    def versions(self, original: str) -> list[str]:
+        """The hashes under which a transaction may be mined."""
+        with self._thread_lock:
+            rows = self._db.execute("SELECT hash FROM replacement WHERE original = ?", (original,)).fetchall()
+        return [original, *(row[0] for row in rows)]
+
+    def reopen(self, tx_hash: str) -> None:
+        """Record that a reorganisation undid a transaction. Whoever asks for the same again means this one."""
+        with self._writing():
+            self._db.execute("REPLACE INTO untold VALUES (?)", (tx_hash,))
+            self._db.execute("UPDATE tx SET state = 'prepared', block = NULL WHERE hash = ?", (tx_hash,))
+
     def finish(self, tx_hash: str, state: State, block: int | None = None) -> None:
         """Record how a transaction ended."""
-        with self._thread_lock, self._db:
+        with self._writing():
             self._db.execute("UPDATE tx SET state = ?, block = ? WHERE hash = ?", (state, block, tx_hash))
 
     def told(self, tx_hash: str) -> None:
         """Record that whoever asked for a transaction knows its end."""
-        with self._thread_lock, self._db:
+        with self._writing():
             self._db.execute("DELETE FROM untold WHERE hash = ?", (tx_hash,))
 
     def untold(self, target: str, intent: str) -> list[Entry]:
@@ -145,6 +167,10 @@ class Journal:
         """Transactions whose end is not known, by nonce."""
         return self._select("WHERE state = 'prepared' ORDER BY nonce")
 
+    def mined_from(self, nonce: int) -> list[Entry]:
+        """Transactions that were seen in a block, from this nonce on."""
+        return self._select("WHERE block IS NOT NULL AND nonce >= ? ORDER BY nonce", nonce)
+
     def entries(self) -> list[Entry]:
         """Everything, by nonce."""
         return self._select("ORDER BY nonce, created")
@@ -154,7 +180,15 @@ class Journal:
         last = self._select("WHERE state != 'dropped' ORDER BY nonce DESC LIMIT 1")
         return max([chain_nonce, *(entry.nonce + 1 for entry in last)])
 
-    def _select(self, clause: str, *values: str) -> list[Entry]:
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            with self._thread_lock, self._db:
+                yield
+        except sqlite3.Error as error:
+            raise database_trouble(error, self.path) or error from None
+
+    def _select(self, clause: str, *values: str | int) -> list[Entry]:
         with self._thread_lock:
             rows = self._db.execute(
                 f"SELECT hash, nonce, intent, target, data, raw, state, block, created FROM tx {clause}", values

@@ -162,19 +162,14 @@ def when_ready(child: Child, ready: Callable[[], bool], what: str) -> Child:
 def _answers(port: int) -> bool:
     provider = FallbackProvider([f"http://{HOST}:{port}"], timeout=2, pauses=())
     try:
-        return rpc(provider, "eth_chainId") is not None
+        return provider.ask("eth_chainId") is not None
     except ChainUnavailable:
         return False
 
 
-def rpc(provider: FallbackProvider, method: str, *params: Any) -> Any:
-    """One raw request."""
-    return provider.make_request(method, list(params)).get("result")  # type: ignore[arg-type]
-
-
 def is_local(provider: FallbackProvider) -> bool:
     """Whether the node is a Hardhat one: it has accounts that anybody may use."""
-    return "hardhat" in str(rpc(provider, "web3_clientVersion")).lower()
+    return "hardhat" in str(provider.ask("web3_clientVersion")).lower()
 
 
 def _require_local(provider: FallbackProvider) -> None:
@@ -190,12 +185,12 @@ class LocalChain:
     def __init__(self, urls: Sequence[str]) -> None:
         self.provider = FallbackProvider(urls)
         _require_local(self.provider)
-        raw = [bytes.fromhex(account[2:]) for account in rpc(self.provider, "eth_accounts")]
+        raw = [bytes.fromhex(account[2:]) for account in self.provider.ask("eth_accounts")]
         self.accounts = [checksum_address(account) for account in raw]
 
     def rpc(self, method: str, *params: Any) -> Any:
         """One raw request."""
-        return rpc(self.provider, method, *params)
+        return self.provider.ask(method, *params)
 
     def send(self, sender: int, **fields: Any) -> str:
         """Send from an unlocked account; returns the hash."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from hexbytes import HexBytes
 from web3 import Web3
@@ -12,15 +13,16 @@ from web3._utils.events import get_event_data
 
 from sentinel_market.chain.abis import artifact, signature
 from sentinel_market.chain.eip712 import keccak256
-from sentinel_market.chain.rpc import RpcError
+from sentinel_market.chain.rpc import POOL_LAG, FallbackProvider, RpcError
+from sentinel_market.errors import ChainUnavailable
 
 if TYPE_CHECKING:
     from sentinel_market.chain.client import ChainClient
 
 MAX_RANGE: Final = 2_000
 """Blocks asked for at once; public endpoints refuse long ranges."""
-POOL_LAG: Final = 16
-"""Blocks by which the nodes behind one endpoint may differ."""
+NEAR_BLOCKS: Final = 1_024
+"""A follower that is at most this far behind checks every block against its header."""
 UNREADABLE: Final = "Unreadable"
 """Name of an event that cannot be decoded; its own is in ``args``. A job whose ``uri`` is no text has one."""
 
@@ -42,39 +44,65 @@ class LogReader:
     """Decodes the logs of a fixed set of contracts; what others emit is passed over, and what the token does: that can
     be millions of strangers' transfers."""
 
-    def __init__(self, addresses: Mapping[str, str]) -> None:
+    def __init__(self, provider: FallbackProvider, addresses: Mapping[str, str], witness: int) -> None:
+        """``witness``: a block that has events. It shows whether a node still has the oldest logs."""
+        self._provider, self._w3, self._witness = provider, Web3(provider, middleware=[]), witness
         self._names = {address: name for name, address in addresses.items() if name != "Token"}
-        self._codec = Web3().codec
+        self._blooms = [_bloom_of(address) for address in self._names]
         self._events: dict[tuple[str, bytes], dict[str, Any]] = {}
         for name in self._names.values():
             for item in artifact(name).items("event"):
                 self._events[name, keccak256(signature(item).encode())] = item
 
-    def fetch(self, w3: Web3, from_block: int, to_block: int, settled: int | None = None) -> list[ChainEvent]:
-        """Events in [from_block, to_block], in chain order.
+    def fetch(self, from_block: int, to_block: int) -> list[ChainEvent]:
+        """Events in [from_block, to_block], in chain order. Raises ChainUnavailable.
 
-        A node that is behind says of blocks it does not have that nothing happened in them. Those above ``settled`` are
-        asked for one by one by their hash, which such a node refuses.
+        A node answers a range of blocks that it does not have with an empty list. So the last POOL_LAG blocks are
+        checked against their headers.
         """
-        last = to_block if settled is None else min(settled, to_block)
-        found: list[ChainEvent] = []
-        start, width = from_block, MAX_RANGE
+        blocks = range(from_block, to_block + 1)
+        checked = {*blocks[-POOL_LAG:], self._witness}
+        headers = {number: self._provider.header(number) for number in checked if number in blocks}
+        if len(blocks) > POOL_LAG:
+            self._fetch(blockHash=headers[to_block]["hash"])  # a node that is even further behind refuses this
+        found = self._in_range(from_block, to_block)
+        if any(one.block in headers and one.block_hash != headers[one.block]["hash"] for one in found):
+            raise self._provider.wrong("its events are of blocks that were replaced")
+        for number in headers.keys() - {event.block for event in found}:
+            found += self._left_out(headers[number])
+        return sorted(found, key=lambda event: (event.block, event.log_index))
+
+    def _left_out(self, header: Mapping[str, Any]) -> list[ChainEvent]:
+        """Ask for a block by its hash, unless its Bloom filter rules out events of our contracts."""
+        if header["logsBloom"] in (None, "0x"):
+            return self._fetch(blockHash=header["hash"])
+        if not any(int(header["logsBloom"], 16) & bits == bits for bits in self._blooms):
+            return []
+        found = self._fetch(blockHash=header["hash"])
+        if not found:  # the filter can match by chance, but then the block has logs of others
+            with suppress(RpcError):  # some endpoints insist on an address
+                logs = self._w3.eth.get_logs({"blockHash": header["hash"]})
+                if not logs:
+                    raise self._provider.wrong(f"it leaves out the events of block {int(header['number'], 16)}")
+                return self.decode(logs)
+        return found
+
+    def _in_range(self, start: int, last: int) -> list[ChainEvent]:
+        found, width = list[ChainEvent](), MAX_RANGE
         while start <= last:
             end = min(last, start + width - 1)
             try:
-                found += self._fetch(w3, fromBlock=start, toBlock=end)
+                found += self._fetch(fromBlock=start, toBlock=end)
             except RpcError:
                 if start == end:
                     raise
                 width = (end - start + 1) // 2  # it may take shorter ranges
             else:
                 start = end + 1
-        for number in range(start, to_block + 1):
-            found += self._fetch(w3, blockHash="0x" + bytes(w3.eth.get_block(number)["hash"]).hex())
-        return sorted(found, key=lambda event: (event.block, event.log_index))
+        return found
 
-    def _fetch(self, w3: Web3, **blocks: Any) -> list[ChainEvent]:
-        return self.decode(w3.eth.get_logs({"address": list(self._names), **blocks}))  # type: ignore[typeddict-item]
+    def _fetch(self, **blocks: Any) -> list[ChainEvent]:
+        return self.decode(self._w3.eth.get_logs({"address": list(self._names), **blocks}))  # type: ignore[typeddict-item]
 
     def decode(self, logs: Iterable[Any]) -> list[ChainEvent]:
         """Decode raw logs, each by itself."""
@@ -86,7 +114,7 @@ class LogReader:
             if name is None or item is None:
                 continue
             try:
-                event, args = item["name"], get_event_data(self._codec, item, entry)["args"]
+                event, args = item["name"], get_event_data(self._w3.codec, item, entry)["args"]
             except Exception:  # noqa: BLE001  # whatever is wrong with it is wrong with it alone
                 event, args = UNREADABLE, {"event": item["name"]}
             found.append(
@@ -103,6 +131,12 @@ class LogReader:
         return found
 
 
+def _bloom_of(address: str) -> int:
+    """The bits that a log of this address sets in a block's Bloom filter."""
+    digest = keccak256(bytes.fromhex(address[2:]))
+    return sum({1 << int.from_bytes(digest[at : at + 2], "big") % 2048 for at in (0, 2, 4)})
+
+
 def _plain(value: Any) -> Any:
     if isinstance(value, (HexBytes, bytes)):
         return bytes(value)
@@ -113,22 +147,53 @@ def _plain(value: Any) -> Any:
     return value
 
 
-class EventCursor:
-    """Walks the chain once: each event is returned exactly once, when its block is deep enough.
+class Reorganised(ChainUnavailable):
+    """A block that was read before is no longer part of the chain."""
 
-    ``next_block`` is all the state there is; save it in the transaction that saves what the events caused.
+
+class EventSource(Protocol):
+    """Where events come from: a ``ChainClient``."""
+
+    def block_number(self) -> int: ...
+    def block_hash(self, number: int) -> str: ...
+    def fetch_events(self, from_block: int, to_block: int) -> list[ChainEvent]: ...
+
+
+def read_next(
+    source: EventSource, start: int, parent: str | None, target: int, max_blocks: int
+) -> tuple[list[ChainEvent], int, str]:
+    """Read some blocks from ``start`` towards ``target``: their events, and number and hash of the last block.
+
+    ``parent``: the hash that the call before returned. Reorganised if the chain no longer has it.
     """
+    if parent is not None and target - start < NEAR_BLOCKS:
+        max_blocks = min(max_blocks, POOL_LAG)
+    end = min(target, start + max_blocks - 1)
+    end_hash = source.block_hash(end)  # first, so that the next call notices a reorganisation during this one
+    if parent is not None and source.block_hash(start - 1) != parent:
+        raise Reorganised(f"the chain was reorganised: block {start - 1} was replaced")
+    return source.fetch_events(start, end), end, end_hash
+
+
+class EventCursor:
+    """Walks the chain once: each event is returned exactly once, when its block is deep enough."""
 
     def __init__(self, client: ChainClient, next_block: int | None = None, max_blocks: int = MAX_RANGE) -> None:
         self._client = client
         self.next_block = client.network.deployed_block if next_block is None else next_block
         self._max_blocks = max_blocks
+        self._parent: str | None = None
 
     def poll(self) -> list[ChainEvent]:
-        """The next events; empty when there is no deep enough block yet. Advances ``next_block``."""
-        end = min(self._client.confirmed_block(), self.next_block + self._max_blocks - 1)
-        if end < self.next_block:
-            return []
-        events = self._client.follow_events(self.next_block, end)
-        self.next_block = end + 1
-        return events
+        """The next events; empty when there is no deep enough block yet. Advances ``next_block``.
+
+        After Reorganised, forget all events and begin with a new cursor.
+        """
+        target = min(self._client.confirmed_block(), self.next_block + self._max_blocks - 1)
+        found, start, parent = list[ChainEvent](), self.next_block, self._parent
+        while start <= target:
+            events, end, parent = read_next(self._client, start, parent, target, self._max_blocks)
+            found += events
+            start = end + 1
+        self.next_block, self._parent = start, parent
+        return found

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import requests
 from web3.providers.base import JSONBaseProvider
@@ -15,10 +16,14 @@ from web3.types import RPCEndpoint, RPCResponse
 from sentinel_market.config import host_of
 from sentinel_market.errors import ChainUnavailable
 
+log = logging.getLogger(__name__)
+T = TypeVar("T")
 Block = int | str
 """A block number, or "latest", "safe", "finalized"."""
 
 TIMEOUT_SECONDS: Final = 10.0
+POOL_LAG: Final = 16
+"""Blocks by which the nodes behind one endpoint may differ."""
 _PAUSES: Final = (0.1, 0.3, 0.8)
 """Seconds between rounds over all endpoints."""
 
@@ -38,13 +43,21 @@ _LOG: Final = {
 }
 _RESULTS: Final[dict[str, Any]] = {
     **dict.fromkeys(("eth_blockNumber", "eth_chainId", "eth_estimateGas", "eth_maxPriorityFeePerGas"), _NUMBER),
-    **dict.fromkeys(("eth_getBalance", "eth_getTransactionCount"), _NUMBER),
+    "eth_getBalance": _NUMBER,
+    "eth_getTransactionCount": re.compile("0x[0-9a-fA-F]{1,15}"),  # it has to fit into the journal
     **dict.fromkeys(("eth_call", "eth_getCode"), _BYTES),
     "eth_sendRawTransaction": _HASH,
-    "eth_getBlockByNumber": {"number": _NUMBER, "hash": _HASH, "timestamp": _NUMBER, "baseFeePerGas": (_NUMBER,)},
+    "eth_getBlockByNumber": {
+        "number": _NUMBER,
+        "hash": _HASH,
+        "timestamp": _NUMBER,
+        "baseFeePerGas": (_NUMBER,),
+        "logsBloom": (_BYTES,),
+    },
     "eth_getLogs": [_LOG],
     "eth_getTransactionReceipt": {
         "blockNumber": _NUMBER,
+        "blockHash": _HASH,
         "gasUsed": _NUMBER,
         "status": _NUMBER,
         "logs": [_LOG],
@@ -81,7 +94,7 @@ class FallbackProvider(JSONBaseProvider):
     """Sends each request to the endpoint that answered last, else to the next one.
 
     Repeating a request is safe: reads have no effect, and a signed transaction is the same transaction
-    wherever and however often it is sent.
+    wherever and however often it is sent. ``patience``: seconds for which ``patiently`` tries again.
     """
 
     def __init__(
@@ -89,6 +102,7 @@ class FallbackProvider(JSONBaseProvider):
         urls: Sequence[str],
         *,
         timeout: float = TIMEOUT_SECONDS,
+        patience: float = 0.0,
         pauses: Sequence[float] = _PAUSES,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
@@ -99,6 +113,13 @@ class FallbackProvider(JSONBaseProvider):
         self._timeout = timeout
         self._pauses = tuple(pauses)
         self._sleep = sleep
+        self.patience = patience
+        self.highest = 0
+        """The highest block that is known to exist."""
+        self._genesis = ""
+        self._head_lock = threading.Lock()
+        self._listening = False
+        """Whether a node seems to be there. Nobody should wait for a wrong address, or for a node that was stopped."""
         self._current = 0
         self._local = threading.local()
 
@@ -107,13 +128,74 @@ class FallbackProvider(JSONBaseProvider):
         """The endpoints as messages name them."""
         return ", ".join(map(host_of, self.urls))
 
+    def patiently(self, read: Callable[[], T]) -> T:
+        """Repeat ``read`` while it raises ChainUnavailable. The last one is raised when the patience is over."""
+        began, pause, warned = time.monotonic(), 0.1, False
+        while True:
+            try:
+                return read()
+            except ChainUnavailable as error:
+                waited = time.monotonic() - began
+                if waited >= self.patience or not self._listening:
+                    raise
+                if waited > 1 and not warned:
+                    warned = True
+                    log.warning("%s; trying again for up to %.0f s", error, self.patience)
+            self._sleep(pause)
+            pause = min(1.0, 2 * pause)
+
+    def ask(self, method: str, *params: Any) -> Any:
+        """The result of one request. Raises as ``make_request`` does."""
+        return self.make_request(RPCEndpoint(method), list(params))["result"]
+
+    def header(self, number: int) -> Any:
+        """The fields of a block, in hex."""
+        return self.ask("eth_getBlockByNumber", hex(number), False)
+
+    def head(self) -> int:
+        """Height of the chain. It never falls. ChainUnavailable for a node that is far behind or of another chain."""
+        known, number = self.highest, int(self.ask("eth_blockNumber"), 16)
+        if number == known:
+            return number
+        source = self._local.answered
+        genesis = self.header(0)["hash"]
+        if genesis != (self._genesis or genesis):
+            raise self.wrong(
+                "it answers for another chain than before. If a local network was started again, start this program "
+                "again too; else set SENTINEL_RPC"
+            )
+        self._genesis = genesis
+        if number < known - POOL_LAG:
+            raise self.wrong(f"its node is behind: it is at block {number}, and block {known} exists")
+        if number < known:
+            self.next_endpoint()
+        else:
+            try:  # one invented height would make every honest node seem behind
+                self.header(number)
+            except ChainUnavailable:
+                self._current = source + 1
+                raise
+        with self._head_lock:
+            self.highest = max(self.highest, number)
+            return self.highest
+
+    def next_endpoint(self) -> None:
+        """Leave the endpoint that gave this thread its last answer."""
+        self._current = self._local.answered + 1
+
+    def wrong(self, why: str) -> ChainUnavailable:
+        """The error for this thread's last answer, with the host that gave it. The next request goes elsewhere."""
+        self.next_endpoint()
+        return ChainUnavailable(f"{host_of(self.urls[self._local.answered])}: {why}")
+
     def make_request(self, method: RPCEndpoint, params: Any) -> RPCResponse:
         """One request; RevertError, RpcError: the node refuses; ChainUnavailable when none answers as it should."""
         body = self.encode_rpc_request(method, params)
         failures: dict[str, str] = {}
         for pause in (*self._pauses, None):
+            first = self._current
             for offset in range(len(self.urls)):
-                index = (self._current + offset) % len(self.urls)
+                index = (first + offset) % len(self.urls)
                 url = self.urls[index]
                 try:
                     answer = self._post(url, body)
@@ -121,15 +203,20 @@ class FallbackProvider(JSONBaseProvider):
                     result = None if refusal else _checked(method, params, answer.get("result"))
                 except (requests.RequestException, ValueError, RecursionError) as exc:
                     failures[host_of(url)] = _short(exc)
+                    self._listening |= isinstance(exc, requests.ReadTimeout)
                     continue
-                self._current = index
+                self._local.answered = index
+                if offset:
+                    self._current = index
                 if refusal is None:
                     return {"jsonrpc": "2.0", "id": 0, "result": result}
                 if isinstance(refusal, RpcError) and method != "eth_sendRawTransaction":
-                    self._current += 1  # who tries again asks the next one; what became of a transaction, the same
+                    self.next_endpoint()  # after a transaction, the same node is asked what became of it
                 raise refusal
             if pause is not None:
                 self._sleep(pause)
+        if set(failures.values()) == {"connection refused"}:
+            self._listening = False
         shown = "; ".join(f"{host}: {why}" for host, why in failures.items())
         raise ChainUnavailable(f"no RPC endpoint answers ({shown})")
 
@@ -140,6 +227,7 @@ class FallbackProvider(JSONBaseProvider):
             session.trust_env = False  # a proxy must not see, or break, the way to a local node
         answer = session.post(url, data=body, headers={"Content-Type": "application/json"}, timeout=self._timeout)
         if answer.status_code >= 500 or answer.status_code == 429:
+            self._listening = True
             raise _OddAnswer(f"HTTP status {answer.status_code}")
         try:
             found = answer.json()
@@ -147,6 +235,7 @@ class FallbackProvider(JSONBaseProvider):
             found = None
         if not isinstance(found, dict) or not found.keys() & {"result", "error"}:
             raise _OddAnswer(f"HTTP status {answer.status_code}, but no JSON-RPC answer")
+        self._listening |= answer.ok
         return found
 
 
@@ -168,6 +257,8 @@ def _checked(method: str, params: Any, result: Any) -> Any:
         raise _OddAnswer(f"{method} was answered with {str(result)[:40]!r}") from None
     if method == "eth_getLogs" and not all(_was_asked_for(entry, params[0]) for entry in found):
         raise _OddAnswer("eth_getLogs was answered with events of other blocks")
+    if method == "eth_getBlockByNumber" and params[0][:2] == "0x" and int(params[0], 16) != int(found["number"], 16):
+        raise _OddAnswer("eth_getBlockByNumber was answered with another block")
     return found
 
 
@@ -204,4 +295,4 @@ def _refusal(method: str, error: Any, url: str) -> RevertError | RpcError | None
         return RevertError(bytes.fromhex(data[2:]) if has_data else b"", message)
     if not isinstance(code, int):
         raise _OddAnswer(f"{code or 'error'}: {message}"[:160])
-    return RpcError(code, message)
+    return RpcError(code, f"{host_of(url)}: {message}")

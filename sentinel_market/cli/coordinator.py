@@ -34,6 +34,7 @@ def start(app: App, file: Path | None, host: str, port: int) -> None:
     folder = app.settings.home / "coordinator" / f"{app.network.chain_id}-{genesis}"
     folder.mkdir(parents=True, exist_ok=True)
     app.say(f"coordinator on http://{host}:{port}, data in {folder}")
+    client.stop_waiting()  # the indexer tries again by itself, and /healthz says what is wrong
     serve(
         CoordinatorSettings(
             database=folder / "index.sqlite3",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from sentinel_market.chain.logs import EventSource
 from sentinel_market.coordinator.app import create_app
-from sentinel_market.coordinator.indexer import EventSource
 from sentinel_market.coordinator.serve import serve
 from sentinel_market.coordinator.settings import CoordinatorSettings
 

@@ -1,4 +1,5 @@
 """Reads the chain's events into the store: in order, once, confirmed, with a cursor that moves with them.
+After a reorganisation the cursor goes back to the last block that the chain still has.
 
 Whatever goes wrong is remembered for ``/healthz`` and tried again: no answer of a node, and no event, stops the index.
 """
@@ -9,9 +10,10 @@ import logging
 import threading
 import time
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from sentinel_market.chain.logs import POOL_LAG, UNREADABLE, ChainEvent
+from sentinel_market.chain.logs import UNREADABLE, ChainEvent, EventSource, Reorganised, read_next
+from sentinel_market.chain.rpc import POOL_LAG
 from sentinel_market.errors import ChainUnavailable, SentinelError
 from sentinel_market.store import Store, UnitOfWork
 
@@ -20,13 +22,6 @@ CHUNK_BLOCKS: Final = 2_000
 REFRESH_SECONDS: Final = 0.1
 """Strangers' requests make the chain be asked this often at most."""
 JOB_STATES: Final = ("None", "Open", "Active", "Closing", "Settled", "Cancelled")
-
-
-class EventSource(Protocol):
-    """Where events come from: a ``ChainClient``."""
-
-    def block_number(self) -> int: ...
-    def follow_events(self, from_block: int, to_block: int) -> list[ChainEvent]: ...
 
 
 def _plain(value: Any) -> Any:
@@ -105,7 +100,7 @@ class Indexer:
     def _advance(self) -> int:
         self.head = self._source.block_number()
         with self._store.read() as unit:
-            cursor = unit.events.cursor()
+            cursor, parent = unit.events.cursor(), unit.events.cursor_hash()
         if cursor is not None and self.head < cursor - POOL_LAG:
             raise ChainUnavailable(
                 f"block {cursor} was indexed, but the RPC endpoint does not have it: its node is behind, or of another "
@@ -115,19 +110,33 @@ class Indexer:
         start = self._first_block if cursor is None else cursor + 1
         added = 0
         while start <= target:
-            end = min(target, start + CHUNK_BLOCKS - 1)
-            rows = [_row(event) for event in self._source.follow_events(start, end)]
+            try:
+                events, end, parent = read_next(self._source, start, parent, target, CHUNK_BLOCKS)
+            except Reorganised as error:
+                _LOG.warning("%s; its events are read again", error)
+                self._rewind()
+                return added + self._advance()
             with self._store.write() as unit:
-                for row in rows:
+                for row in map(_row, events):
                     try:
                         _apply(unit, row)
                         added += unit.events.add([row])
                     except (ArithmeticError, LookupError, TypeError, ValueError):  # no value that the store can hold
                         passed = {"name": UNREADABLE, "job_id": None, "args": {"event": row["name"]}}
                         added += unit.events.add([{**row, **passed}])
-                unit.events.set_cursor(end)
+                unit.events.set_cursor(end, parent)
             start = end + 1
         return added
+
+    def _rewind(self) -> None:
+        with self._store.read() as unit:
+            known = unit.events.block_hashes()
+        kept = next((block for block, found in known.items() if self._source.block_hash(block) == found), -1)
+        with self._store.write() as unit:
+            unit.events.forget_after(kept)
+            unit.jobs.clear()
+            for row in unit.events.all():
+                _apply(unit, row)
 
 
 def _apply(unit: UnitOfWork, row: Mapping[str, Any]) -> None:

@@ -45,7 +45,8 @@ class Service:
         self._lock = threading.Lock()
         self._ledger = Ledger()
         self._position = (-1, -1)
-        self._members: dict[int, tuple[int | None, JobMembers]] = {}
+        self._ledger_hash: str | None = None
+        self._members: dict[int, tuple[str | None, JobMembers]] = {}
         self.indexer: Indexer | None = None
         if settings.events is not None:
             self.indexer = Indexer(
@@ -71,7 +72,7 @@ class Service:
 
     def members(self, unit: UnitOfWork, job_id: int) -> JobMembers:
         """Everybody in a job, folded anew only when the index has moved. Read only."""
-        cursor = unit.events.cursor()
+        cursor = unit.events.cursor_hash()
         known = self._members.get(job_id)
         if known is None or known[0] != cursor:
             if len(self._members) >= _MAX_MEMBERS:
@@ -307,6 +308,9 @@ class Service:
     def ledger(self) -> tuple[Ledger, threading.Lock]:
         """The ledger up to the index, and the lock under which it is read."""
         with self._lock, self.store.read() as unit:
+            if not unit.events.has_block(self._ledger_hash):  # reorganised, or too long ago to tell
+                self._ledger, self._position = Ledger(), (-1, -1)
+            self._ledger_hash = unit.events.cursor_hash()
             rows = unit.events.after(*self._position)
             self._ledger.replay(rows)
             if rows:

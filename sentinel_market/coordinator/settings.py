@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from sentinel_market.coordinator.indexer import EventSource
+from sentinel_market.chain.logs import EventSource
 from sentinel_market.domain.amounts import TOKEN_DECIMALS
+from sentinel_market.wire.dto import MAX_BLOB_BYTES
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +31,7 @@ class CoordinatorSettings:
     confirmations: int = 0
     """Blocks that must lie above one before it is indexed."""
     poll_seconds: float = 0.5
-    max_blob_bytes: int = 512 * 1024 * 1024
+    max_blob_bytes: int = MAX_BLOB_BYTES
     max_total_blob_bytes: int = 16 * 1024 * 1024 * 1024
     max_unsigned_blob_bytes: int = 1024 * 1024 * 1024
     """Over all blobs that no seat signed for: what was here longest goes first."""

@@ -6,7 +6,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.logs import ChainEvent, EventCursor
+from sentinel_market.chain.logs import ChainEvent, EventCursor, Reorganised
 from sentinel_market.domain.violations import ViolationKind
 
 ENDS_COLLECTING = frozenset({"CaseQuorum", "CaseUpheld", "CaseArbitrating", "CaseExpired"})
@@ -47,12 +47,17 @@ class CourtLog:
         self._cursor = EventCursor(self.client)
 
     def poll(self) -> None:
-        """Everything that happened since the last time."""
+        """Everything that happened since the last time. After a reorganisation, everything is read again."""
         read = -1
         while read < self._cursor.next_block:
             read = self._cursor.next_block
-            for event in self._cursor.poll():
-                self._take(event)
+            try:
+                for event in self._cursor.poll():
+                    self._take(event)
+            except Reorganised:
+                self.client.reconcile()  # an appeal or a ruling of ours may be undone
+                vars(self).update(vars(CourtLog(self.client)))
+                read = -1
 
     def against(self, accused: tuple[int, int, int]) -> list[bytes]:
         """Cases against one holder of a slot, the newest first."""

@@ -11,6 +11,8 @@ from sqlalchemy.dialects.sqlite import insert
 from sentinel_market.store import schema
 
 Row = dict[str, Any]
+KEPT_BLOCKS = 4_096
+"""Hashes of older blocks are forgotten. After a deeper reorganisation the whole chain is indexed again."""
 
 
 class _Repository:
@@ -78,6 +80,10 @@ class Jobs(_Repository):
             "uri": uri,
         }
         self._add(schema.jobs, values)
+
+    def clear(self) -> None:
+        """Forget all jobs."""
+        self._connection.execute(delete(schema.jobs))
 
     def set_state(self, job_id: int, state: str) -> None:
         """The job entered a state."""
@@ -324,15 +330,33 @@ class ChainEvents(_Repository):
         later = (table.c.block > block) | ((table.c.block == block) & (table.c.log_index > log_index))
         return self._rows(select(table).where(later).order_by(table.c.block, table.c.log_index))
 
-    def cursor(self, name: str = "chain") -> int | None:
+    def cursor(self) -> int | None:
         """The last block that was read whole; None before the first."""
-        row = self._one(select(schema.cursors.c.block).where(schema.cursors.c.name == name))
-        return None if row is None else int(row["block"])
+        return next(iter(self.block_hashes(1)), None)
 
-    def set_cursor(self, block: int, name: str = "chain") -> None:
+    def cursor_hash(self) -> str | None:
+        """The hash of that block."""
+        return next(iter(self.block_hashes(1).values()), None)
+
+    def block_hashes(self, limit: int | None = None) -> dict[int, str]:
+        """Recent blocks at which the cursor stood, newest first."""
+        rows = self._rows(select(schema.indexed_blocks).order_by(schema.indexed_blocks.c.block.desc()).limit(limit))
+        return {row["block"]: row["hash"] for row in rows}
+
+    def has_block(self, block_hash: str | None) -> bool:
+        """Whether this is one of ``block_hashes``."""
+        return self._count(schema.indexed_blocks, schema.indexed_blocks.c.hash == block_hash) > 0
+
+    def set_cursor(self, block: int, block_hash: str) -> None:
         """Everything up to ``block`` is stored."""
-        statement = insert(schema.cursors).values({"name": name, "block": block})
-        self._connection.execute(statement.on_conflict_do_update(index_elements=["name"], set_={"block": block}))
+        table = schema.indexed_blocks
+        self._add(table, {"block": block, "hash": block_hash})
+        self._connection.execute(delete(table).where(table.c.block < block - KEPT_BLOCKS))
+
+    def forget_after(self, block: int) -> None:
+        """Remove the events of all later blocks, and move the cursor back."""
+        for table in (schema.chain_events, schema.indexed_blocks):
+            self._connection.execute(delete(table).where(table.c.block > block))
 
 
 class BlobRows(_Repository):

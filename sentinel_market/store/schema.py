@@ -110,11 +110,11 @@ chain_events = Table(
 Index("chain_events_by_job", chain_events.c.job_id, chain_events.c.block)
 Index("chain_events_by_name", chain_events.c.name, chain_events.c.job_id)
 
-cursors = Table(
-    "cursors",
+indexed_blocks = Table(
+    "indexed_blocks",
     metadata,
-    Column("name", String(32), primary_key=True),
-    Column("block", BigInteger, nullable=False),
+    Column("block", BigInteger, primary_key=True, autoincrement=False),
+    Column("hash", String(66), nullable=False),
 )
 
 blobs = Table(

@@ -16,6 +16,7 @@ from sentinel_market.domain.messages import ARBITRATION_ROUND, ArbitrationVerdic
 from sentinel_market.domain.verdict_text import MAX_REASON, in_words
 
 SIGNATURE_HEADER: Final = "X-Sentinel-Signature"
+MAX_BLOB_BYTES: Final = 512 * 1024 * 1024
 MAX_JSON_BYTES: Final = 64 * 1024
 """Limit of a JSON body, settlements apart."""
 MAX_SETTLEMENT_BYTES: Final = 8 * 1024 * 1024

@@ -6,6 +6,7 @@ that is content-addressed is believed before its digest was checked here.
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 from urllib.parse import quote as url_quote
@@ -22,7 +23,8 @@ from sentinel_market.wire import dto
 Signer = Callable[[bytes], bytes]
 """From a 32-byte digest to a 65-byte signature: ``HotKey.sign``."""
 _M = TypeVar("_M", bound=BaseModel)
-_CHUNK: Final = 1024 * 1024
+MAX_ANSWER_BYTES: Final = 64 * 1024 * 1024
+"""Of any answer but a blob."""
 
 
 class Refused(UserError):  # noqa: N818
@@ -53,6 +55,7 @@ class CoordinatorClient:
         self.url = url.rstrip("/")
         self._signer, self._chain_id, self._market = signer, chain_id, market
         self._http = httpx.Client(base_url=self.url, timeout=timeout, transport=transport, trust_env=False)
+        self._http.headers["Accept-Encoding"] = "identity"
 
     def close(self) -> None:
         """Close all connections."""
@@ -164,7 +167,7 @@ class CoordinatorClient:
     def get(self, digest: str) -> bytes:
         """A blob, checked (the ``BlobStore`` port). PeerGone when absent, unreachable or not what it says."""
         try:
-            response = self._send("GET", f"/blobs/{url_quote(digest, safe='')}")
+            response = self._send("GET", f"/blobs/{url_quote(digest, safe='')}", limit=dto.MAX_BLOB_BYTES)
         except Refused as error:
             raise PeerGone(f"{self.url} does not have the blob {digest}: {error}") from error
         if blake3(response.content).hexdigest() != digest:
@@ -229,9 +232,12 @@ class CoordinatorClient:
         digest = dto.request_digest(chain_id=self._chain_id, market=self._market, method=method, path=path, body=body)
         return {dto.SIGNATURE_HEADER: "0x" + self._signer(digest).hex()}
 
-    def _send(self, method: str, path: str, *, accept: tuple[int, ...] = (), **options: Any) -> httpx.Response:
+    def _send(
+        self, method: str, path: str, *, accept: tuple[int, ...] = (), limit: int = MAX_ANSWER_BYTES, **options: Any
+    ) -> httpx.Response:
         try:
-            response = self._http.request(method, path, **options)
+            with self._http.stream(method, path, **options) as stream:
+                response = _read(stream, limit)
         except (httpx.RequestError, httpx.InvalidURL) as error:
             raise PeerGone(f"the coordinator at {self.url} does not answer: {error or type(error).__name__}") from error
         if response.is_success or response.status_code in accept:
@@ -240,6 +246,17 @@ class CoordinatorClient:
         if response.status_code >= 500 and response.status_code != 507:
             raise PeerGone(f"the coordinator at {self.url} is in trouble ({response.status_code}): {message}")
         raise Refused(response.status_code, code, f"the coordinator at {self.url} refused {method} {path}: {message}")
+
+
+def _read(stream: httpx.Response, limit: int) -> httpx.Response:
+    if stream.headers.get("Content-Encoding", "identity") != "identity":  # a few bytes could unpack to gigabytes
+        raise PeerGone(f"{stream.url} answered with compressed data, which was not asked for")
+    body = io.BytesIO()
+    for chunk in stream.iter_bytes():
+        body.write(chunk)
+        if body.tell() > limit:
+            raise PeerGone(f"{stream.url} answered with more than {limit:,} bytes")
+    return httpx.Response(stream.status_code, content=body.getvalue(), request=stream.request)
 
 
 def _error(response: httpx.Response) -> tuple[str, str]:

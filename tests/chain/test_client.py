@@ -14,10 +14,10 @@ import pytest
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.journal import Entry, Journal
 from sentinel_market.chain.local import HOST, free_port
-from sentinel_market.chain.logs import POOL_LAG, EventCursor
+from sentinel_market.chain.logs import EventCursor
 from sentinel_market.chain.manifest import digest_of
 from sentinel_market.chain.network import Network, load_network
-from sentinel_market.chain.rpc import FallbackProvider
+from sentinel_market.chain.rpc import POOL_LAG, FallbackProvider
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError, Rejected
 from tests.support.faulty_node import faulty_node, result
@@ -129,7 +129,6 @@ def test_a_transaction_that_fails_on_chain_is_decoded_too(net: LocalNet, tmp_pat
     with pytest.raises(Rejected, match=r"holds 100 tokens, 101 tokens are needed") as caught:
         client.token.transfer("0x" + "77" * 20, 101 * TOKEN)
     assert caught.value.name == "ERC20InsufficientBalance"
-    assert client.journal is not None
     assert [entry.state for entry in client.journal.entries()] == ["reverted"]
 
 
@@ -152,7 +151,7 @@ def test_another_transaction_of_the_same_block_as_the_cause(net: LocalNet, tmp_p
         threads = [threading.Thread(target=send, args=(who,)) for who in (client, other)]
         for thread in threads:
             thread.start()
-        while int(client.w3.eth.get_transaction_count(client._from(), "pending")) < 2:
+        while client._nonce("pending") < 2:
             pass
         net.chain.rpc("evm_mine")
         for thread in threads:
@@ -190,7 +189,6 @@ def test_journal_records_what_was_sent(net: LocalNet, tmp_path: Path) -> None:
     receipt = client.token.approve(client.vault.address, 5)
     with pytest.raises(Rejected):
         client.token.transfer(client.vault.address, 1000 * TOKEN)
-    assert client.journal is not None
     (entry,) = client.journal.entries()
     assert (entry.hash, entry.state, entry.block) == (receipt.hash, "mined", receipt.block)
     assert entry.intent == "approve 0.000000000000000005 tokens"
@@ -211,7 +209,6 @@ def test_a_crash_neither_loses_nor_repeats_a_transaction(net: LocalNet, tmp_path
     client._broadcast = die  # type: ignore[method-assign]
     with pytest.raises(Killed):
         client.token.transfer(target, 7 * TOKEN)
-    assert client.journal is not None
     (entry,) = client.journal.unfinished()
 
     restarted = again()  # looks the transaction up, or sends it again byte for byte
@@ -326,12 +323,12 @@ def test_a_later_transaction_does_not_wait_behind_a_lost_one(net: LocalNet, tmp_
     assert client.token.balance_of("0x" + "66" * 20) == TOKEN
     assert int(client.w3.eth.get_transaction_count(key.address)) == 2
     client.reconcile()
-    assert client.journal is not None
     assert client.journal.unfinished() == []
 
 
 def test_trouble_of_the_node_is_recoverable(net: LocalNet) -> None:
     client = net.client()
+    client.stop_waiting()
     with pytest.raises(ChainUnavailable):
         client.provider.make_request("eth_noSuchMethod", [])  # type: ignore[arg-type]
     with pytest.raises(ChainUnavailable):

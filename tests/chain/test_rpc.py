@@ -99,6 +99,7 @@ def test_reverts(node: FaultyNode, data: Any, found: bytes) -> None:
 def test_what_nobody_reads_may_be_odd(node: FaultyNode) -> None:
     """Chains have other fields in blocks and receipts, or none in some of them."""
     receipt = {"blockNumber": "0x5", "gasUsed": "0x1", "status": "0x1", "logs": [{**LOG, "removed": "?"}]}
+    receipt["blockHash"] = BLOCK["hash"]
     more = {"miner": "", "logsBloom": None, "type": "0xzz", "transactionHash": None, "withdrawals": 1}
     node.fault = lambda asked: result({**(BLOCK if asked["method"] == "eth_getBlockByNumber" else receipt), **more})
     w3 = Web3(provider(node), middleware=[])

@@ -25,7 +25,7 @@ from sentinel_market.coordinator import CoordinatorSettings, create_app
 from sentinel_market.court.log import CourtLog
 from sentinel_market.errors import ChainUnavailable, ConfigError
 from tests.coordinator.test_live_chain import SPEC
-from tests.support.faulty_node import KEY, FaultyNode, error, faulty_node, result
+from tests.support.faulty_node import KEY, FaultyNode, error, faulty_node, result, short_ranges
 from tests.support.localnet import TOKEN, LocalNet
 from verifier.agent import VerifierOptions
 from verifier.agent import _Agent as VerifierAgent
@@ -58,6 +58,7 @@ def pool(net: LocalNet, node: FaultyNode) -> ChainClient:
     """A client whose only endpoint is ``node``."""
     client = ChainClient.connect(dataclasses.replace(net.network, rpc=(node.url,)))
     client.provider._sleep = lambda _: None
+    client.stop_waiting()
     return client
 
 
@@ -142,9 +143,9 @@ def test_a_node_that_is_behind_is_waited_for(
         with pytest.raises(ChainUnavailable, match="unknown block"):
             cursor.poll()
         node.fault = node.behind(6)
-        indexer.tick()
-        assert http.get("/healthz").status_code == 200 and cursor.poll() == []
-        CourtLog(pool).poll()
+        assert indexer.tick() == 0 and f"127.0.0.1:{node.port}" in indexer.problem
+        with pytest.raises(ChainUnavailable):
+            cursor.poll()
         node.fault = node.behind(40)
         indexer.tick()
         assert "its node is behind" in http.get("/healthz").json()["problem"]
@@ -155,13 +156,7 @@ def test_a_node_that_is_behind_is_waited_for(
 
 
 def test_endpoints_that_take_short_ranges_only(net: LocalNet, node: FaultyNode, pool: ChainClient) -> None:
-    def fault(asked: dict[str, Any]) -> Any:
-        blocks = asked["params"][0] if asked["method"] == "eth_getLogs" else {}
-        if "toBlock" in blocks and int(blocks["toBlock"], 16) - int(blocks["fromBlock"], 16) >= 10:
-            return error(-32000, "block range too large, maximum allowed is 10 blocks")
-        return None
-
-    node.fault = fault
+    node.fault = short_ranges
     first, head = net.network.deployed_block, pool.block_number()
     assert head - first > 30
     found = pool.fetch_events(first, head)

@@ -62,7 +62,10 @@ class FakeChain:
             raise self.broken
         return self.length - 1
 
-    def follow_events(self, from_block: int, to_block: int) -> list[ChainEvent]:
+    def block_hash(self, number: int) -> str:
+        return f"0x{number:064x}"
+
+    def fetch_events(self, from_block: int, to_block: int) -> list[ChainEvent]:
         if self.broken:
             raise self.broken
         return [event for event in self.events if from_block <= event.block <= to_block]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+import itertools
 import socket
 import threading
 import time
@@ -164,3 +166,14 @@ def test_whoever_answers_oddly_is_asked_again(answer: dict[str, Any]) -> None:
         for ask in (client.health, lambda: client.endpoints(1), lambda: client.get("00")):
             with pytest.raises((PeerGone, Refused)):
                 ask()
+
+
+def test_an_answer_of_any_size_is_not_read() -> None:
+    chunks = itertools.repeat(bytes(2**20), 100)
+    packed = httpx.Response(200, content=gzip.compress(b"[]"), headers={"Content-Encoding": "gzip"})
+    answers = iter([httpx.Response(200, content=chunks), packed])
+    with CoordinatorClient("http://odd", transport=httpx.MockTransport(lambda _: next(answers))) as client:
+        for why in ("more than 67,108,864 bytes", "compressed"):
+            with pytest.raises(PeerGone, match=why):
+                client.workers(1)
+    assert len(list(chunks)) == 35

@@ -50,8 +50,8 @@ def test_everything_once_and_across_restarts(store: Store, chain: FakeChain) -> 
 def test_long_histories_are_read_in_chunks(store: Store, chain: FakeChain, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.coordinator.indexer.CHUNK_BLOCKS", 4)
     asked: list[tuple[int, int]] = []
-    fetch = chain.follow_events
-    monkeypatch.setattr(chain, "follow_events", lambda start, end: asked.append((start, end)) or fetch(start, end))
+    fetch = chain.fetch_events
+    monkeypatch.setattr(chain, "fetch_events", lambda start, end: asked.append((start, end)) or fetch(start, end))
     assert indexer(store, chain, first_block=2).tick() == len(chain.events) - 2
     assert asked[0] == (2, 5) and asked[-1][1] == chain.length - 1
     assert all(one[1] + 1 == two[0] for one, two in itertools.pairwise(asked))
@@ -74,7 +74,7 @@ def test_trouble_of_the_rpc_is_survived(store: Store, chain: FakeChain) -> None:
 
 def test_trouble_half_way_loses_nothing(store: Store, chain: FakeChain, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.coordinator.indexer.CHUNK_BLOCKS", 5)
-    fetch, calls = chain.follow_events, []
+    fetch, calls = chain.fetch_events, []
 
     def flaky(start: int, end: int) -> list[ChainEvent]:
         calls.append(start)
@@ -82,7 +82,7 @@ def test_trouble_half_way_loses_nothing(store: Store, chain: FakeChain, monkeypa
             raise down()
         return fetch(start, end)
 
-    monkeypatch.setattr(chain, "follow_events", flaky)
+    monkeypatch.setattr(chain, "fetch_events", flaky)
     one = indexer(store, chain)
     assert one.tick() == 0 and count(store) == 10
     one.tick()

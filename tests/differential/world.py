@@ -70,6 +70,7 @@ class World:
     def begin(self) -> None:
         """Back to the running job, before anything happened to it."""
         self.net.chain.rpc("evm_revert", self.snapshot)
+        self.client.provider.highest = 0  # else the node would seem to be behind
         self.snapshot = self.net.chain.rpc("evm_snapshot")
         params = self.client.params.get()
         _, bond = self.client.court.quote_bond(self.job.job_id, BAD_COMPUTE)

@@ -60,7 +60,7 @@ def test_reopening_keeps_everything(tmp_path: Path) -> None:
 def test_a_failed_unit_leaves_nothing(store: Store) -> None:
     with pytest.raises(RuntimeError), store.write() as unit:
         unit.events.add([chain_event(1, 0)])
-        unit.events.set_cursor(1)
+        unit.events.set_cursor(1, "0xab")
         raise RuntimeError("half way")
     with store.read() as unit:
         assert unit.events.all() == [] and unit.events.cursor() is None
@@ -68,7 +68,7 @@ def test_a_failed_unit_leaves_nothing(store: Store) -> None:
 
 def test_writes_in_a_reading_unit_are_not_kept(store: Store) -> None:
     with store.read() as unit:
-        unit.events.set_cursor(5)
+        unit.events.set_cursor(5, "0xab")
     with store.read() as unit:
         assert unit.events.cursor() is None
 
@@ -78,7 +78,7 @@ def test_many_writers_wait_for_each_other(store: Store) -> None:
         for index in range(20):
             with store.write() as unit:
                 cursor = unit.events.cursor() or 0
-                unit.events.set_cursor(cursor + 1)
+                unit.events.set_cursor(cursor + 1, "0xab")
                 unit.metrics.put(1, index, f"0x{number:040x}", 1, {"step": index})
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any
@@ -14,7 +14,9 @@ import requests
 KEY = "s3cret-key-0123456789"
 Request = dict[str, Any]
 Fault = Callable[[Request], Any]
-"""What is answered instead of the node: an object (JSON), or (status, text). None: the node answers."""
+"""What is answered instead of the node: an object (JSON), (status, text), HANG or HANG_UP. None: the node answers."""
+HANG, HANG_UP = object(), object()
+SEND = "eth_sendRawTransaction"
 
 
 class FaultyNode:
@@ -34,16 +36,18 @@ class FaultyNode:
         """What the real node says."""
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
         assert self.upstream is not None
-        return requests.post(self.upstream, json=body, timeout=30).json()
+        with requests.Session() as session:
+            session.trust_env = False
+            return session.post(self.upstream, json=body, timeout=30).json()
 
     def answer(self, request: Request) -> Any:
         self.asked.append(request["method"])
-        found = self.fault(request) if self.fault else None
+        found = fault(request) if (fault := self.fault) else None
         return self.ask(request["method"], *request["params"]) if found is None else found
 
     def behind(self, blocks: int, methods: tuple[str, ...] | None = None) -> Fault:
         """The node as it was some blocks ago, for all methods or for these."""
-        head = int(self.ask("eth_blockNumber")["result"], 16) - blocks
+        head = max(0, int(self.ask("eth_blockNumber")["result"], 16) - blocks)
 
         def fault(request: Request) -> Any:
             method, params = request["method"], request["params"]
@@ -62,9 +66,53 @@ class FaultyNode:
                 return self.ask(method, {**asked, "toBlock": end})
             if method == "eth_getBlockByNumber" and params[0] != "latest" and int(params[0], 16) > head:
                 return result(None)
+            if method in ("eth_getTransactionReceipt", "eth_getTransactionByHash"):
+                found = self.ask(method, *params)["result"]
+                return result(found if found and int(found["blockNumber"] or "0", 16) <= head else None)
+            if method in ("eth_call", "eth_estimateGas", "eth_getTransactionCount", "eth_getBalance"):
+                if not str(params[-1]).startswith("0x"):
+                    return self.ask(method, params[0], hex(head))
+                return error(-32000, "header not found") if int(params[-1], 16) > head else None
             return None
 
         return fault
+
+    def passes_on(self, answer: Any) -> Fault:
+        """Transactions reach the real node, but their sender gets this answer."""
+        return lambda asked: self.ask(SEND, *asked["params"]) and answer if asked["method"] == SEND else None
+
+
+def always(answer: Any, *methods: str) -> Fault:
+    """One answer to all methods, or to these."""
+    return lambda asked: answer if not methods or asked["method"] in methods else None
+
+
+def short_ranges(asked: Request) -> Any:
+    blocks = asked["params"][0] if asked["method"] == "eth_getLogs" else {}
+    if "toBlock" in blocks and int(blocks["toBlock"], 16) - int(blocks["fromBlock"], 16) >= 10:
+        return error(-32000, "block range too large, maximum allowed is 10 blocks")
+    return None
+
+
+MODES: dict[str, Callable[[FaultyNode], Fault]] = {
+    "behind": lambda node: node.behind(8),
+    "swallows transactions": lambda _: always(result("0x" + "00" * 32), SEND),
+    "error with a name": lambda _: always(error("RATE_LIMITED", "slow down")),
+    "logs behind": lambda node: node.behind(8, ("eth_getLogs",)),
+    "error with a number": lambda _: always(error(-32005, "limit exceeded")),
+    "hangs up after sending": lambda node: node.passes_on(HANG_UP),
+    "status 503": lambda _: always((503, "<html>busy</html>")),
+    "no logs": lambda _: always(result([]), "eth_getLogs"),
+    "hangs": lambda _: always(HANG),
+    "short ranges": lambda _: short_ranges,
+    "state behind": lambda node: node.behind(8, ("eth_call", "eth_estimateGas", "eth_getTransactionCount")),
+    "error after sending": lambda node: node.passes_on(error(-32603, "internal error")),
+    "empty views": lambda _: always(result("0x"), "eth_call"),
+    "refuses transactions": lambda _: always(error(-32005, "limit exceeded"), SEND),
+    "invents a height": lambda _: always(result("0xffffff"), "eth_blockNumber"),
+    "no receipts": lambda _: always(result(None), "eth_getTransactionReceipt"),
+}
+"""Every way to misbehave that all programs have to survive."""
 
 
 def result(value: Any) -> Any:
@@ -85,14 +133,19 @@ def faulty_node(upstream: str | None = None) -> Iterator[FaultyNode]:
 
         def do_POST(self) -> None:
             answer = node.answer(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
-            status, text = answer if isinstance(answer, tuple) else (200, json.dumps(answer))
-            self.send_response(status)
-            self.end_headers()
-            self.wfile.write(text.encode())
+            with suppress(ConnectionError):
+                if answer is HANG:
+                    self.rfile.read()  # until the client gives up
+                elif answer is not HANG_UP:
+                    status, text = answer if isinstance(answer, tuple) else (200, json.dumps(answer))
+                    self.send_response(status)
+                    self.end_headers()
+                    self.wfile.write(text.encode())
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    server.socket.listen(128)
     node = FaultyNode(upstream, server.server_port)
-    Thread(target=server.serve_forever, daemon=True).start()
+    Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
     try:
         yield node
     finally:
