@@ -91,7 +91,7 @@ def test_a_port_in_use_is_named(tmp_path: Path) -> None:
 @pytest.mark.chain
 def test_only_a_test_node_gives_play_money(net: LocalNet, monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(net.chain.accounts) == 20
-    monkeypatch.setattr("sentinel_market.chain.local.rpc", lambda *_: "Geth/v1.15")
+    monkeypatch.setattr("sentinel_market.chain.rpc.FallbackProvider.ask", lambda *_: "Geth/v1.15")
     with pytest.raises(ChainMismatch, match="no local test chain"):
         LocalChain(net.network.rpc)
 
