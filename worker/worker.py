@@ -242,9 +242,9 @@ class Worker:
         if goodbye.code == "finished":
             self._done_links.add(link.seat.account)
         elif goodbye.code != "notice":
-            # What one seat says binds that seat only: it might be false. q of them end the work.
+            # What one seat says binds that seat only: it might be false. Most of them end the work.
             self._turned_away.add(link.seat.account)
-            if len(self._turned_away) >= self.context.quorum:
+            if 2 * len(self._turned_away) > len(self.context.seats):
                 self._fatal = Fatal(f"{goodbye.code}: {goodbye.message}")
                 self.stop(goodbye.code)
 
@@ -261,12 +261,12 @@ class Worker:
 
     def _finish_if_done(self) -> None:
         """Every seat hands over the last record; wait for all of them, or for those that still live. Where these are
-        fewer than a quorum, one of them might only say so: then the chain has to."""
+        no majority, they might only say so: then the chain has to."""
         if self.finished or not self._done_links:
             return
         gone = self._done_links | self._turned_away
         if not gone >= {other.seat.account for other in self.links if other.open}:
             return
-        if len(gone) >= self.context.quorum or self.context.is_over():
+        if 2 * len(gone) > len(self.context.seats) or self.context.is_over():
             self.finished = True
             self.stop("finished")

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from sentinel_market.chain.abis import bits
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.job_escrow import posted_amounts
-from sentinel_market.chain.logs import ChainEvent, EventCursor
+from sentinel_market.chain.logs import ChainEvent, EventCursor, Reorganised
 from sentinel_market.domain.false_record import SignedPay
 from sentinel_market.domain.violations import ViolationKind
 
@@ -30,7 +30,11 @@ class CourtLog:
 
     def __init__(self, client: ChainClient, first_block: int | None = None) -> None:
         """``first_block``: by default that of the deployment."""
-        self._cursor = EventCursor(client, first_block)
+        self._client, self._first_block = client, first_block
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self._cursor = EventCursor(self._client, self._first_block)
         self.cases: dict[bytes, Opened] = {}
         self.disputes: list[bytes] = []
         """Cases that went to the arbitrators, oldest first."""
@@ -42,12 +46,17 @@ class CourtLog:
         """Job -> its posted records by id, oldest first."""
 
     def poll(self) -> None:
-        """Read all that happened since the last time."""
+        """Read all that happened since the last time. After a reorganisation, everything is read again."""
         read = -1
         while read < self._cursor.next_block:
             read = self._cursor.next_block
-            for event in self._cursor.poll():
-                self._take(event)
+            try:
+                for event in self._cursor.poll():
+                    self._take(event)
+            except Reorganised:
+                self._client.reconcile()  # an appeal or a ruling of ours may be undone
+                self._start_over()
+                read = -1
 
     def against(self, accused: tuple[int, int, int]) -> list[bytes]:
         """Cases against the holder of (job, slot, nonce). Complaints are left out: they send no worker away."""

@@ -110,7 +110,7 @@ class StepBody:
     def digest(self) -> bytes:
         """``StepRecord.rest``."""
         head = (self.previous, self.live_seats, self.driver_roots, self.quarantines, self.checkpoint)
-        work = [(one.account, one.slot, *one.microbatches) for one in self.work]
+        work: list[Sequence[Field]] = [(one.account, one.slot, *one.microbatches) for one in self.work]
         return digest_rows("body", [head, self.new_weights, self.new_states, *work])
 
 

@@ -33,8 +33,9 @@ MESSAGE_SECONDS: Final = 0.003
 """CPU seconds at each end of one signed message and its answer."""
 WIRE_BYTES: Final = 150e6
 """Bytes of tensors that a CPU second sends or receives, with hashing, screening and adding up."""
-START_SECONDS: Final = 6.0
-"""CPU seconds to start one program."""
+WORKER_START_SECONDS: Final = 2.0
+SEAT_START_SECONDS: Final = 6.0
+"""CPU seconds to start one program. A seat also compiles its kernels."""
 WAITING_SHARE: Final = 0.03
 """Of a core: what a seat uses all the time to watch the chain and the other seats."""
 
@@ -99,8 +100,8 @@ def cpu_seconds(spec: JobSpec) -> tuple[int, int]:
     share += epochs * training.validation_sequences / (3 * microbatches * training.microbatch_size)
     share += WAITING_SHARE * seats / shape.num_slots
     return (
-        round(shape.num_slots * START_SECONDS + both_ends + compute),
-        round(seats * START_SECONDS + both_ends + agreeing + checkpoints + share * compute),
+        round(shape.num_slots * WORKER_START_SECONDS + both_ends + compute),
+        round(seats * SEAT_START_SECONDS + both_ends + agreeing + checkpoints + share * compute),
     )
 
 

@@ -289,9 +289,7 @@ def test_whatever_comes_to_the_door_is_answered_by_an_error_and_the_seat_lives(t
                 assert len(answers) == 1
                 assert answers[0] is not None
                 answer = pb.SeatMessage.FromString(answers[0])
-                assert answer.WhichOneof("kind") in {"error", "report_signature"}
-                assert not answer.report_signature.agrees
-                assert not answer.report_signature.signature
+                assert answer.WhichOneof("kind") == "error"
             assert (await c.tell(PING)).WhichOneof("kind") == "ping"
         await c.hearer.worker_server.stop()
 
