@@ -9,11 +9,15 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.duties import settle_job
+from sentinel_market.chain.eip712 import keccak256
 from sentinel_market.chain.job_escrow import PostedRecord, posted_amounts
-from sentinel_market.chain.logs import POOL_LAG, ChainEvent
+from sentinel_market.chain.logs import ChainEvent
+from sentinel_market.chain.rpc import POOL_LAG
 from sentinel_market.chain.transaction import Receipt
 from sentinel_market.domain.amounts import show_amount
-from sentinel_market.domain.cheque import Cheque, pack_leaves
+from sentinel_market.domain.cheque import Cheque
+from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import StepRecord
 from sentinel_market.errors import Rejected
 from sentinel_market.machine import write_whole
@@ -46,9 +50,11 @@ def load_cheque(path: Path) -> Cheque | None:
     try:
         content = json.loads(path.read_bytes())
         amounts = {account: int(amount) for account, amount in content["amounts"].items()}
-        pack_leaves(amounts)  # checks addresses and amounts
+        record = record_from_json(StepRecord, content["record"])
+        if pay_tree(record.job_id, amounts, keccak256).root != record.pay_root:
+            raise ValueError("its amounts are not those that were signed")
         signatures = {int(seat): bytes.fromhex(signature) for seat, signature in content["signatures"].items()}
-        return Cheque(record_from_json(StepRecord, content["record"]), amounts, signatures)
+        return Cheque(record, amounts, signatures)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -81,12 +87,15 @@ class Cashier:
         self._events: dict[bytes, ChainEvent] = {}
 
     def look(self) -> bool:
-        """For agents, every ``pause`` seconds. Returns whether nothing more can come."""
+        """Post and claim what is due. Call it every ``pause`` seconds. Returns True when no more pay can come."""
         escrow, job_id = self._client.escrow, self._job_id
-        if self._client.market.job(job_id).state in ("open", "active"):
+        job = self._client.market.job(job_id)
+        if job.state in ("open", "active"):
+            if self._client.now() >= job.claim_deadline:
+                settle_job(self._client, job_id)  # closes it when that is due: all its verifiers may be gone
             # Each claim costs gas. But a false record can take what is undrawn, so that must stay small.
             money = escrow.money(job_id)
-            if 4 * (money.paid - money.claimed) >= escrow.cover(job_id):
+            if 10 * (money.paid - money.claimed) >= money.budget:
                 cycle([self._draw_and_say])
             return False
         more_records = self._takes_records()
@@ -134,7 +143,7 @@ class Cashier:
         cap = client.escrow.keep_of(self._job_id, self._account)
         if cap.keep <= drawn:
             if cap.convicted:
-                return Undrawn(amount, "the account was convicted, and keeps only its earlier pay", lost=True)
+                return Undrawn(amount, "a quorum convicted the account, so it keeps only its earlier pay", lost=True)
             return Undrawn(amount, "a case against the account is open; see `sentinel case list`")
         best = next((record for record in records if record.state != "void"), None)
         if best is None:

@@ -270,7 +270,7 @@ class _Agent:
             raise Fatal(
                 f"seat {mine.index} of job {job_id} is not ours any more: it was left. Start again to apply anew"
             )
-        slots = await asyncio.to_thread(roster.slots, job_id)
+        slots = await asyncio.to_thread(roster.confirmed_slots, job_id)
         context = SeatContext(
             job_id=job_id,
             spec=spec,
@@ -297,7 +297,7 @@ class _Agent:
             outside,
             self.endpoints.get,
             place.home,
-            lambda: {slot.slot: slot for slot in roster.slots(job_id)},
+            lambda: {slot.slot: slot for slot in roster.confirmed_slots(job_id)},
         )
         await seat.start(self.server, self.port)
         announced = self.options.public or f"{self.address[0]}:{self.port}"
@@ -322,7 +322,7 @@ class _Agent:
             )
             await seat.holders.refresh()
             await seat.run()
-        except Fatal as error:
+        except SentinelError as error:
             self.accused = seat.audits.awaits_case()
             await seat.stop("stopped", str(error), end_cases=True)
             _write_costs(place.home, seat)
@@ -341,8 +341,12 @@ class _Agent:
     async def _watch_pay(self, place: _Place, path: Path) -> None:
         """Draw this seat's pay, and complain of false records, until the job is over and all is drawn."""
         client, job_id, account = place.client, place.job.job_id, place.seat.account
-        cashier = Cashier(client, job_id, account, path, self.say)
-        records = RecordWatch(client, job_id, place.spec, account, self.say, path)
+
+        def make() -> tuple[Cashier, RecordWatch]:  # both read the chain
+            cashier = Cashier(client, job_id, account, path, self.say)
+            return cashier, RecordWatch(client, job_id, place.spec, account, self.say, path)
+
+        cashier, records = await until_async(partial(asyncio.to_thread, make), POLL_SECONDS)
         while not await asyncio.to_thread(cycle, [cashier.look]):
             await asyncio.to_thread(cycle, [records.look])
             await asyncio.sleep(cashier.pause)
@@ -357,6 +361,7 @@ class _Agent:
         except (SentinelError, OSError) as error:
             self.say(f"could not request to close job {job_id}: {error}. Later: `sentinel job close {name} {job_id}`")
         self.say(f"when job {job_id} is closed: {_LATER}")
+        self.say(f"until then, `sentinel job watch {job_id} --complain {name}` protects your pay from false records")
 
     async def _wait_for(
         self, what: str, job_id: int, roster: ChainRoster, read: Callable[[], _T], enough: Callable[[_T], bool]
@@ -401,7 +406,7 @@ class _Agent:
 
 
 def _stages_covered(roster: ChainRoster, job_id: int, replicas: int) -> int:
-    return len({slot.slot // replicas for slot in roster.slots(job_id) if int(slot.hot_key, 16)})
+    return len({slot.slot // replicas for slot in roster.confirmed_slots(job_id) if int(slot.hot_key, 16)})
 
 
 def _newest_job(client: ChainClient, passed: Container[int]) -> int | None:

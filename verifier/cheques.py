@@ -7,7 +7,7 @@ import logging
 import time
 from pathlib import Path
 
-from sentinel_market.cashing import store_cheque
+from sentinel_market.cashing import load_cheque, store_cheque
 from sentinel_market.domain.cheque import Cheque
 from sentinel_market.errors import Rejected, SentinelError
 from sentinel_market.ports import Escrow, Money
@@ -23,12 +23,12 @@ LAST_POST_SECONDS = 60.0
 
 
 class Cheques:
-    """One a seat. ``watch`` must run beside the steps: a step never reads the chain for pay."""
+    """Each seat has one. ``watch`` must run beside the steps: a step never reads the chain for pay."""
 
     def __init__(self, context: SeatContext, escrow: Escrow, path: Path) -> None:
         self._context, self._escrow, self._path = context, escrow, path
         self._money = Money(steps_posted=0, allowance=0, closes_at=0, closed=False)
-        self._newest: Cheque | None = None
+        self._newest = load_cheque(path)  # of a run that was killed
         self._due: Cheque | None = None
         self._waiting_since: float | None = None
 
@@ -37,8 +37,8 @@ class Cheques:
         """As the chain said at the last look."""
         return self._money.closed
 
-    def keep(self, cheque: Cheque) -> None:
-        """A record is final. Raises OSError."""
+    def store(self, cheque: Cheque) -> None:
+        """Store the cheque of a finished step. At the end of an epoch it is due for posting. Raises OSError."""
         self._newest = cheque
         if self._context.ends_epoch(cheque.record.step):
             self._due = cheque
@@ -51,7 +51,7 @@ class Cheques:
         return not self.job_closed
 
     async def watch(self) -> None:
-        """Look until cancelled. Trouble with the chain is tried again."""
+        """Call ``look`` until cancelled, also after errors of the chain."""
 
         async def look() -> None:
             await self.look()
@@ -59,9 +59,12 @@ class Cheques:
         await until_async(look, LOOK_SECONDS, trouble=(SentinelError, OSError))
 
     async def post_newest(self) -> None:
-        """When the run is over. If that fails, the cheque is still on disk."""
+        """Post the newest cheque when the run is over. If that fails, the cheque is still on disk."""
+        if self._newest is None:
+            return
         try:
-            await until_async(lambda: self.look(stopping=True), LOOK_SECONDS / 4, seconds=LAST_POST_SECONDS)
+            if not await until_async(lambda: self.look(stopping=True), LOOK_SECONDS / 4, seconds=LAST_POST_SECONDS):
+                log.error("the newest record is not posted: run `sentinel pay claim` as soon as the chain answers")
         except SentinelError as error:
             log.warning("the newest record is not posted: %s", error)
 

@@ -234,10 +234,10 @@ class Seat:
                 f"step {self.step} ({self.phase}): trouble on the machine of verifier seat {self.context.me}: {trouble}"
             ) from None
         finally:
-            accusations = set(self.accusations.open)
-            for task in (watch, work, *accusations):
-                task.cancel()
-            await asyncio.gather(watch, work, *accusations, return_exceptions=True)
+            running = (watch, work, *self.accusations.open)
+            for one in running:
+                one.cancel()
+            await asyncio.gather(*running, return_exceptions=True)
             self.reporter.record(self.audits.ledger, last=True)
 
     async def _work(self) -> None:
@@ -287,8 +287,7 @@ class Seat:
                 session.send(pb.ToWorker(record=self.last.signed))
             session.part(code, message)
         await asyncio.sleep(0.2)
-        if self.last is not None:
-            await self.cheques.post_newest()
+        await self.cheques.post_newest()
         if end_cases:
             await self.accusations.cases_ended()
         self.accusations.cancel()
@@ -449,7 +448,7 @@ class Seat:
             final = signed_record(map(to_wire, alike.values()), body, amounts)
             if len(alike) >= c.quorum:
                 self.last = step_records.FinalRecord(state.step, signed.digest, final)
-                self.cheques.keep(Cheque(signed.message, amounts, {i: one.signature for i, one in alike.items()}))
+                self.cheques.store(Cheque(signed.message, amounts, {i: one.signature for i, one in alike.items()}))
         if len(alike) < c.quorum:
             raise Fatal(f"the seats disagree about step {state.step}: {len(alike)} of {c.quorum} signed alike")
         self.archive.append(record_archive.line(final, dones, state))

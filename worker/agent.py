@@ -120,14 +120,19 @@ class _Agent:
             job_id, spec, slot = self._join(client, roster, coordinator)
             if slot is None:
                 return INTERRUPTED
-            seats = self._wait_for_seats(roster, job_id)
-            if seats is None:
-                return INTERRUPTED
             path = cheque_path(self.settings.home, client.label, job_id, slot.account)
             cashier = Cashier(client, job_id, slot.account, path, self.say)
+            try:
+                seats = self._wait_for_seats(roster, job_id)
+            except Fatal:
+                cycle([cashier.post])  # the job has closed while this worker was away
+                raise
+            if seats is None:
+                return INTERRUPTED
             watch = RecordWatch(client, job_id, spec, slot.account, self.say, path)
+            appeal = partial(Appeals(client, coordinator, self.say).look_at_slot, job_id, slot)
             over = threading.Event()
-            paying = threading.Thread(target=self._look_after_pay, args=(cashier, watch, over), daemon=True)
+            paying = threading.Thread(target=self._look_after_pay, args=(cashier, watch, appeal, over), daemon=True)
             paying.start()
             try:
                 while True:
@@ -156,11 +161,16 @@ class _Agent:
         if self.worker is not None:
             self.worker.stop(signal.Signals(number).name)
 
-    def _look_after_pay(self, cashier: Cashier, watch: RecordWatch, over: threading.Event) -> None:
+    def _look_after_pay(
+        self, cashier: Cashier, watch: RecordWatch, appeal: Callable[[], None], over: threading.Event
+    ) -> None:
         """Beside the work, and after it."""
 
         def look() -> bool:
             cycle([watch.look])
+            # A worker that was sent away appeals in `_acquitted`.
+            if self.options.appeal and self.worker is not None and self.worker.reason != "quarantined":
+                cycle([appeal])
             return cycle([cashier.look])
 
         done = until(look, cashier.pause, stopping=over)

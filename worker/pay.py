@@ -19,9 +19,9 @@ from worker.context import WorkerContext
 
 CAP_POLL_SECONDS: Final = 1.0
 UNPAID_STEPS: Final = 4
-"""Unpaid steps that a seat may have on its count and still be served."""
+"""The worker counts unpaid steps for each seat. Above this count it does not serve that seat."""
 STEPS_TO_FORGIVE: Final = 8
-"""So many other steps take one unpaid step off the count."""
+"""The count falls by one after this many steps without unpaid work."""
 
 
 class PayCheck:

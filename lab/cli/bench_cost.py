@@ -69,7 +69,7 @@ def add_to(bench: click.Group) -> None:
     @click.option("--microbatches", type=click.IntRange(3, 4096), default=9, show_default=True, help="A step.")
     @click.option("--seconds", type=click.IntRange(0), default=250, show_default=True, help="No step begins later.")
     def plain(app: App, name: str, seq_len: int, microbatch_size: int, microbatches: int, seconds: int) -> None:
-        """Speed and memory of LoRA on three workers under three verifiers, against one plain process.
+        """Speed and memory of LoRA on three workers under four verifiers, against one plain process.
 
         Speed needs an idle machine, and OMP_NUM_THREADS must not be set. For memory alone, set it to 1.
         """

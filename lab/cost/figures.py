@@ -152,14 +152,14 @@ def figures(runs: Sequence[Run]) -> list[Figure]:
 def report(runs: Sequence[Run], found: Sequence[Figure]) -> str:
     """Markdown: a row a run and mode, then the figures with their limits."""
     lines = [
-        f"| round | mode | steps | CPU s | wall s | {' | '.join(_PARTS)} | audits | suspects | recomputes |",
+        f"| round | mode | steps | CPU s | wall s | {' | '.join(_PARTS)} | audits | suspects | own recomputes |",
         "|---" * (len(_PARTS) + 8) + "|",
     ]
     for run in sorted(runs, key=lambda one: one.round):
         for mode in run.modes:
             one = total(run.of(mode))
             parts = " | ".join(f"{one.parts.get(name, 0.0):.2f}" for name in _PARTS)
-            looks = " | ".join(str(one.looks.get(name, 0)) for name in ("audits", "suspects", "all recomputes"))
+            looks = " | ".join(str(one.looks.get(name, 0)) for name in ("audits", "suspects", "recomputes"))
             lines.append(
                 f"| {run.round + 1} | {mode} | {one.step} | {one.cpu:.1f} | {one.wall:.1f} | {parts} | {looks} |"
             )

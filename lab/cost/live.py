@@ -106,7 +106,7 @@ class CostSettings:
             parallelism__stages=self.stages,
             parallelism__replicas=self.replicas,
             seats__num=self.seats,
-            seats__quorum=self.seats // 2 + 1,
+            seats__quorum=2 * self.seats // 3 + 1,
             verification__audit_ppm=max(self.audit_ppm, 1),
             verification__warmup_audit_ppm=1,
             verification__warmup_steps=self.warmup,

@@ -28,7 +28,6 @@ from sentinel_market.chain.eip712 import Domain
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import Policy
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import Fatal
 from sentinel_market.heap import keep_buffers
 from sentinel_market.models.init import init_flat
@@ -102,11 +101,7 @@ class _NoMoney:
 
     def money(self, job_id: int) -> Money:
         del job_id
-        return Money(last_epoch=0, total=0, allowance=2**127)
-
-    def claimed(self, job_id: int, account: str) -> int:
-        del job_id, account
-        return 0
+        return Money(steps_posted=0, allowance=2**95, closes_at=0, closed=False)
 
     def now(self) -> int:
         return int(time.time())
@@ -117,8 +112,6 @@ class _Silence:
 
     def step(self, data: Mapping[str, object]) -> None: ...
     def verdict(self, data: Mapping[str, object]) -> None: ...
-    def settlement(self, data: Mapping[str, object]) -> None: ...
-
     def seat(self, data: Mapping[str, object]) -> None: ...
 
 
@@ -157,8 +150,6 @@ class _Seat(Seat):
         await self.audits.settled()  # what the last step began is a part of it
         for name in ("suspects", "confirmations", "audits", "recomputes"):
             self.looks[name] = self.looks.get(name, 0) + int(getattr(self.driver.counters, name))
-        self.looks["cross-audits"] = self.audits.auditor.recomputes
-        self.looks["all recomputes"] = self.recomputer.count + self.cosigner.recomputes
         replay = self.driver.confirmer.replay_micros / 1e6
         self.costs.mark(step, sections=self.meter.seconds, replay=replay, looks=self.looks)
         await self.costs.may_begin()
@@ -235,7 +226,7 @@ async def _run_seat(plan: NodePlan, index: int, costs: _Costs) -> None:
         escrow=cast(Escrow, nothing),
         blobs=cast(BlobStore, nothing),
         events=_Silence(),
-        params=QuoteParams(),
+        cheque_path=plan.home / f"cheque-seat-{index}.json",
     )
     home = plan.home / f"seat-{index}"
     seat = _Seat(context, bench_corpus(spec.model), outside, _endpoints(plan, spec).get, home, lambda: slots)
@@ -250,6 +241,10 @@ def _worker(plan: NodePlan, slot: int, costs: _Costs) -> Worker:
     stage = slot // spec.parallelism.replicas
     context = WorkerContext(
         job_id=JOB_ID,
+        spec=spec,
+        account=_slots(spec)[slot].account,
+        cheque_path=plan.home / f"cheque-worker-{slot}.json",
+        allowance=lambda: 2**95,
         slot=slot,
         nonce=1,
         key=key_of(f"worker-{slot}"),

@@ -1,6 +1,6 @@
 """Speed and memory of the market against the same loop in one plain process (``sentinel-lab bench plain``).
 
-LoRA in one stage, three workers, three verifiers, the default verification. The plain loop has ``transformers``,
+LoRA in one stage, three workers, four verifiers, the default verification. The plain loop has ``transformers``,
 ``peft``, torch's AdamW and all cores. The two take turns step by step, on the same microbatches. Linux only.
 
 Speed needs an idle machine. On a busy one the plain loop's threads wait for each other for minutes; there,

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from eth_abi.exceptions import DecodingError
-from eth_account.typed_transactions import TypedTransaction
+from eth_account.typed_transactions.typed_transaction import TypedTransaction
 from hexbytes import HexBytes
 from web3 import Web3
 from web3.exceptions import TransactionNotFound
@@ -90,6 +90,8 @@ class ChainClient:
         self._addresses = {name: Web3.to_checksum_address(where) for name, where in network.contracts.items()}
         access = network.manifest.contracts.get("MarketAccess")
         self._logs = LogReader(self.provider, self._addresses, witness=access.block if access else 0)
+        self._history: tuple[list[ChainEvent], int, str] = ([], 0, "")
+        """What ``all_events`` has read, with number and hash of its last block."""
         self.vault = StakeVault(self)
         self.market = JobMarket(self)
         self.seats = SeatRegistry(self)
@@ -210,8 +212,13 @@ class ChainClient:
         return self.provider.patiently(lambda: self._logs.fetch(from_block, to_block))
 
     def all_events(self, *names: str) -> list[ChainEvent]:
-        """Everything of these names that has happened by now."""
-        found = self.fetch_events(self.network.deployed_block, self.block_number())
+        """Everything of these names that has happened by now. Blocks are read once, unless the chain is reorganised."""
+        (found, last, last_hash), head = self._history, self.block_number()
+        head_hash = self.block_hash(head)  # first, so that the next call notices a reorganisation during this one
+        if not last_hash or last > head or self.block_hash(last) != last_hash:
+            found, last = [], self.network.deployed_block - 1
+        found = found + self.fetch_events(last + 1, head)
+        self._history = found, head, head_hash
         return [event for event in found if event.name in names]
 
     # --- writing

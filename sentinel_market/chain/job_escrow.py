@@ -18,6 +18,9 @@ from sentinel_market.domain.cheque import Cheque, pack_leaves, unpack_leaves
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import StepRecord
 
+NO_CAP = 2**96 - 1
+"""``PayCap.keep`` of an account that no quorum has reported."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class JobMoney:
@@ -98,7 +101,7 @@ class JobEscrow(Contract):
         return int(self._call("stepsPosted", job_id))
 
     def records(self, job_id: int) -> list[PostedRecord]:
-        """All posted records of a job as they stand, by step. It reads the whole log: do not poll it."""
+        """All posted records of a job as they stand, by step."""
         events = reversed(self._client.all_events("RecordPosted"))
         first = {event.args["recordId"]: event for event in events if event.args["jobId"] == job_id}
         return sorted(map(self.record, first.values()), key=lambda record: (record.step, record.total))

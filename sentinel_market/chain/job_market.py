@@ -166,14 +166,14 @@ class JobMarket(Contract):
                 "could not run, or not pay. Choose another job (`sentinel job list`)"
             )
 
-    def slots(self, job_id: int) -> tuple[Slot, ...]:
+    def slots(self, job_id: int, block: Block = "latest") -> tuple[Slot, ...]:
         """All slots of a job, by number."""
-        raw = self._call("getSlots", job_id)
+        raw = self._call("getSlots", job_id, block=block)
         return tuple(self._slot(job_id, index, item) for index, item in enumerate(raw))
 
-    def assignment(self, job_id: int, slot: int, nonce: int) -> Slot:
+    def assignment(self, job_id: int, slot: int, nonce: int, block: Block = "latest") -> Slot:
         """A slot under one nonce, present or past."""
-        return self._slot(job_id, slot, self._call("getAssignment", job_id, slot, nonce))
+        return self._slot(job_id, slot, self._call("getAssignment", job_id, slot, nonce, block=block))
 
     def assignments(self, account: str, job_id: int | None = None) -> tuple[Slot, ...]:
         """Past and present assignments of an account whose lock was not given back yet, the oldest first."""

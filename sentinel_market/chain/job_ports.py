@@ -108,6 +108,12 @@ class ChainRoster:
         """All slots by number."""
         return tuple(_part(SlotInfo, one, state=_SLOT_STATES[one.state]) for one in self.client.market.slots(job_id))
 
+    def confirmed_slots(self, job_id: int) -> tuple[SlotInfo, ...]:
+        """The same in the newest block that counts as final. Seats must use this: a record that pays a worker whose
+        claim was undone by a reorganisation is false, and costs their stakes."""
+        found = self.client.market.slots(job_id, self.client.confirmed_block())
+        return tuple(_part(SlotInfo, one, state=_SLOT_STATES[one.state]) for one in found)
+
     # --- taking part
 
     def account(self) -> str:
@@ -215,8 +221,8 @@ class ChainRoster:
     # --- Slots
 
     def assignment(self, job_id: int, slot: int, nonce: int) -> SlotInfo:
-        """A slot under one nonce, present or past."""
-        found = self.client.market.assignment(job_id, slot, nonce)
+        """A slot under one nonce, present or past, in the newest block that counts as final."""
+        found = self.client.market.assignment(job_id, slot, nonce, self.client.confirmed_block())
         return _part(SlotInfo, found, state=_SLOT_STATES[found.state])
 
     def activate(self, job_id: int, seat: int, slots: Sequence[int]) -> str:

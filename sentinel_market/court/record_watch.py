@@ -28,8 +28,8 @@ class RecordWatch:
         say: Callable[[str], None],
         cheque_path: Path | None = None,
     ) -> None:
-        """``client`` sends for ``account``; without one the watch only tells. ``cheque_path``: of the account's last
-        cheque. Raises ChainUnavailable."""
+        """``client`` sends for ``account``; with no account the watch only warns. ``cheque_path``: of the account's
+        last cheque. Raises ChainUnavailable."""
         self._client, self._job_id, self._spec, self._account = client, job_id, spec, account
         self._say, self._cheque_path = say, cheque_path
         self._log = CourtLog(client, client.block_at(client.market.job(job_id).posted_at))
@@ -52,7 +52,7 @@ class RecordWatch:
                 self._say_once(f"the complaint about the record 0x{record_id.hex()} was refused: {error}")
 
     def _check(self, record_id: bytes) -> bool:
-        """Returns whether the record is false and has an open case."""
+        """Complain about a false record, or end its decided case. Returns True if it is false and not ruled on yet."""
         client, records = self._client, self._log.records[self._job_id]
         accused = (self._job_id, 0, 0, ViolationKind.FALSE_RECORD, record_id)
         case = client.court.case(client.court.case_id(*accused))

@@ -1,4 +1,4 @@
-"""What each account has earned: a pure fold over what the step records decide. Amounts are base units.
+"""What each account has earned: computed from the step records alone. Amounts are base units.
 
 Workers: a microbatch pays the price of its stage once. Workers that computed the same microbatch share that price.
 Seats: a fixed price for each microbatch driven and for each cross-audit, paid ``SEAT_PAY_LAG`` steps later.
@@ -19,7 +19,7 @@ from sentinel_market.domain.step_record import WorkDone
 from sentinel_market.errors import ProtocolError
 
 SEAT_PAY_LAG: Final = 10
-"""Steps. A seat's faults are known before the step is paid, and a seat that leaves loses this much."""
+"""Steps. A seat's faults are known before the step is paid, and a seat that leaves loses the pay of these steps."""
 KEPT_RECORDS: Final = 32
 """For ``Payroll.keep``: far more steps than an offence can take to be found."""
 
@@ -56,7 +56,7 @@ def most_stage_pay(spec: JobSpec, stage: int, step: int, since: int = -1) -> int
 
 
 def most_seat_pay(spec: JobSpec, seat: int, step: int, since: int = -1) -> int:
-    """The same for one seat."""
+    """The most that one seat can gain from the record of step ``since`` to that of ``step``."""
     paid, before = (min(_paid_steps(spec, one), spec.training.steps) for one in (step, since))
     driven = (paid - before) * len(_microbatches_of(spec, seat))
     return driven * spec.market.relay_price + (step > since) * most_audits(spec, paid) * spec.market.audit_price
@@ -72,7 +72,7 @@ def _microbatches_of(spec: JobSpec, seat: int) -> tuple[int, ...]:
 
 
 class Payroll:
-    """The fold. Call ``take`` once for each record, from step 0 on. ``seats``: their accounts, in seat order."""
+    """Adds up pay. Call ``take`` once for each record, from step 0 on. ``seats``: their accounts, in seat order."""
 
     def __init__(self, spec: JobSpec, seats: Sequence[str]) -> None:
         self._spec, self._seats = spec, seats

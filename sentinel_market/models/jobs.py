@@ -26,7 +26,7 @@ SEAT_COPIES: Final = 12
 """Times that a stage's trained weights are in memory at the worst moment: gradients, sums, messages on their way, a
 recompute in fp64. ``sentinel-lab bench plain`` shows the quote beside what was measured."""
 DISK_BYTES: Final = 64 << 20
-"""Logs, records, receipts and what else is written in any job."""
+"""Logs, records, cheques and what else is written in any job."""
 
 
 def require_trainable(spec: JobSpec) -> None:

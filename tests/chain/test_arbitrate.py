@@ -187,3 +187,14 @@ def test_a_member_on_watch_ends_what_is_never_served(
     after = [trial.reader.vault.stake_of(one.hot_key.address).credits for one in members[:2]]
     assert [one - had for one, had in zip(after, fees, strict=True)] == [HALF_FEE] * 2
     assert not case.unsettled
+
+
+def test_a_worker_appeals_a_report_that_no_seat_told_it_of(
+    panel_net: LocalNet, coordinator: CoordinatorClient, tmp_path: Path
+) -> None:
+    trial = Trial(panel_net, 5500)
+    evidence, commitment = trial.evidence(tmp_path / "one", step=1, wrong=False)
+    publish(tmp_path / "one", tmp_path / "weights", coordinator)
+    case_id = trial.report(evidence, commitment)
+    Appeals(trial.accused.hot, coordinator, print).look_at_slot(trial.job_id, trial.slots[ACCUSED])
+    assert case_of(trial, case_id).state == "arbitrating"

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from sentinel_market.cashing import Cashier, load_cheque, store_cheque
 from sentinel_market.chain.duties import end_case, settle_job
+from sentinel_market.chain.job_ports import ChainRoster
 from tests.support.localnet import TOKEN, Actor, LocalNet
 from tests.support.trial import Trial
 
@@ -82,3 +84,23 @@ def test_a_smaller_leaf_is_drawn_when_a_false_record_took_the_rest(trial: Trial,
 def test_a_damaged_cheque_is_named(tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture) -> None:
     (path := tmp_path / "cheque").write_bytes(content)
     assert load_cheque(path) is None and str(path) in caplog.text
+
+
+def test_a_cheque_whose_amount_was_changed_counts_as_none(trial: Trial, tmp_path: Path) -> None:
+    account = trial.accused.account
+    store_cheque(tmp_path / "cheque", replace(trial.cheque(1, {account: 3}), amounts={account: 8}))
+    assert load_cheque(tmp_path / "cheque") is None
+
+
+def test_a_worker_closes_a_job_whose_verifiers_are_gone(trial: Trial, tmp_path: Path) -> None:
+    trial.net.chain.rpc("evm_increaseTime", trial.reader.market.job(trial.job_id).deadline - trial.reader.now() + 1)
+    trial.net.chain.rpc("evm_mine")
+    cashier_of(trial, trial.accused, tmp_path / "none").look()
+    assert trial.reader.market.job(trial.job_id).state == "closing"
+
+
+def test_seats_know_only_claims_that_are_final(trial: Trial, monkeypatch: pytest.MonkeyPatch) -> None:
+    roster, claim = ChainRoster(trial.reader), trial.reader.all_events("SlotClaimed")[-1]
+    for block, known in ((claim.block - 1, False), (claim.block, True)):
+        monkeypatch.setattr(trial.reader, "confirmed_block", lambda block=block: block)
+        assert (claim.args["account"] in [one.account for one in roster.confirmed_slots(trial.job_id)]) == known

@@ -252,12 +252,15 @@ def test_after_a_reorganisation_the_index_is_that_of_the_new_chain(rig: Rig, res
 
 def test_after_a_reorganisation_the_court_log_is_that_of_the_new_chain(rig: Rig) -> None:
     job_id, worker = post(rig.actor.cold), rig.net.actor(next(_SEEDS), stake=500 * TOKEN)
-    log = CourtLog(rig.client())
+    client = rig.client()
+    log = CourtLog(client)
     with rig.undone():
         worker.hot.market.claim_slot(job_id, 0)
-        rig.pay(log.client)
+        rig.pay(client)
         log.poll()
-        assert worker.account in log.accounts.values()
+        assert log.workers[job_id] == {(worker.account, 0)}
+        assert client.all_events("SlotClaimed")[-1].args["jobId"] == job_id
     log.poll()
-    assert worker.account not in log.accounts.values()
+    assert not log.workers[job_id]
+    assert job_id not in [event.args["jobId"] for event in client.all_events("SlotClaimed")]
     assert rig.payments() == 1

@@ -18,6 +18,7 @@ from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.demo.play import DATA
 from sentinel_market.domain.quote import check_budget
+from sentinel_market.domain.verification_cost import pay_per_cpu_hour
 from sentinel_market.errors import UserError
 from tests.support.models import CONFIGS
 
@@ -111,3 +112,9 @@ def test_a_complete_job_keeps_its_digests() -> None:
     assert completed(made.spec) == (made.spec, *made.files)
     with pytest.raises(UserError, match=f"the job names the data {made.spec.data.digest[:16]}"):
         completed(replace(made.spec, data=replace(made.spec.data, path=str(DATA / "held_out.jsonl"))))
+
+
+@pytest.mark.parametrize("options", [{}, {"epochs": 500}, {"stages": 2, "replicas": 8}])
+def test_a_verifier_is_offered_what_a_worker_earns_for_the_same_cpu_time(options: dict[str, int]) -> None:
+    worker, verifier = pay_per_cpu_hour(offer(None, local=False, **options).spec)
+    assert 0 < worker <= verifier

@@ -37,7 +37,7 @@ def test_the_next_seat_posts_the_end_of_an_epoch_when_the_first_does_not(
     second, third = mesh.seat(1).cheques, mesh.seat(2).cheques
     for seat in (second, third):
         for step in range(3):
-            seat.keep(cheque(step))
+            seat.store(cheque(step))
         assert not asyncio.run(seat.look())
     clock[0] += TURN_SECONDS
     assert [asyncio.run(seat.look()) for seat in (third, second, third)] == [False, True, True]
@@ -48,10 +48,17 @@ def test_the_next_seat_posts_the_end_of_an_epoch_when_the_first_does_not(
 def test_the_newest_record_is_posted_when_the_job_is_about_to_end(tmp_path: Path, change: str) -> None:
     mesh = small_mesh(tmp_path)
     seat = mesh.seat(0).cheques
-    seat.keep(cheque(0))
+    seat.store(cheque(0))
     assert asyncio.run(seat.look()) and not mesh.escrow.posted
     setattr(mesh.escrow, change, 1)
     assert asyncio.run(seat.look()) and mesh.escrow.posted == [cheque(0)]
+
+
+def test_a_seat_that_starts_again_posts_the_cheque_on_its_disk(tmp_path: Path) -> None:
+    mesh = small_mesh(tmp_path)
+    mesh.seat(0).cheques.store(cheque(0))
+    asyncio.run(mesh.seat(0).cheques.post_newest())
+    assert mesh.escrow.posted == [cheque(0)]
 
 
 def stage_sum(signer: HotKey, **changes: int) -> pb.StageSum:

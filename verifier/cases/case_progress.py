@@ -33,7 +33,7 @@ Serve = Callable[[], Awaitable[bool]]
 
 
 def tell_verdict(events: Events, kind: str, slot: int, nonce: int, step: int, **more: object) -> None:
-    """Into the log of events: something about whoever holds a slot under a nonce."""
+    """Log a verdict about the worker that holds this slot under this nonce."""
     events.verdict({"kind": kind, "slot": slot, "nonce": nonce, "step": step, **more})
 
 
@@ -87,7 +87,7 @@ async def see_through(
                 log.info("execute case %s: %s", case_id.hex()[:12], error)
             else:
                 case = await asyncio.to_thread(court.case, case_id)
-                # Executed means slashed and banned to those who hear of it.
+                # Listeners read "executed" as slashed and banned, so other outcomes go by their own names.
                 await told("executed" if case.outcome == "upheld" else case.outcome, transaction)
                 return case
         return None
@@ -102,7 +102,7 @@ async def see_through(
 
 
 async def taken(call: Callable[..., _T], *args: object) -> _T:
-    """Make a call, and again for as long as the contract says that it will take it later."""
+    """Call a contract, and try again while its refusal is temporary. Raises Rejected for a final refusal."""
     pause = POLL_SECONDS
     while True:
         try:

@@ -44,12 +44,12 @@ class Conviction:
 
 
 def accused_worker(job_id: int, case: pb.Accuse | pb.Quarantine) -> Accused:
-    """What the court's case about an accusation or a certificate is about."""
+    """The fields that identify the court's case for this accusation or certificate."""
     return job_id, case.slot, case.nonce, ViolationKind.BAD_COMPUTE, case.commitment_hash
 
 
 class Prosecution:
-    """One a seat."""
+    """The votes, reports and complaints of one seat."""
 
     def __init__(
         self, context: SeatContext, peers: PeerClient, court: Court, evidence_dir: Path, blobs: BlobStore
@@ -167,7 +167,7 @@ class Prosecution:
         return [one for one in await asyncio.gather(*map(of, seats)) if one is not None and one.deadline > soon]
 
     async def slashed(self, quarantine: pb.Quarantine) -> int | None:
-        """Base units that the case of a conviction took. None while the chain is away: a ban is told all the same."""
+        """Base units that the case of a conviction took. None while the chain is away: the ban is still announced."""
         case_id = self.court.case_id(*accused_worker(self._context.job_id, quarantine))
         try:
             return (await asyncio.to_thread(self.court.case, case_id)).slashed
