@@ -109,10 +109,12 @@ def _clear(judge: Judge[int], answer: _Honest) -> None:
     list(judge.needs())
 
 
-def honest_table(model: ModelSection, folder: Path, frames: int) -> str:
-    """Record until ``folder`` has so many frames. Returns a Markdown table of the flags of all that it has."""
+def honest_table(model: ModelSection, folder: Path, frames: int, first_run: int = 0) -> str:
+    """Record until ``folder`` has so many frames. Returns a Markdown table of the flags of all that it has.
+
+    The runs before ``first_run`` count towards ``frames``, but are neither recorded nor screened."""
     steps, seen, flagged = -(-frames // (MICROBATCHES * len(KINDS))), Counter[str](), Counter[str]()
-    for seed in count():
+    for seed in count(first_run):
         run = Recording(model, folder, seed)
         if steps > seed * STEPS:
             run.record(min(STEPS, steps - seed * STEPS))

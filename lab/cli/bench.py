@@ -116,10 +116,11 @@ def report(app: App, path: Path) -> None:
 )
 @click.option("--frames", type=click.IntRange(0), default=20_000, show_default=True, help="Honest frames to record.")
 @click.option("--attacks/--no-attacks", default=True, show_default=True, help="Try the attacks that FOLDER lacks.")
-def real(app: App, folder: Path, model: str | None, frames: int, attacks: bool) -> None:
+@click.option("--first-run", type=click.IntRange(0), default=0, help="Leave out earlier runs, measured elsewhere.")
+def real(app: App, folder: Path, model: str | None, frames: int, attacks: bool, first_run: int) -> None:
     """Honest flags and every attack on a real model: LoRA, 2 stages, 64 tokens a sequence.
 
-    Takes about two hours of one core, and 3 GB in FOLDER. The same command goes on where it stopped. With --frames 0
+    Takes about three hours of one core, and 3 GB in FOLDER. The same command goes on where it stopped. With --frames 0
     --no-attacks it only prints the tables of what is there.
     """
     from lab.attacks import names
@@ -128,7 +129,7 @@ def real(app: App, folder: Path, model: str | None, frames: int, attacks: bool) 
 
     found = real_model(model or MODEL)
     tables = {
-        "honest": honest_table(found, folder, frames),
+        "honest": honest_table(found, folder, frames, first_run),
         "attacks": attack_table(Recording(found, folder, 0), names() if attacks else (), partial(click.echo, err=True)),
     }
     app.emit(tables, "\n\n".join(tables.values()))

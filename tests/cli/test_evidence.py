@@ -85,7 +85,8 @@ def test_replay_of_a_directory_and_of_its_tar(sentinel: Cli, bundle: Path, tmp_p
     assert one == two
     assert (one["verdict"], one["as_stated"], one["exit_code"], one["slot"]) == ("VIOLATION", True, 0, 2)
     assert all(check["ok"] for check in one["checks"])
-    assert one["comparisons"] == [{"criterion": "relative", "agrees": False, "error_e6": 2_000_000, "limit_e6": 100}]
+    error = pytest.approx(2_000_000, abs=1)  # a ratio of floats, rounded up
+    assert one["comparisons"] == [{"criterion": "relative", "agrees": False, "error_e6": error, "limit_e6": 100}]
 
 
 def test_a_bundle_of_a_whole_gradient_is_taken_like_any_other(sentinel: Cli, tmp_path: Path) -> None:

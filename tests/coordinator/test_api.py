@@ -67,7 +67,7 @@ def test_a_full_disk_is_told_as_the_coordinators(http: TestClient, app: FastAPI)
         connection.execute("PRAGMA max_page_count=1")
 
     event.listen(app.state.service.store.engine, "checkout", full)
-    answers = [http.post("/specs", content=replace(SPEC, seed=seed).canonical_json()) for seed in range(8)]
+    answers = [http.post("/specs", content=replace(SPEC, seed=seed).canonical_json()) for seed in range(64)]
     assert code(answers[-1]) == (503, "disk")
     assert answers[-1].json()["error"]["message"] == "its disk: No space left on device"
 

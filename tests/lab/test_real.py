@@ -34,6 +34,11 @@ def test_a_recording_goes_on_where_it_stopped_and_a_false_frame_in_it_is_counted
     torch.testing.assert_close(run.state(), unbroken.state(), rtol=0, atol=0)
 
 
+def test_runs_that_were_measured_elsewhere_are_left_out(run: Recording) -> None:
+    assert "| all | 6 |" in real.honest_table(run.model, run.folder, 30, first_run=1)
+    assert not run.path(0).exists()
+
+
 def test_each_attack_is_tried_once(run: Recording) -> None:
     tried: list[str] = []
     real.attack_table(run, ["zeros"], tried.append)
