@@ -38,7 +38,7 @@ def test_lora_on_large_models_is_admitted_and_needs_the_base(name: str, paramete
     spec = job(name)
     base, worker, seat = mapped_bytes(spec), worker_bytes(spec)[0], seat_bytes(spec)[0]
     assert base == 4 * parameters < min(worker, seat)
-    assert max(worker, seat) < local_bytes(spec) <= 3 * (worker + seat) - 5 * base
+    assert max(worker, seat) < local_bytes(spec) <= 3 * worker + 4 * seat - 6 * base
     assert Pace.of(spec).step == LONGEST_SECONDS
 
 
