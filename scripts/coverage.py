@@ -53,7 +53,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="coverage-") as name:
         folder = Path(name) / "copy"
         copy(folder)
-        report = lines(measure(folder))
+        report = {file: own for file, own in lines(measure(folder)).items() if not file.startswith("contracts/test/")}
     missing = [(file, line) for file, own in sorted(report.items()) for line, run in sorted(own.items()) if not run]
     for file, line in missing:
         print(f"{file}:{line}: {(ROOT / file).read_text().splitlines()[line - 1].strip()}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,8 @@ def test_the_three_attacks_are_caught_within_three_steps(tmp_path: Path, attacks
     words = {"sign_flip": "sign flipped", "identity": "input unchanged", "noise:direction=backward": "a gradient"}
     for slot, (attack, _) in attacks.items():
         assert words[attack] in said[slot] and said[slot].endswith("verifiers recomputed the result.")
-        assert said[slot] in mesh.worker_errors[slot]
+        # Two drivers can convict it at once. It hears of the first frame, and the record may name the other.
+        assert re.sub(r"\d+%", "", said[slot]) in re.sub(r"\d+%", "", mesh.worker_errors[slot])
         assert "quarantined" in mesh.worker_errors[slot], "the worker is told why it is turned away"
         account = mesh.roster.slots(JOB_ID)[slot].account
         earned = [work_pay(mesh.spec, body_of(record).work)[account] for record in mesh.records()]
