@@ -13,17 +13,15 @@ from transformers import PreTrainedModel
 
 from lab.bench.uncut import random_flats
 from sentinel_market.check import BACKWARD, FORWARD, Tolerance, VerdictKind
-from sentinel_market.domain.messages import AuditWork
 from sentinel_market.evidence.recompute import FrameContent, judge, recompute
 from sentinel_market.models.architecture import skeleton
 from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.packing import IGNORED
 from sentinel_market.models.stage import Stage
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import encode
 from tests.support.models import chats, model_of, write_model
 from tests.verifier.rig import OneSeat
-from verifier.audits.work_proof import proof_of, work_hash
+from verifier.audits.work_proof import proof_of, sign_proof
 
 
 def test_stages_that_threads_build_at_once_have_their_head(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,8 +94,8 @@ def test_an_auditor_whose_machine_rounds_otherwise_is_not_called_lazy(tmp_path: 
         async with OneSeat(tmp_path / str(id(shown))) as one:
             c, subject = one.seat.context, b"s" * 32
             proof = proof_of(shown, c.account, subject)
-            signature = c.sign(AuditWork(c.job_id, c.account, 0, subject, work_hash(proof))).signature
-            query = pb.AuditQuery(commitment=subject, work=encode(proof), signature=signature)
+            work, signature = sign_proof(c, 0, subject, proof)
+            query = pb.AuditQuery(commitment=subject, work=work, signature=signature)
             return one.seat.audits._unlike(here, FrameContent(exact, None), c.account, query)
 
     assert not asyncio.run(is_lazy(there))
