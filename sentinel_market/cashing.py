@@ -12,8 +12,7 @@ from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.duties import settle_job
 from sentinel_market.chain.eip712 import keccak256
 from sentinel_market.chain.job_escrow import PostedRecord, posted_amounts
-from sentinel_market.chain.logs import ChainEvent
-from sentinel_market.chain.rpc import POOL_LAG
+from sentinel_market.chain.logs import EventHistory
 from sentinel_market.chain.transaction import Receipt
 from sentinel_market.domain.amounts import show_amount
 from sentinel_market.domain.cheque import Cheque
@@ -83,8 +82,7 @@ class Cashier:
         self._tail = params.evidence_tail
         self.pause = min(_LONGEST_PAUSE, max(1.0, min(self._tail, params.objection_window) / _LOOKS_A_WINDOW))
         """Seconds between two looks, so that no deadline is missed."""
-        self._next_block = client.block_at(job.posted_at)
-        self._events: dict[bytes, ChainEvent] = {}
+        self._history = EventHistory(client, client.block_at(job.posted_at))
 
     def look(self) -> bool:
         """Post and claim what is due. Call it every ``pause`` seconds. Returns True when no more pay can come."""
@@ -175,12 +173,8 @@ class Cashier:
 
     def _records_above(self, amount: int) -> list[PostedRecord]:
         """The posted records whose leaf for the account is above ``amount``, the largest first."""
-        client, head = self._client, self._client.block_number()
-        for event in client.fetch_events(self._next_block, head):
-            if event.name == "RecordPosted" and event.args["jobId"] == self._job_id:
-                self._events[event.args["recordId"]] = event
-        # The newest blocks are read again: the node may be behind, and a reorganisation may replace them.
-        self._next_block = max(self._next_block, head - client.confirmations - POOL_LAG)
-        events = (event for event in self._events.values() if posted_amounts(event).get(self._account, 0) > amount)
-        records = [record for record in map(client.escrow.record, events) if record.active_at]
+        posted = self._history.named("RecordPosted")
+        newest = {one.args["recordId"]: one for one in posted if one.args["jobId"] == self._job_id}
+        events = (event for event in newest.values() if posted_amounts(event).get(self._account, 0) > amount)
+        records = [record for record in map(self._client.escrow.record, events) if record.active_at]
         return sorted(records, key=lambda record: (self._leaf(record), record.total), reverse=True)

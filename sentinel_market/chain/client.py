@@ -31,7 +31,7 @@ from sentinel_market.chain.identity import require_ours
 from sentinel_market.chain.job_escrow import JobEscrow
 from sentinel_market.chain.job_market import JobMarket
 from sentinel_market.chain.journal import Entry, Journal
-from sentinel_market.chain.logs import ChainEvent, LogReader
+from sentinel_market.chain.logs import ChainEvent, EventHistory, LogReader
 from sentinel_market.chain.market_access import MarketAccess
 from sentinel_market.chain.market_params import MarketParams
 from sentinel_market.chain.network import Network
@@ -90,8 +90,7 @@ class ChainClient:
         self._addresses = {name: Web3.to_checksum_address(where) for name, where in network.contracts.items()}
         access = network.manifest.contracts.get("MarketAccess")
         self._logs = LogReader(self.provider, self._addresses, witness=access.block if access else 0)
-        self._history: tuple[list[ChainEvent], int, str] = ([], 0, "")
-        """What ``all_events`` has read, with number and hash of its last block."""
+        self._history = EventHistory(self, network.deployed_block)
         self.vault = StakeVault(self)
         self.market = JobMarket(self)
         self.seats = SeatRegistry(self)
@@ -212,14 +211,8 @@ class ChainClient:
         return self.provider.patiently(lambda: self._logs.fetch(from_block, to_block))
 
     def all_events(self, *names: str) -> list[ChainEvent]:
-        """Everything of these names that has happened by now. Blocks are read once, unless the chain is reorganised."""
-        (found, last, last_hash), head = self._history, self.block_number()
-        head_hash = self.block_hash(head)  # first, so that the next call notices a reorganisation during this one
-        if not last_hash or last > head or self.block_hash(last) != last_hash:
-            found, last = [], self.network.deployed_block - 1
-        found = found + self.fetch_events(last + 1, head)
-        self._history = found, head, head_hash
-        return [event for event in found if event.name in names]
+        """Everything of these names that has happened by now."""
+        return self._history.named(*names)
 
     # --- writing
 

@@ -175,6 +175,27 @@ def read_next(
     return source.fetch_events(start, end), end, end_hash
 
 
+class EventHistory:
+    """All events from one block to the newest. Each block is read once, unless the chain is reorganised."""
+
+    def __init__(self, source: EventSource, first_block: int) -> None:
+        self._source, self._first_block = source, first_block
+        self._read: tuple[list[ChainEvent], int, str] = ([], 0, "")
+        """The events, with number and hash of the last block. One value, so that threads can share it."""
+
+    def named(self, *names: str) -> list[ChainEvent]:
+        """In chain order. Raises ChainUnavailable."""
+        source, (found, last, last_hash) = self._source, self._read
+        head = source.block_number()
+        head_hash = source.block_hash(head)  # first, so that the next call notices a reorganisation during this one
+        if head_hash != last_hash:
+            if not last_hash or last > head or source.block_hash(last) != last_hash:
+                found, last = [], self._first_block - 1
+            found = found + source.fetch_events(last + 1, head)
+            self._read = found, head, head_hash
+        return [event for event in found if event.name in names]
+
+
 class EventCursor:
     """Walks the chain once: each event is returned exactly once, when its block is deep enough."""
 
