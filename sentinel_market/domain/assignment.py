@@ -1,4 +1,4 @@
-"""Who does what in a step: pure functions of (job seed, step, live seats), so that every seat agrees."""
+"""Who does what in a step: pure functions of (job seed, step, team), so that every seat agrees."""
 
 from __future__ import annotations
 
@@ -14,17 +14,25 @@ def stage_of(slot: int, num_replicas: int) -> int:
     return slot // num_replicas
 
 
-def microbatches_of(seat: int, num_microbatches: int, live_seats: Sequence[int]) -> tuple[int, ...]:
-    """Microbatch i belongs to live seat i mod n."""
-    live = sorted(live_seats)
-    position = live.index(seat)
-    return tuple(range(position, num_microbatches, len(live)))
+def microbatches_of(seat: int, num_microbatches: int, team: Sequence[int]) -> tuple[int, ...]:
+    """Microbatch i belongs to member i mod n of the team. A seat outside the team has none."""
+    return tuple(range(team.index(seat), num_microbatches, len(team))) if seat in team else ()
 
 
-def primary_of(stage: int, live_seats: Sequence[int]) -> int:
-    """Stage s has live seat s mod n as primary."""
-    live = sorted(live_seats)
-    return live[stage % len(live)]
+def primary_of(stage: int, team: Sequence[int]) -> int:
+    """The seat that collects and judges a stage's sums: member ``stage`` mod n of the team."""
+    return team[stage % len(team)]
+
+
+def copies(num_seats: int) -> int:
+    """f + 1: among so many seats one is honest. Where two seats exist, one alone is never believed."""
+    return min(num_seats, max(2, (num_seats - 1) // 3 + 1))
+
+
+def keepers_of(stage: int, team: Sequence[int], num_seats: int) -> tuple[int, ...]:
+    """The seats that compute and store a stage's update, the primary first. They are spread evenly over the team."""
+    number = copies(num_seats)
+    return tuple(team[(stage + copy * len(team) // number) % len(team)] for copy in range(number))
 
 
 def draw_seed(job_seed: int, step: int, seat: int) -> int:

@@ -1,14 +1,14 @@
 """Who audits whom after a step, and what seats are found to have done: pure functions of what all seats said.
 
-The seats' roots of step t and the secrets that they committed to with them give a seed that nobody could know while
-the step ran; it draws frames and updates, and for each a seat to look at it (docs/protocol.md, "Cross-audits").
+In step t each seat signs the hash of a secret, and in step t + 1 it reveals the secret. Together they give a seed that
+nobody could know while step t ran. It draws frames, and for each a seat to look at it (docs/protocol.md, "Cross-audits").
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Final
 
@@ -21,7 +21,7 @@ LAG: Final = 3
 """Steps after which nothing more is found out about a step: the record of t + 1 holds the secrets of t, that of t + 2
 what was found, that of t + 3 what took longer."""
 MOST_MISSES: Final = 3
-"""So many misses within ``MISS_WINDOW`` steps lose the seat."""
+"""A seat with faults in so many of the last ``MISS_WINDOW`` steps gets no work."""
 MISS_WINDOW: Final = 100
 
 
@@ -30,10 +30,8 @@ class FaultKind(IntEnum):
 
     UNSERVED_FRAME = 1
     """A drawn frame was not served in time, or what was served does not hold together."""
-    UNSERVED_UPDATE = 2
-    """The same of a stage's sums and optimizer state."""
     UNREVEALED = 3
-    """The secret was not revealed with the record, or is not the one that was promised."""
+    """The revealed secret is not the one that was promised."""
     WRONG_UPDATE = 4
     """The new weights are not those that the sums, the rule and the optimizer give."""
     RUBBER_STAMP = 5
@@ -43,11 +41,11 @@ class FaultKind(IntEnum):
     LAZY_AUDIT = 7
     """Its proof of a cross-audit is not what the recompute gives."""
     EQUIVOCATION = 8
-    """It signed two roots of one round, or two records of one step."""
+    """It signed two entries under one number: two votes in one round, for example."""
 
 
 MISSES: Final = frozenset(FaultKind) - {FaultKind.FALSE_ALARM}
-"""Kinds that count towards the loss of the seat: a false alarm can be an honest mistake at a numeric edge."""
+"""Kinds that count towards ``MOST_MISSES``: a false alarm can be an honest mistake at a numeric edge."""
 SLASHED: Final = frozenset({FaultKind.WRONG_UPDATE, FaultKind.EQUIVOCATION})
 """Kinds of which one is enough; the court takes stake for them, too."""
 
@@ -65,13 +63,12 @@ class Outcome(IntEnum):
 @dataclass(frozen=True, slots=True)
 class Draw:
     """Something to be looked at again. ``subject``: 32 bytes that name it; ``accused``: the account of the seat that
-    answers for it; ``stage``: of an update, None for a frame (whose stage is known when it is served)."""
+    answers for it."""
 
     step: int
     subject: bytes
     accused: str
     auditor: str
-    stage: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,37 +83,18 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """What one seat said with its last ``Done`` of a step. ``secrets``: those of the step before as it heard them, in
-    seat order, b"" where none. ``audited``: (step, subject, outcome). ``faults``: certified by q seats."""
+    """What one seat said with its last ``Done`` of a step. ``last_secret``: its secret of the step before.
+    ``audited``: (step, subject, outcome). ``faults``: certified by a quorum."""
 
-    root: bytes
     leaves: tuple[bytes, ...]
     secret_hash: bytes
-    next_secret_hash: bytes
-    secrets: tuple[bytes, ...]
+    last_secret: bytes
     audited: tuple[tuple[int, bytes, int], ...] = ()
     faults: tuple[Fault, ...] = ()
 
-    def digest(self) -> bytes:
-        """What the step record binds of it beside the root."""
-        rows: list[tuple[int | bytes | str, ...]] = [("secret", self.secret_hash)]
-        rows += [("revealed", secret) for secret in self.secrets]
-        rows += [("audited", *one) for one in sorted(self.audited)]
-        rows += [("fault", int(f.kind), f.seat, f.step, f.subject) for f in sorted(self.faults, key=_order)]
-        return digest_rows("findings", rows)
 
-
-def _order(fault: Fault) -> tuple[int, str, int, bytes]:
-    return int(fault.kind), fault.seat, fault.step, fault.subject
-
-
-def update_subject(step: int, stage: int) -> bytes:
-    """Names the update of a stage in a step."""
-    return digest_rows("update", [(step, stage)])
-
-
-def seed_of(job_id: int, step: int, rows: Iterable[tuple[str, bytes, bytes]]) -> bytes:
-    """From (account, root, revealed secret or b"") in seat order: known to nobody before all roots are in."""
+def seed_of(job_id: int, step: int, rows: Iterable[tuple[str, bytes]]) -> bytes:
+    """From (account, revealed secret) in seat order."""
     return digest_rows("cross-audit", [(job_id, step), *rows])
 
 
@@ -149,7 +127,7 @@ class Effect:
 
 def effect_of(faults: Iterable[Fault], microbatches: int) -> Effect:
     """``faults`` of one seat, which drives ``microbatches`` a step. An unserved frame is its own microbatch; whoever
-    does not reveal, hides an update, or accuses falsely (others had to repeat the work) is not paid for that step."""
+    reveals a wrong secret, or accuses falsely (others had to repeat the work) is not paid for that step."""
     steps, frames, charged = set(), set(), 0
     for fault in faults:
         if fault.kind in (FaultKind.RUBBER_STAMP, FaultKind.LAZY_AUDIT):
@@ -166,7 +144,7 @@ def effect_of(faults: Iterable[Fault], microbatches: int) -> Effect:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """One seat's public record: ``drawn`` of its frames and updates were drawn, it was auditor of ``audits_due`` draws
+    """One seat's public record: ``drawn`` of its frames were drawn, it was auditor of ``audits_due`` draws
     and told of ``audits_done``. ``faults``: each with the step whose record says so, in that order."""
 
     account: str
@@ -179,34 +157,33 @@ class Standing:
 
 @dataclass
 class AuditRecord:
-    """Everything that records have said of the seats, fed a step at a time and in order. The same for every seat.
-
-    ``accounts`` in seat order; ``primaries``: stage -> account.
-    """
+    """Everything that records have said of the seats, fed a step at a time and in order. The same for every seat."""
 
     job_id: int
-    accounts: tuple[str, ...]
-    primaries: tuple[str, ...]
     draws: dict[int, tuple[Draw, ...]] = field(default_factory=dict)
     faults: dict[Fault, int] = field(default_factory=dict)
     """Fault -> the step whose record says so."""
     audited: dict[str, int] = field(default_factory=dict)
     """Account -> cross-audits that it was drawn for, did and told."""
     drawn: dict[str, int] = field(default_factory=dict)
-    """Account -> its frames and updates that were drawn."""
+    """Account -> its frames that were drawn."""
     due: dict[str, int] = field(default_factory=dict)
     """Account -> draws that it was to audit."""
     step: int = -1
     _before: dict[str, Said] = field(default_factory=dict)
     _answered: set[tuple[str, bytes]] = field(default_factory=set)
 
-    def take(self, step: int, said: Mapping[str, Said], shares: tuple[int, int]) -> tuple[Draw, ...]:
-        """The record of ``step`` is final. ``shares``: of frames and updates that are drawn of the step before. Returns
-        the draws of the step before, which are now known to all."""
+    def copy(self) -> AuditRecord:
+        """One that ``take`` can change without changing this one."""
+        tables = ("draws", "faults", "audited", "drawn", "due", "_answered")
+        return replace(self, **{name: getattr(self, name).copy() for name in tables})
+
+    def take(self, step: int, said: Mapping[str, Said], share_ppm: int) -> tuple[Draw, ...]:
+        """One more record. ``said``: by the accounts of the seats that were present, in seat order. Returns the draws
+        of the step before, which are ``share_ppm`` of its frames."""
         if step != self.step + 1:
             raise ValueError(f"the record of step {step} comes after that of step {self.step}")
-        if any(before.secret_hash for before in self._before.values()):
-            self._reveal(step, said, shares)
+        self._reveal(step, said, share_ppm)
         known = {draw.subject: draw for draws in self.draws.values() for draw in draws}
         for account, one in said.items():
             for at, subject, outcome in one.audited:
@@ -223,41 +200,29 @@ class AuditRecord:
             self._answered -= {(draw.auditor, draw.subject) for draw in self.draws.pop(old)}
         return self.draws.get(step - 1, ())
 
-    def _reveal(self, step: int, said: Mapping[str, Said], shares: tuple[int, int]) -> None:
+    def _reveal(self, step: int, said: Mapping[str, Said], share_ppm: int) -> None:
         rows = []
-        for index, account in enumerate(self.accounts):
-            before, now = self._before[account], said[account]
-            told = {one.secrets[index] for one in said.values() if index < len(one.secrets)}
-            right = sorted(s for s in told if s and secret_hash(s) == before.secret_hash)
-            secret = right[0] if right else b""
-            # After the last step there are findings and no more secrets.
-            broken = now.secret_hash not in (b"", before.next_secret_hash)
-            if not secret or broken:
+        for account in (account for account in said if account in self._before):
+            if secret_hash(said[account].last_secret) == self._before[account].secret_hash:
+                rows.append((account, said[account].last_secret))
+            else:
                 self.faults.setdefault(Fault(FaultKind.UNREVEALED, account, step - 1, NONE), step)
-            rows.append((account, before.root, secret))
         seed = seed_of(self.job_id, step - 1, rows)
-        self.draws[step - 1] = tuple(self._drawn(step - 1, seed, shares))
+        auditors = [account for account in said if not self.is_barred(account)]
+        self.draws[step - 1] = tuple(self._drawn(step - 1, seed, share_ppm, auditors))
         for draw in self.draws[step - 1]:
             self.drawn[draw.accused] = self.drawn.get(draw.accused, 0) + 1
             self.due[draw.auditor] = self.due.get(draw.auditor, 0) + 1
 
-    def _drawn(self, step: int, seed: bytes, shares: tuple[int, int]) -> Iterable[Draw]:
-        frames, updates = shares
-        if len(self.accounts) < 2:
-            return
-        for account in self.accounts:
-            others = [other for other in self.accounts if other != account]
-            for leaf in self._before[account].leaves:
-                if is_drawn(seed, leaf, frames):
+    def _drawn(self, step: int, seed: bytes, share_ppm: int, auditors: Sequence[str]) -> Iterable[Draw]:
+        for account, before in self._before.items():
+            others = [other for other in auditors if other != account]
+            for leaf in before.leaves if others else ():
+                if is_drawn(seed, leaf, share_ppm):
                     yield Draw(step, leaf, account, auditor_of(seed, leaf, others))
-        for stage, account in enumerate(self.primaries):
-            subject = update_subject(step, stage)
-            if is_drawn(seed, subject, updates):
-                others = [other for other in self.accounts if other != account]
-                yield Draw(step, subject, account, auditor_of(seed, subject, others), stage)
 
     def misses(self, account: str) -> list[Fault]:
-        """What counts towards the loss of its seat, by step: in the window that ends now."""
+        """What counts towards ``MOST_MISSES``, by step: in the window that ends now."""
         found = [f for f, at in self.faults.items() if f.seat == account and f.kind in MISSES]
         return sorted((f for f in found if f.step > self.step - MISS_WINDOW), key=lambda f: (f.step, f.kind))
 
@@ -273,10 +238,10 @@ class AuditRecord:
             effect_of((fault for fault, _ in found), microbatches),
         )
 
-    def lost(self) -> str | None:
-        """The first account in seat order that has lost its seat: by misses, or by one fault that is slashed."""
-        for account in self.accounts:
-            misses = self.misses(account)
-            if len(misses) >= MOST_MISSES or any(f.kind in SLASHED for f in misses):
-                return account
-        return None
+    def proven_lie(self, account: str) -> Fault | None:
+        """A fault for which the court slashes the seat."""
+        return next((one for one in self.faults if one.seat == account and one.kind in SLASHED), None)
+
+    def is_barred(self, account: str) -> bool:
+        """Whether a seat gets no work: for a proven lie, or for faults in too many steps."""
+        return self.proven_lie(account) is not None or len({one.step for one in self.misses(account)}) >= MOST_MISSES

@@ -76,7 +76,7 @@ def commitment_node(leaf: bytes, hash_: Hash) -> bytes:
 
 
 def root(leaves: Sequence[bytes], hash_: Hash) -> bytes:
-    """Root over 32-byte digests in the given order (``DriverRoot`` and its like); ``EMPTY_ROOT`` over none."""
+    """Root over 32-byte digests in the given order; ``EMPTY_ROOT`` over none."""
     return _tree([commitment_node(leaf, hash_) for leaf in leaves], hash_)[0] if leaves else EMPTY_ROOT
 
 

@@ -102,34 +102,22 @@ class StageGradient(Typed):
 
 
 @dataclass(frozen=True, slots=True)
-class DriverDone(Typed):
-    """A driver's microbatches of a step are through; ``sets`` digests its accepted sets a replica."""
+class RoundMessage(Typed):
+    """A seat's signature under one entry of a step: a vote, a proposal, its work. ``kind`` is 1 or more. ``index``
+    counts the seat's entries of that kind in the round. ``content``: the hash of the entry's body."""
 
+    NUMBER: ClassVar[int] = 5
     job_id: uint256
     step: uint64
     round: uint32
-    verifier: address
-    sets: bytes32
-
-
-@dataclass(frozen=True, slots=True)
-class DriverRoot(Typed):
-    """Merkle root of the commitments that a driver accepted in a step, and the hash of its next secret. Two of them for
-    one (job, step, round) are equivocation."""
-
-    NUMBER: ClassVar[int] = 4
-    job_id: uint256
-    step: uint64
-    round: uint32
-    verifier: address
-    root: bytes32
-    leaves: uint32
-    next_secret_hash: bytes32
+    kind: uint8
+    index: uint32
+    content: bytes32
 
 
 @dataclass(frozen=True, slots=True)
 class AggregateCommitment(Typed):
-    """The primary's signature under one optimizer step of one stage."""
+    """A seat's signature under one optimizer step of one stage."""
 
     job_id: uint256
     stage: uint32
@@ -259,5 +247,5 @@ class SignerGrant(Typed):
 
 Work = FrameCommitment | StageGradient
 """What a worker signs under a number."""
-SeatSigned = DriverRoot | StepRecord
+SeatSigned = RoundMessage | StepRecord
 """What a seat does."""

@@ -1,12 +1,14 @@
 """What each account has earned: computed from the step records alone. Amounts are base units.
 
 Workers: a microbatch pays the price of its stage once. Workers that computed the same microbatch share that price.
-Seats: a fixed price for each microbatch driven and for each cross-audit, paid ``SEAT_PAY_LAG`` steps later.
+Seats: a fixed price for each microbatch of their own share and for each cross-audit, paid ``SEAT_PAY_LAG`` steps later.
+The share of a seat that is away is paid to nobody, so no seat gains by pushing another out.
 No amount ever decreases, and the court has no part in this: the escrow caps what a convict can draw.
 """
 
 from __future__ import annotations
 
+import copy
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
@@ -83,16 +85,26 @@ class Payroll:
         self._counts: deque[tuple[Counter[str], Counter[str]]] = deque(maxlen=SEAT_PAY_LAG + 1)
         self._amounts: dict[int, dict[str, int]] = {-1: {}}
 
-    def take(self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault]) -> dict[str, int]:
+    def copy(self) -> Payroll:
+        """One that ``take`` can change without changing this one."""
+        other = copy.copy(self)
+        other._worker_pay, other._seat_pay = self._worker_pay.copy(), self._seat_pay.copy()
+        other._driven, other._counts, other._amounts = self._driven.copy(), self._counts.copy(), self._amounts.copy()
+        return other
+
+    def take(
+        self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault], away: Collection[int] = ()
+    ) -> dict[str, int]:
         """The leaves of the next record, which lists ``work``. An account that has earned nothing has none.
 
-        ``audited`` (cross-audits by account) and ``faults``: all that the records before it show."""
+        ``audited`` (cross-audits by account) and ``faults``: all that the records show. ``away``: seats."""
         spec, step = self._spec, self._step + 1
         self._worker_pay += work_pay(spec, work)
         self._steps_with_work += bool(work)
         stages = Counter(microbatch for _, microbatch in _workers_of(spec, work))
         for seat, account in enumerate(self._seats):
-            self._driven[account] += sum(stages[one] == spec.parallelism.stages for one in _microbatches_of(spec, seat))
+            share = () if seat in away else _microbatches_of(spec, seat)
+            self._driven[account] += sum(stages[one] == spec.parallelism.stages for one in share)
         self._counts.append((Counter(self._driven), Counter(audited)))
         if steps := _paid_steps(spec, step):
             self._pay_seats(steps, *self._counts[-1 if steps > step else 0], faults)

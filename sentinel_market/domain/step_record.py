@@ -40,28 +40,6 @@ def _feed(out: hashlib._Hash, field: Field) -> None:
     out.update(kind + len(data).to_bytes(8, "big") + data)
 
 
-@dataclass(frozen=True, slots=True)
-class AcceptedSet:
-    """What one driver accepted of one replica in a step: ordered backward commitments and their microbatches."""
-
-    slot: int
-    nonce: int
-    session: int
-    commitments: tuple[bytes, ...]
-    microbatches: tuple[int, ...]
-
-
-def sets_digest(sets: Iterable[AcceptedSet]) -> bytes:
-    """``DriverDone.sets``."""
-    return digest_rows(
-        "sets",
-        [
-            (s.slot, s.nonce, s.session, b"".join(s.commitments), *s.microbatches)
-            for s in sorted(sets, key=lambda s: (s.slot, s.session))
-        ],
-    )
-
-
 def accepted_set_digest(commitments: Iterable[bytes]) -> bytes:
     """``StageGradient.acceptedSet``: the ordered union over drivers, in seat order."""
     return digest_rows("accepted", [(c,) for c in commitments])
@@ -96,34 +74,18 @@ class WorkDone:
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StepBody:
     """What a record says beside pay. ``previous``: the digest of the record before. ``new_weights``, ``new_states``:
-    a hash for each stage. ``checkpoint``: the hash of its manifest, at the end of an epoch."""
+    a hash for each stage. ``checkpoint``: the hash of its manifest, at the end of an epoch or of the training.
+    ``block``: the hash of the block that the seats decided."""
 
     previous: bytes = GENESIS
-    live_seats: bytes = NONE
-    driver_roots: bytes = NONE
+    block: bytes = NONE
     work: tuple[WorkDone, ...] = ()
     new_weights: tuple[bytes, ...] = ()
     new_states: tuple[bytes, ...] = ()
-    quarantines: bytes = NONE
     checkpoint: bytes = NONE
 
     def digest(self) -> bytes:
         """``StepRecord.rest``."""
-        head = (self.previous, self.live_seats, self.driver_roots, self.quarantines, self.checkpoint)
+        head = (self.previous, self.block, self.checkpoint)
         work: list[Sequence[Field]] = [(one.account, one.slot, *one.microbatches) for one in self.work]
         return digest_rows("body", [head, self.new_weights, self.new_states, *work])
-
-
-def live_seats_digest(accounts: Iterable[str]) -> bytes:
-    return digest_rows("live", [(a,) for a in accounts])
-
-
-def driver_roots_digest(roots: Iterable[tuple[str, bytes, int, bytes, bytes]]) -> bytes:
-    """Rows (verifier, root, leaves, next secret hash, digest of what it says of secrets, audits and faults) in seat
-    order."""
-    return digest_rows("roots", roots)
-
-
-def quarantines_digest(rows: Iterable[tuple[int, int, int, bytes, bytes]]) -> bytes:
-    """Rows (slot, nonce, keep, commitment hash, evidence hash), sorted."""
-    return digest_rows("quarantines", sorted(rows))

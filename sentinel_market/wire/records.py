@@ -30,12 +30,10 @@ def signed_record(signed: Iterable[bytes], body: StepBody, amounts: Mapping[str,
         signed=signed,
         leaves=[leaf.to_bytes(32) for leaf in pack_leaves(amounts)],
         previous=body.previous,
-        live_seats=body.live_seats,
-        driver_roots=body.driver_roots,
+        block=body.block,
         work=[pb.WorkDone(account=one.account, slot=one.slot, microbatches=one.microbatches) for one in body.work],
         new_weights=body.new_weights,
         new_states=body.new_states,
-        quarantines=body.quarantines,
         checkpoint=body.checkpoint,
     )
 
@@ -44,12 +42,10 @@ def body_of(signed: pb.SignedRecord) -> StepBody:
     """To be trusted only after ``check_quorum``."""
     return StepBody(
         previous=signed.previous,
-        live_seats=signed.live_seats,
-        driver_roots=signed.driver_roots,
+        block=signed.block,
         work=tuple(WorkDone(one.account, one.slot, tuple(one.microbatches)) for one in signed.work),
         new_weights=tuple(signed.new_weights),
         new_states=tuple(signed.new_states),
-        quarantines=signed.quarantines,
         checkpoint=signed.checkpoint,
     )
 

@@ -219,72 +219,144 @@ class Goodbye(_message.Message):
     def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., retry: _Optional[bool] = ..., dropped: _Optional[int] = ...) -> None: ...
 
 class SeatMessage(_message.Message):
-    __slots__ = ("ping", "done", "exclude", "aggregate", "record_signature", "accuse", "cosignature", "quarantine", "weights_query", "weights_answer", "error", "start", "held_query", "held_answer", "audit_query", "audit_answer", "update_query", "update_answer", "fault_claim", "findings", "vote_query", "vote", "eviction_query", "eviction_signature", "equivocation")
-    PING_FIELD_NUMBER: _ClassVar[int]
-    DONE_FIELD_NUMBER: _ClassVar[int]
-    EXCLUDE_FIELD_NUMBER: _ClassVar[int]
-    AGGREGATE_FIELD_NUMBER: _ClassVar[int]
-    RECORD_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("sync", "accuse", "cosignature", "tensor_query", "tensor_answer", "error", "held_query", "held_answer", "audit_query", "audit_answer", "fault_claim", "vote_query", "vote", "eviction_query", "eviction_signature", "equivocation")
+    SYNC_FIELD_NUMBER: _ClassVar[int]
     ACCUSE_FIELD_NUMBER: _ClassVar[int]
     COSIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    QUARANTINE_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_QUERY_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_ANSWER_FIELD_NUMBER: _ClassVar[int]
+    TENSOR_QUERY_FIELD_NUMBER: _ClassVar[int]
+    TENSOR_ANSWER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    START_FIELD_NUMBER: _ClassVar[int]
     HELD_QUERY_FIELD_NUMBER: _ClassVar[int]
     HELD_ANSWER_FIELD_NUMBER: _ClassVar[int]
     AUDIT_QUERY_FIELD_NUMBER: _ClassVar[int]
     AUDIT_ANSWER_FIELD_NUMBER: _ClassVar[int]
-    UPDATE_QUERY_FIELD_NUMBER: _ClassVar[int]
-    UPDATE_ANSWER_FIELD_NUMBER: _ClassVar[int]
     FAULT_CLAIM_FIELD_NUMBER: _ClassVar[int]
-    FINDINGS_FIELD_NUMBER: _ClassVar[int]
     VOTE_QUERY_FIELD_NUMBER: _ClassVar[int]
     VOTE_FIELD_NUMBER: _ClassVar[int]
     EVICTION_QUERY_FIELD_NUMBER: _ClassVar[int]
     EVICTION_SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     EQUIVOCATION_FIELD_NUMBER: _ClassVar[int]
-    ping: Ping
-    done: Done
-    exclude: Exclude
-    aggregate: Aggregate
-    record_signature: RecordSignature
+    sync: Sync
     accuse: Accuse
     cosignature: Cosignature
-    quarantine: Quarantine
-    weights_query: WeightsQuery
-    weights_answer: WeightsAnswer
+    tensor_query: TensorQuery
+    tensor_answer: TensorAnswer
     error: Error
-    start: Start
     held_query: HeldQuery
     held_answer: HeldAnswer
     audit_query: AuditQuery
     audit_answer: AuditAnswer
-    update_query: UpdateQuery
-    update_answer: UpdateAnswer
     fault_claim: FaultClaim
-    findings: Findings
     vote_query: VoteQuery
     vote: Vote
     eviction_query: EvictionQuery
     eviction_signature: EvictionSignature
     equivocation: Equivocation
-    def __init__(self, ping: _Optional[_Union[Ping, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., exclude: _Optional[_Union[Exclude, _Mapping]] = ..., aggregate: _Optional[_Union[Aggregate, _Mapping]] = ..., record_signature: _Optional[_Union[RecordSignature, _Mapping]] = ..., accuse: _Optional[_Union[Accuse, _Mapping]] = ..., cosignature: _Optional[_Union[Cosignature, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., weights_query: _Optional[_Union[WeightsQuery, _Mapping]] = ..., weights_answer: _Optional[_Union[WeightsAnswer, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., start: _Optional[_Union[Start, _Mapping]] = ..., held_query: _Optional[_Union[HeldQuery, _Mapping]] = ..., held_answer: _Optional[_Union[HeldAnswer, _Mapping]] = ..., audit_query: _Optional[_Union[AuditQuery, _Mapping]] = ..., audit_answer: _Optional[_Union[AuditAnswer, _Mapping]] = ..., update_query: _Optional[_Union[UpdateQuery, _Mapping]] = ..., update_answer: _Optional[_Union[UpdateAnswer, _Mapping]] = ..., fault_claim: _Optional[_Union[FaultClaim, _Mapping]] = ..., findings: _Optional[_Union[Findings, _Mapping]] = ..., vote_query: _Optional[_Union[VoteQuery, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., eviction_query: _Optional[_Union[EvictionQuery, _Mapping]] = ..., eviction_signature: _Optional[_Union[EvictionSignature, _Mapping]] = ..., equivocation: _Optional[_Union[Equivocation, _Mapping]] = ...) -> None: ...
+    def __init__(self, sync: _Optional[_Union[Sync, _Mapping]] = ..., accuse: _Optional[_Union[Accuse, _Mapping]] = ..., cosignature: _Optional[_Union[Cosignature, _Mapping]] = ..., tensor_query: _Optional[_Union[TensorQuery, _Mapping]] = ..., tensor_answer: _Optional[_Union[TensorAnswer, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., held_query: _Optional[_Union[HeldQuery, _Mapping]] = ..., held_answer: _Optional[_Union[HeldAnswer, _Mapping]] = ..., audit_query: _Optional[_Union[AuditQuery, _Mapping]] = ..., audit_answer: _Optional[_Union[AuditAnswer, _Mapping]] = ..., fault_claim: _Optional[_Union[FaultClaim, _Mapping]] = ..., vote_query: _Optional[_Union[VoteQuery, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., eviction_query: _Optional[_Union[EvictionQuery, _Mapping]] = ..., eviction_signature: _Optional[_Union[EvictionSignature, _Mapping]] = ..., equivocation: _Optional[_Union[Equivocation, _Mapping]] = ...) -> None: ...
 
-class Ping(_message.Message):
-    __slots__ = ("step", "phase")
+class Sync(_message.Message):
+    __slots__ = ("step", "entries", "pull", "held", "decided", "abstains")
     STEP_FIELD_NUMBER: _ClassVar[int]
-    PHASE_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    PULL_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    DECIDED_FIELD_NUMBER: _ClassVar[int]
+    ABSTAINS_FIELD_NUMBER: _ClassVar[int]
     step: int
-    phase: str
-    def __init__(self, step: _Optional[int] = ..., phase: _Optional[str] = ...) -> None: ...
+    entries: _containers.RepeatedCompositeFieldContainer[Entry]
+    pull: bool
+    held: _containers.RepeatedScalarFieldContainer[bytes]
+    decided: _containers.RepeatedCompositeFieldContainer[Decided]
+    abstains: bool
+    def __init__(self, step: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., pull: _Optional[bool] = ..., held: _Optional[_Iterable[bytes]] = ..., decided: _Optional[_Iterable[_Union[Decided, _Mapping]]] = ..., abstains: _Optional[bool] = ...) -> None: ...
 
-class Start(_message.Message):
-    __slots__ = ("slots",)
-    SLOTS_FIELD_NUMBER: _ClassVar[int]
-    slots: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, slots: _Optional[_Iterable[int]] = ...) -> None: ...
+class Entry(_message.Message):
+    __slots__ = ("seat", "signed", "body")
+    SEAT_FIELD_NUMBER: _ClassVar[int]
+    SIGNED_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    seat: int
+    signed: bytes
+    body: bytes
+    def __init__(self, seat: _Optional[int] = ..., signed: _Optional[bytes] = ..., body: _Optional[bytes] = ...) -> None: ...
+
+class EntryBody(_message.Message):
+    __slots__ = ("proposal", "prevote", "precommit", "record", "team", "done", "exclude", "quarantine", "update", "stop", "give_up")
+    PROPOSAL_FIELD_NUMBER: _ClassVar[int]
+    PREVOTE_FIELD_NUMBER: _ClassVar[int]
+    PRECOMMIT_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    TEAM_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDE_FIELD_NUMBER: _ClassVar[int]
+    QUARANTINE_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    GIVE_UP_FIELD_NUMBER: _ClassVar[int]
+    proposal: Proposal
+    prevote: bytes
+    precommit: bytes
+    record: bytes
+    team: Team
+    done: Done
+    exclude: SlotSession
+    quarantine: Quarantine
+    update: Aggregate
+    stop: Stop
+    give_up: int
+    def __init__(self, proposal: _Optional[_Union[Proposal, _Mapping]] = ..., prevote: _Optional[bytes] = ..., precommit: _Optional[bytes] = ..., record: _Optional[bytes] = ..., team: _Optional[_Union[Team, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., exclude: _Optional[_Union[SlotSession, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., update: _Optional[_Union[Aggregate, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., give_up: _Optional[int] = ...) -> None: ...
+
+class Proposal(_message.Message):
+    __slots__ = ("block", "valid_round")
+    BLOCK_FIELD_NUMBER: _ClassVar[int]
+    VALID_ROUND_FIELD_NUMBER: _ClassVar[int]
+    block: bytes
+    valid_round: int
+    def __init__(self, block: _Optional[bytes] = ..., valid_round: _Optional[int] = ...) -> None: ...
+
+class Team(_message.Message):
+    __slots__ = ("seats",)
+    SEATS_FIELD_NUMBER: _ClassVar[int]
+    seats: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, seats: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class Stop(_message.Message):
+    __slots__ = ("reason", "stage", "microbatch")
+    class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        CLOSED: _ClassVar[Stop.Reason]
+        DIVERGED: _ClassVar[Stop.Reason]
+        NO_WORKERS: _ClassVar[Stop.Reason]
+    CLOSED: Stop.Reason
+    DIVERGED: Stop.Reason
+    NO_WORKERS: Stop.Reason
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    STAGE_FIELD_NUMBER: _ClassVar[int]
+    MICROBATCH_FIELD_NUMBER: _ClassVar[int]
+    reason: Stop.Reason
+    stage: int
+    microbatch: int
+    def __init__(self, reason: _Optional[_Union[Stop.Reason, str]] = ..., stage: _Optional[int] = ..., microbatch: _Optional[int] = ...) -> None: ...
+
+class Block(_message.Message):
+    __slots__ = ("round", "team", "entries", "accounts")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    TEAM_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    team: _containers.RepeatedScalarFieldContainer[int]
+    entries: _containers.RepeatedCompositeFieldContainer[Entry]
+    accounts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, round: _Optional[int] = ..., team: _Optional[_Iterable[int]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., accounts: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Decided(_message.Message):
+    __slots__ = ("proposal", "records")
+    PROPOSAL_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    proposal: Entry
+    records: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, proposal: _Optional[_Union[Entry, _Mapping]] = ..., records: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class EvictionQuery(_message.Message):
     __slots__ = ("slot", "nonce", "deadline")
@@ -334,22 +406,6 @@ class AuditAnswer(_message.Message):
     sketch: bytes
     def __init__(self, frame: _Optional[bytes] = ..., upstream: _Optional[bytes] = ..., downstream: _Optional[bytes] = ..., sketch_hash: _Optional[bytes] = ..., input: _Optional[bytes] = ..., incoming: _Optional[bytes] = ..., output: _Optional[bytes] = ..., sketch: _Optional[bytes] = ...) -> None: ...
 
-class UpdateQuery(_message.Message):
-    __slots__ = ("step", "stage", "first")
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    STAGE_FIELD_NUMBER: _ClassVar[int]
-    FIRST_FIELD_NUMBER: _ClassVar[int]
-    step: int
-    stage: int
-    first: int
-    def __init__(self, step: _Optional[int] = ..., stage: _Optional[int] = ..., first: _Optional[int] = ...) -> None: ...
-
-class UpdateAnswer(_message.Message):
-    __slots__ = ("tensors",)
-    TENSORS_FIELD_NUMBER: _ClassVar[int]
-    tensors: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, tensors: _Optional[_Iterable[bytes]] = ...) -> None: ...
-
 class Fault(_message.Message):
     __slots__ = ("kind", "seat", "step", "subject", "signatures")
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -382,18 +438,6 @@ class Audited(_message.Message):
     outcome: int
     def __init__(self, step: _Optional[int] = ..., subject: _Optional[bytes] = ..., outcome: _Optional[int] = ...) -> None: ...
 
-class Findings(_message.Message):
-    __slots__ = ("step", "secrets", "audited", "faults")
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    SECRETS_FIELD_NUMBER: _ClassVar[int]
-    AUDITED_FIELD_NUMBER: _ClassVar[int]
-    FAULTS_FIELD_NUMBER: _ClassVar[int]
-    step: int
-    secrets: _containers.RepeatedScalarFieldContainer[bytes]
-    audited: _containers.RepeatedCompositeFieldContainer[Audited]
-    faults: _containers.RepeatedCompositeFieldContainer[Fault]
-    def __init__(self, step: _Optional[int] = ..., secrets: _Optional[_Iterable[bytes]] = ..., audited: _Optional[_Iterable[_Union[Audited, _Mapping]]] = ..., faults: _Optional[_Iterable[_Union[Fault, _Mapping]]] = ...) -> None: ...
-
 class AcceptedSet(_message.Message):
     __slots__ = ("slot", "session", "commitments", "microbatches", "sketch", "nonce")
     SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -421,44 +465,34 @@ class SlotSession(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., session: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Done(_message.Message):
-    __slots__ = ("step", "round", "sets", "signature", "excluded", "quarantines", "root", "loss_sum_e6", "suspects", "confirmations", "audits", "leaf_digests", "secret_hash", "findings")
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("team", "sets", "leaf_digests", "excluded", "quarantines", "secret_hash", "last_secret", "audited", "faults", "loss_sum_e6", "suspects", "confirmations", "audits")
+    TEAM_FIELD_NUMBER: _ClassVar[int]
     SETS_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    LEAF_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     QUARANTINES_FIELD_NUMBER: _ClassVar[int]
-    ROOT_FIELD_NUMBER: _ClassVar[int]
+    SECRET_HASH_FIELD_NUMBER: _ClassVar[int]
+    LAST_SECRET_FIELD_NUMBER: _ClassVar[int]
+    AUDITED_FIELD_NUMBER: _ClassVar[int]
+    FAULTS_FIELD_NUMBER: _ClassVar[int]
     LOSS_SUM_E6_FIELD_NUMBER: _ClassVar[int]
     SUSPECTS_FIELD_NUMBER: _ClassVar[int]
     CONFIRMATIONS_FIELD_NUMBER: _ClassVar[int]
     AUDITS_FIELD_NUMBER: _ClassVar[int]
-    LEAF_DIGESTS_FIELD_NUMBER: _ClassVar[int]
-    SECRET_HASH_FIELD_NUMBER: _ClassVar[int]
-    FINDINGS_FIELD_NUMBER: _ClassVar[int]
-    step: int
-    round: int
+    team: _containers.RepeatedScalarFieldContainer[int]
     sets: _containers.RepeatedCompositeFieldContainer[AcceptedSet]
-    signature: bytes
+    leaf_digests: _containers.RepeatedScalarFieldContainer[bytes]
     excluded: _containers.RepeatedCompositeFieldContainer[SlotSession]
     quarantines: _containers.RepeatedCompositeFieldContainer[Quarantine]
-    root: bytes
+    secret_hash: bytes
+    last_secret: bytes
+    audited: _containers.RepeatedCompositeFieldContainer[Audited]
+    faults: _containers.RepeatedCompositeFieldContainer[Fault]
     loss_sum_e6: int
     suspects: int
     confirmations: int
     audits: int
-    leaf_digests: _containers.RepeatedScalarFieldContainer[bytes]
-    secret_hash: bytes
-    findings: Findings
-    def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., sets: _Optional[_Iterable[_Union[AcceptedSet, _Mapping]]] = ..., signature: _Optional[bytes] = ..., excluded: _Optional[_Iterable[_Union[SlotSession, _Mapping]]] = ..., quarantines: _Optional[_Iterable[_Union[Quarantine, _Mapping]]] = ..., root: _Optional[bytes] = ..., loss_sum_e6: _Optional[int] = ..., suspects: _Optional[int] = ..., confirmations: _Optional[int] = ..., audits: _Optional[int] = ..., leaf_digests: _Optional[_Iterable[bytes]] = ..., secret_hash: _Optional[bytes] = ..., findings: _Optional[_Union[Findings, _Mapping]] = ...) -> None: ...
-
-class Exclude(_message.Message):
-    __slots__ = ("step", "slot")
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    SLOT_FIELD_NUMBER: _ClassVar[int]
-    step: int
-    slot: SlotSession
-    def __init__(self, step: _Optional[int] = ..., slot: _Optional[_Union[SlotSession, _Mapping]] = ...) -> None: ...
+    def __init__(self, team: _Optional[_Iterable[int]] = ..., sets: _Optional[_Iterable[_Union[AcceptedSet, _Mapping]]] = ..., leaf_digests: _Optional[_Iterable[bytes]] = ..., excluded: _Optional[_Iterable[_Union[SlotSession, _Mapping]]] = ..., quarantines: _Optional[_Iterable[_Union[Quarantine, _Mapping]]] = ..., secret_hash: _Optional[bytes] = ..., last_secret: _Optional[bytes] = ..., audited: _Optional[_Iterable[_Union[Audited, _Mapping]]] = ..., faults: _Optional[_Iterable[_Union[Fault, _Mapping]]] = ..., loss_sum_e6: _Optional[int] = ..., suspects: _Optional[int] = ..., confirmations: _Optional[int] = ..., audits: _Optional[int] = ...) -> None: ...
 
 class HeldQuery(_message.Message):
     __slots__ = ("step", "commitment")
@@ -492,33 +526,15 @@ class StageSum(_message.Message):
     microbatches: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, signed: _Optional[bytes] = ..., microbatches: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class DriverRound(_message.Message):
-    __slots__ = ("verifier", "round")
-    VERIFIER_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
-    verifier: str
-    round: int
-    def __init__(self, verifier: _Optional[str] = ..., round: _Optional[int] = ...) -> None: ...
-
 class Aggregate(_message.Message):
-    __slots__ = ("signed", "sums", "rounds")
+    __slots__ = ("signed", "sums", "revisions")
     SIGNED_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
-    ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    REVISIONS_FIELD_NUMBER: _ClassVar[int]
     signed: bytes
     sums: _containers.RepeatedCompositeFieldContainer[StageSum]
-    rounds: _containers.RepeatedCompositeFieldContainer[DriverRound]
-    def __init__(self, signed: _Optional[bytes] = ..., sums: _Optional[_Iterable[_Union[StageSum, _Mapping]]] = ..., rounds: _Optional[_Iterable[_Union[DriverRound, _Mapping]]] = ...) -> None: ...
-
-class RecordSignature(_message.Message):
-    __slots__ = ("record", "secret", "heard")
-    RECORD_FIELD_NUMBER: _ClassVar[int]
-    SECRET_FIELD_NUMBER: _ClassVar[int]
-    HEARD_FIELD_NUMBER: _ClassVar[int]
-    record: bytes
-    secret: bytes
-    heard: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, record: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., heard: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    revisions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, signed: _Optional[bytes] = ..., sums: _Optional[_Iterable[_Union[StageSum, _Mapping]]] = ..., revisions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkDone(_message.Message):
     __slots__ = ("account", "slot", "microbatches")
@@ -531,28 +547,24 @@ class WorkDone(_message.Message):
     def __init__(self, account: _Optional[str] = ..., slot: _Optional[int] = ..., microbatches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SignedRecord(_message.Message):
-    __slots__ = ("signed", "leaves", "previous", "live_seats", "driver_roots", "work", "new_weights", "new_states", "quarantines", "checkpoint")
+    __slots__ = ("signed", "leaves", "previous", "block", "work", "new_weights", "new_states", "checkpoint")
     SIGNED_FIELD_NUMBER: _ClassVar[int]
     LEAVES_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
-    LIVE_SEATS_FIELD_NUMBER: _ClassVar[int]
-    DRIVER_ROOTS_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     NEW_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     NEW_STATES_FIELD_NUMBER: _ClassVar[int]
-    QUARANTINES_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     signed: _containers.RepeatedScalarFieldContainer[bytes]
     leaves: _containers.RepeatedScalarFieldContainer[bytes]
     previous: bytes
-    live_seats: bytes
-    driver_roots: bytes
+    block: bytes
     work: _containers.RepeatedCompositeFieldContainer[WorkDone]
     new_weights: _containers.RepeatedScalarFieldContainer[bytes]
     new_states: _containers.RepeatedScalarFieldContainer[bytes]
-    quarantines: bytes
     checkpoint: bytes
-    def __init__(self, signed: _Optional[_Iterable[bytes]] = ..., leaves: _Optional[_Iterable[bytes]] = ..., previous: _Optional[bytes] = ..., live_seats: _Optional[bytes] = ..., driver_roots: _Optional[bytes] = ..., work: _Optional[_Iterable[_Union[WorkDone, _Mapping]]] = ..., new_weights: _Optional[_Iterable[bytes]] = ..., new_states: _Optional[_Iterable[bytes]] = ..., quarantines: _Optional[bytes] = ..., checkpoint: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, signed: _Optional[_Iterable[bytes]] = ..., leaves: _Optional[_Iterable[bytes]] = ..., previous: _Optional[bytes] = ..., block: _Optional[bytes] = ..., work: _Optional[_Iterable[_Union[WorkDone, _Mapping]]] = ..., new_weights: _Optional[_Iterable[bytes]] = ..., new_states: _Optional[_Iterable[bytes]] = ..., checkpoint: _Optional[bytes] = ...) -> None: ...
 
 class SeatSignature(_message.Message):
     __slots__ = ("verifier", "signature")
@@ -636,17 +648,15 @@ class Quarantine(_message.Message):
     reason: str
     def __init__(self, step: _Optional[int] = ..., slot: _Optional[int] = ..., nonce: _Optional[int] = ..., keep: _Optional[str] = ..., commitment_hash: _Optional[bytes] = ..., evidence_hash: _Optional[bytes] = ..., deadline: _Optional[int] = ..., signatures: _Optional[_Iterable[_Union[SeatSignature, _Mapping]]] = ..., reason: _Optional[str] = ...) -> None: ...
 
-class WeightsQuery(_message.Message):
-    __slots__ = ("stage", "step", "parameter")
-    STAGE_FIELD_NUMBER: _ClassVar[int]
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    PARAMETER_FIELD_NUMBER: _ClassVar[int]
-    stage: int
-    step: int
-    parameter: str
-    def __init__(self, stage: _Optional[int] = ..., step: _Optional[int] = ..., parameter: _Optional[str] = ...) -> None: ...
+class TensorQuery(_message.Message):
+    __slots__ = ("digest", "table_of_stage")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    TABLE_OF_STAGE_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    table_of_stage: int
+    def __init__(self, digest: _Optional[bytes] = ..., table_of_stage: _Optional[int] = ...) -> None: ...
 
-class WeightsAnswer(_message.Message):
+class TensorAnswer(_message.Message):
     __slots__ = ("payload", "way")
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     WAY_FIELD_NUMBER: _ClassVar[int]

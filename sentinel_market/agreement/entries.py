@@ -1,0 +1,129 @@
+"""Entries are what seats sign during a step. A block lists the entries that count. Nothing here checks a signature."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from sentinel_market.domain import assignment, step_record
+from sentinel_market.domain.cross_audit import Fault, FaultKind, Said
+from sentinel_market.domain.messages import AggregateCommitment, RoundMessage, StageGradient
+from sentinel_market.wire import relay_pb2 as pb
+from sentinel_market.wire.signed import message_of
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """An entry, parsed. ``head`` is what its seat signed; it holds the hash of ``body``."""
+
+    wire: pb.Entry
+    head: RoundMessage
+    body: pb.EntryBody
+
+    @classmethod
+    def of(cls, wire: pb.Entry) -> Entry:
+        """Raises ProtocolError, DecodeError."""
+        return cls(wire, message_of(wire.signed, RoundMessage), pb.EntryBody.FromString(wire.body))
+
+    @property
+    def seat(self) -> int:
+        return self.wire.seat
+
+    @property
+    def kind(self) -> str:
+        """The name of the field that ``body`` has; "" for none."""
+        return self.body.WhichOneof("kind") or ""
+
+
+@dataclass
+class RoundWork:
+    """The work of one round. ``team``: the seats that share it, in rising order."""
+
+    step: int
+    round: int = 0
+    team: tuple[int, ...] = ()
+    dones: dict[int, dict[int, pb.Done]] = field(default_factory=dict)
+    """Seat -> revision -> its Done. A driver revises its Done when it has repeated work that was dropped."""
+    updates: dict[tuple[int, int], pb.Aggregate] = field(default_factory=dict)
+    """(stage, seat) -> the update as that seat computed it."""
+    stops: dict[int, pb.Stop] = field(default_factory=dict)
+    entries: list[Entry] = field(default_factory=list)
+    """Those behind the three tables."""
+
+    @classmethod
+    def of(cls, step: int, block: pb.Block) -> RoundWork:
+        """What a block lists. Raises as ``Entry.of``."""
+        work = cls(step, block.round, tuple(block.team))
+        for wire in block.entries:
+            work.add(Entry.of(wire))
+        return work
+
+    def add(self, entry: Entry) -> None:
+        """Other kinds than these three are passed over."""
+        if entry.kind == "done":
+            self.dones.setdefault(entry.seat, {}).setdefault(entry.head.index, entry.body.done)
+        elif entry.kind == "update":
+            self.updates.setdefault((update_of(entry.body.update).stage, entry.seat), entry.body.update)
+        elif entry.kind == "stop":
+            self.stops.setdefault(entry.seat, entry.body.stop)
+        else:
+            return
+        self.entries.append(entry)
+
+    def newest_dones(self) -> dict[int, pb.Done]:
+        """By seat, in rising order."""
+        return {seat: revisions[max(revisions)] for seat, revisions in sorted(self.dones.items())}
+
+    def aggregates(self) -> list[pb.Aggregate]:
+        """The updates of the stages' primaries, by stage."""
+        keys = sorted(key for key in self.updates if key[1] == assignment.primary_of(key[0], self.team))
+        return [self.updates[key] for key in keys]
+
+    def sums(self) -> list[pb.StageSum]:
+        """The workers' sums in those updates."""
+        return [one for aggregate in self.aggregates() for one in aggregate.sums]
+
+    def agreed_stop(self, copies: int) -> pb.Stop | None:
+        """The reason to end the training that so many seats give."""
+        stops = [stop for _, stop in sorted(self.stops.items())]
+        return next((one for one in stops if sum(one.reason == other.reason for other in stops) >= copies), None)
+
+
+def update_of(aggregate: pb.Aggregate) -> AggregateCommitment:
+    """What a seat signed of an update. Raises ProtocolError."""
+    return message_of(aggregate.signed, AggregateCommitment)
+
+
+def to_stage_sum(entry: pb.StageSum) -> step_record.StageSum:
+    """As the record takes it. Raises ProtocolError."""
+    m = message_of(entry.signed, StageGradient)
+    return step_record.StageSum(m.slot, m.session, m.count, m.accepted_set, m.gradient_hash, tuple(entry.microbatches))
+
+
+def said_of(done: pb.Done) -> Said:
+    """What a Done says for the cross-audits."""
+    return Said(
+        leaves=tuple(done.leaf_digests),
+        secret_hash=done.secret_hash,
+        last_secret=done.last_secret,
+        audited=tuple((one.step, one.subject, one.outcome) for one in done.audited),
+        faults=tuple(Fault(FaultKind(one.kind), one.seat, one.step, one.subject) for one in done.faults),
+    )
+
+
+def convictions_in(dones: Iterable[pb.Done]) -> list[pb.Quarantine]:
+    """One certificate for each convicted worker. Several drivers may have convicted it at once, and all seats must
+    bring the same case. A seat may leave signatures out of a certificate, so those of all copies count."""
+    chosen: dict[tuple[int, int], pb.Quarantine] = {}
+    for one in sorted((one for done in dones for one in done.quarantines), key=_report_of):
+        held = chosen.setdefault((one.slot, one.nonce), pb.Quarantine())
+        if not held.signatures:
+            held.CopyFrom(one)
+        elif _report_of(held) == _report_of(one):
+            held.signatures.extend(signature for signature in one.signatures if signature not in held.signatures)
+    return list(chosen.values())
+
+
+def _report_of(certificate: pb.Quarantine) -> tuple[bytes, bytes, int]:
+    """What its signatures are under."""
+    return certificate.commitment_hash, certificate.evidence_hash, certificate.deadline
