@@ -137,6 +137,8 @@ slither: setup requirements/slither.lock ## static analysis of the contracts; ea
 soak: setup-dev ## the invariant campaigns, 100,000 calls each, and long random histories on a real chain; under an hour, resumable
 	@echo "Solidity: invariants and fuzz tests, profile soak."
 	@$(BIN)/node scripts/soak.mjs
+	@echo "Python: agreement in 20,000 random schedules."
+	@SENTINEL_SOAK=1 $(BIN)/python -m pytest -rfE tests/agreement/test_rounds.py $(PYTEST_ARGS)
 	@echo "Python: random histories on a real chain."
 	@SENTINEL_SOAK=1 $(BIN)/python -m pytest -rfE tests/differential $(PYTEST_ARGS)
 	@echo "Python: a job of 300 steps behind a faulty RPC endpoint."

@@ -68,7 +68,8 @@ class Rounds:
         # Line 55: among f + 1 seats in a later round, one is honest.
         ahead = sorted(self._newest.values(), reverse=True)[len(self._proposers) - self._quorum :]
         self.round = max(self.round, self._newest.get(self._me, 0), *ahead[:1])
-        if self._has_quorum(Phase.PRECOMMIT, round_, NIL):  # no block can be decided there, so nobody waits
+        # Nobody waits where no seat can be locked. Otherwise the next proposer needs the time to hear of the lock.
+        if self._has_quorum(Phase.PRECOMMIT, round_, NIL) and self._has_quorum(Phase.PREVOTE, round_, NIL):
             self.round = max(self.round, round_ + 1)
 
     def timers(self) -> list[Phase]:

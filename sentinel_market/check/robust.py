@@ -14,12 +14,17 @@ rule                  with x_i the mean gradient of replica i (its sum / its cou
 
 f is (n - 1) // 2, the most that any rule can bear. With fewer than three replicas that is 0: nobody is in the majority,
 and every robust rule is the plain mean of the replicas' means.
+
+Machines compare updates by hash. So only operations that IEEE 754 rounds in one way are used, one at a time. The sums
+and square roots of torch depend on the processor and the threads. Python's ``sum`` of floats depends on its version.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 
 from sentinel_market.errors import ConfigError
@@ -52,9 +57,8 @@ def aggregate(rule: str, sums: Sequence[torch.Tensor], counts: Sequence[int]) ->
         out = sums[0].clone()
         for one in sums[1:]:
             out += one
-        out /= float(total)
-        return out
-    means = [one / float(count) for one, count in zip(sums, counts, strict=True) if count > 0]
+        return _divide_(out, total)
+    means = [_divide_(one.clone(), count) for one, count in zip(sums, counts, strict=True) if count > 0]
     f = (len(means) - 1) // 2
     if f == 0:
         return _mean(means)
@@ -65,19 +69,27 @@ def aggregate(rule: str, sums: Sequence[torch.Tensor], counts: Sequence[int]) ->
     return _clipped(means)
 
 
+def _divide_(tensor: torch.Tensor, count: int) -> torch.Tensor:
+    """In place. With numpy, because torch is free to multiply by the reciprocal, which rounds twice."""
+    values = tensor.numpy()
+    np.divide(values, values.dtype.type(count), out=values)
+    return tensor
+
+
 def _mean(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Accumulated in float64, so that two of the largest float32 do not overflow."""
     total = tensors[0].double()
     for one in tensors[1:]:
         total = total + one
-    return (total / len(tensors)).float()
+    return _divide_(total, len(tensors)).float()
 
 
 def _trimmed(means: Sequence[torch.Tensor], f: int) -> torch.Tensor:
     out = torch.empty_like(means[0])
     for begin in range(0, out.numel(), _CHUNK):
         part = slice(begin, begin + _CHUNK)
-        ordered = torch.stack([one[part] for one in means]).sort(dim=0).values
+        # A sort may put -0.0 and 0.0 in any order. Adding 0.0 turns both into 0.0.
+        ordered = torch.stack([one[part] for one in means]).add_(0.0).sort(dim=0).values
         out[part] = _mean(list(ordered[f : len(means) - f]))
     return out
 
@@ -86,8 +98,18 @@ def _squared_distance(a: torch.Tensor, b: torch.Tensor) -> float:
     total = 0.0
     for begin in range(0, a.numel(), _CHUNK):
         part = slice(begin, begin + _CHUNK)
-        total += float((a[part].double() - b[part].double()).square().sum())
+        apart = a[part].double() - b[part].double()
+        total += _sum_(apart.mul_(apart))
     return total
+
+
+def _sum_(values: torch.Tensor) -> float:
+    """Adds the last half onto the first, in place, until one number is left."""
+    size = len(values)
+    while half := size // 2:
+        values[:half].add_(values[size - half : size])
+        size -= half
+    return float(values[0])
 
 
 def multi_krum_choice(means: Sequence[torch.Tensor], f: int) -> list[int]:
@@ -97,7 +119,7 @@ def multi_krum_choice(means: Sequence[torch.Tensor], f: int) -> list[int]:
     for i in range(num):
         for j in range(i + 1, num):
             apart[i][j] = apart[j][i] = _squared_distance(means[i], means[j])
-    scores = [sum(sorted(row[:i] + row[i + 1 :])[: num - f - 1]) for i, row in enumerate(apart)]
+    scores = [math.fsum(sorted(row[:i] + row[i + 1 :])[: num - f - 1]) for i, row in enumerate(apart)]
     return sorted(sorted(range(num), key=lambda i: (scores[i], i))[: num - f])
 
 
@@ -106,15 +128,15 @@ def clip_round(centre: torch.Tensor, means: Sequence[torch.Tensor], radius: floa
     total = torch.zeros_like(centre, dtype=torch.float64)
     for one in means:
         apart = one.double() - centre.double()
-        length = float(apart.square().sum().sqrt())
+        length = math.sqrt(_squared_distance(one, centre))
         total += apart * (min(1.0, radius / length) if length > 0.0 else 1.0)
-    return (centre.double() + total / len(means)).float()
+    return (centre.double() + _divide_(total, len(means))).float()
 
 
 def _clipped(means: Sequence[torch.Tensor]) -> torch.Tensor:
     centre = _median(means)
     for _ in range(CLIPPING_ROUNDS):
-        lengths = sorted(_squared_distance(one, centre) ** 0.5 for one in means)
+        lengths = sorted(math.sqrt(_squared_distance(one, centre)) for one in means)
         centre = clip_round(centre, means, lengths[(len(lengths) - 1) // 2])
     return centre
 

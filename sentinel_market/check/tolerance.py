@@ -161,9 +161,3 @@ def compare_sum(
     error = _ceil_e6(error_of(claimed))
     limit = _limit(tolerance.sketch_e6, 0.0 if rounded is None else error_of(rounded))
     return Comparison(error <= limit, error, limit, "gradient")
-
-
-def compare_weights(claimed: torch.Tensor, reference: torch.Tensor) -> Comparison:
-    """The same for a stage's weights [N] after a step, which other hardware gives to a millionth of their norm."""
-    relative, _ = _errors(claimed, reference)
-    return Comparison(_ceil_e6(relative) <= 1, _ceil_e6(relative), 1, "weights")

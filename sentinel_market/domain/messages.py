@@ -124,7 +124,6 @@ class AggregateCommitment(Typed):
     step: uint64
     verifier: address
     gradient_set: bytes32
-    aggregate_hash: bytes32
     old_weights: bytes32
     new_weights: bytes32
     old_state: bytes32

@@ -33,7 +33,7 @@ from sentinel_market.models.architecture import require_described
 from sentinel_market.wire.signed import from_json, record_from_json, record_to_json, to_json
 from sentinel_market.wire.tensors import HEADER_BYTES, decode, encode, encoded_hash, header
 
-VERSION = 4
+VERSION = 5
 MANIFEST = "manifest.json"
 MAX_MANIFEST_BYTES = 1 << 20
 MAX_FILES = 64

@@ -1,14 +1,14 @@
-"""Evidence that a primary's update is wrong: what it signed, and the sums and moments that it named as its sources.
+"""Evidence that a keeper's update is wrong: what it signed, and the sums and moments that it named as its sources.
 
 ::
 
     DIR/manifest.json            as for a frame; ``kind`` is BAD_AGGREGATE
-    DIR/tensors/<digest>.snt     [N] each, under its hash: the replicas' sums, the optimizer's moments before the step,
-                                 the weights after it
+    DIR/tensors/<digest>.snt     [N] each, under its hash: the replicas' sums, the optimizer's moments before the step
     DIR/weights/<digest>.snt     the weights before the step, as for a frame
 
 The accused's own signature binds all of it: hashes of the sums, of the moments, of both weights. A replay adds the
-sums up by the job's rule, makes the optimizer's step, and holds the result against the weights that were signed.
+sums up by the job's rule, makes the optimizer's step, and compares the result's hashes with the signed ones.
+The step gives the same bits on every machine. So the false weights are not needed: a liar would not serve them.
 """
 
 from __future__ import annotations
@@ -24,17 +24,15 @@ import torch
 from sentinel_market.chain.eip712 import Domain
 from sentinel_market.chain.signing import check
 from sentinel_market.check import robust
-from sentinel_market.check.tolerance import Comparison, compare_weights
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import AggregateCommitment, Signed
 from sentinel_market.domain.step_record import StageSum, gradient_set_digest
-from sentinel_market.domain.verdict_text import with_numbers
+from sentinel_market.domain.verdict_text import Finding, with_numbers
 from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence import files
 from sentinel_market.evidence.bundle import BAD_AGGREGATE, printable, software_versions
-from sentinel_market.evidence.findings import finding
 from sentinel_market.evidence.replay import Check, ReplayResult, check_domain, missing_weights, replayed
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.layout import flat_size, layout
@@ -47,8 +45,8 @@ MAX_SUMS = 256
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateBundle:
-    """One accusation of a primary. ``entries`` and ``sums`` in the order of the aggregate; ``m``, ``v``: the moments
-    before the step; ``weights`` before, ``after`` after it. ``rule`` and ``optimizer`` are the job's."""
+    """One accusation of a keeper. ``entries`` and ``sums`` in the order of the aggregate; ``weights`` and the
+    moments ``m``, ``v``: before the step. ``rule`` and ``optimizer`` are the job's."""
 
     domain: Domain
     model: ModelSection
@@ -61,35 +59,35 @@ class UpdateBundle:
     m: torch.Tensor
     v: torch.Tensor
     weights: torch.Tensor | None
-    after: torch.Tensor
     verdict: Verdict
     versions: Mapping[str, str] = field(default_factory=software_versions)
 
     @cached_property
-    def remade(self) -> tuple[torch.Tensor, bytes]:
-        """The weights [N] after the step and the hash of its moments, computed here."""
+    def remade(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """The weights and both moments after the step, [N] each, computed here."""
         assert self.weights is not None, "whoever asks has the weights"
         gradient = robust.aggregate(self.rule, self.sums, [entry.count for entry in self.entries])
         weights, m, v = self.weights.clone(), self.m.clone(), self.v.clone()
         mask = decay_mask(layout(self.model, self.commitment.message.stage, self.num_stages))
         step_(weights, gradient, m, v, self.commitment.message.step, self.optimizer, mask)
-        return weights, pair_hash(tensor_hash(m), tensor_hash(v))
+        return weights, m, v
 
 
-def judge_update(bundle: UpdateBundle) -> tuple[Verdict, Comparison]:
+def judge_update(bundle: UpdateBundle) -> Verdict:
     """ACCEPT or VIOLATION, of a bundle whose hashes hold; INCONCLUSIVE where the step itself overflows.
     ValueError for sums that cannot be added up."""
-    mine, _ = bundle.remade
-    found = compare_weights(bundle.after, mine)
-    if not all_finite(mine):
-        return Verdict(
-            VerdictKind.INCONCLUSIVE, "numeric edge: the signed sums give weights that are not finite"
-        ), found
-    kind, word = (VerdictKind.ACCEPT, "agree") if found.agrees else (VerdictKind.VIOLATION, "disagree")
-    reason = f"the weights after the step {word} with what the signed sums give: {found.text()}"
-    if not found.agrees and bundle.weights is not None and bundle.after.shape == mine.shape:
-        reason = with_numbers(finding("a weight update", bundle.after - bundle.weights, mine - bundle.weights), reason)
-    return Verdict(kind, reason), found
+    if not all(all_finite(one) for one in bundle.remade):  # the bits of a NaN differ between processors
+        return Verdict(VerdictKind.INCONCLUSIVE, "numeric edge: the signed sums give an update that is not finite")
+    message = bundle.commitment.message
+    weights, m, v = (tensor_hash(one) for one in bundle.remade)
+    for name, signed, mine in (
+        ("weights", message.new_weights, weights),
+        ("moments", message.new_state, pair_hash(m, v)),
+    ):
+        if signed != mine:
+            numbers = f"the new {name} disagree with what the signed sums give: hash {signed.hex()}, not {mine.hex()}"
+            return Verdict(VerdictKind.VIOLATION, with_numbers(Finding.WRONG.format(what="a weight update"), numbers))
+    return Verdict(VerdictKind.ACCEPT, "the new weights and moments agree with what the signed sums give")
 
 
 # ---- files
@@ -122,7 +120,6 @@ def write_update_bundle(directory: Path, bundle: UpdateBundle, *, weights_direct
         ],
         "m": put(bundle.m),
         "v": put(bundle.v),
-        "after": put(bundle.after),
         "weights": message.old_weights.hex(),
         "verdict": bundle.verdict.to_json(),
         "versions": dict(bundle.versions),
@@ -174,7 +171,6 @@ def _read(
         m=load(data["m"]),
         v=load(data["v"]),
         weights=files.find_weights(source, data["weights"], weights_directory, weights_path, max_bytes),
-        after=load(data["after"]),
         verdict=Verdict.from_json(data["verdict"]),
         versions={str(k): str(v) for k, v in data["versions"].items()},
     )
@@ -216,12 +212,7 @@ class KnownUpdate:
 def replay_update(bundle: UpdateBundle, hashed: bytes, known: KnownUpdate) -> ReplayResult:
     """Re-derive the verdict on an update; ``hashed``: the bundle's digest."""
     checks = [Check("digests", True, "every file is what the manifest names"), *_checks(bundle, known)]
-
-    def judged() -> tuple[Verdict, tuple[Comparison, ...]]:
-        verdict, found = judge_update(bundle)
-        return verdict, (found,)
-
-    return replayed(bundle, hashed, checks, judged)
+    return replayed(bundle, hashed, checks, lambda: (judge_update(bundle), ()))
 
 
 def _checks(bundle: UpdateBundle, known: KnownUpdate) -> Iterator[Check]:
@@ -233,14 +224,13 @@ def _checks(bundle: UpdateBundle, known: KnownUpdate) -> Iterator[Check]:
         yield Check("job", stated == known.job, "model, stages, rule and optimizer are the job's")
     try:
         check(bundle.commitment, known.signer)
-        yield Check("signature of the primary", True, f"by {bundle.commitment.signer}")
+        yield Check("signature of the keeper", True, f"by {bundle.commitment.signer}")
     except ProtocolError as error:
-        yield Check("signature of the primary", False, str(error)[:200])
+        yield Check("signature of the keeper", False, str(error)[:200])
     same = gradient_set_digest(bundle.entries) == message.gradient_set
     yield Check("sums", same, f"the {len(bundle.sums)} sums that were signed for")
     state = pair_hash(tensor_hash(bundle.m), tensor_hash(bundle.v)) == message.old_state
     yield Check("moments", state, "the optimizer's moments that were signed")
-    yield Check("new weights", tensor_hash(bundle.after) == message.new_weights, "the weights that were signed")
     yield _check_sizes(bundle)
 
 
@@ -252,7 +242,7 @@ def _check_sizes(bundle: UpdateBundle) -> Check:
         size = flat_size(bundle.model, bundle.commitment.message.stage, bundle.num_stages)
     except ValueError as error:
         return Check("weights", False, str(error)[:200])
-    tensors = (*bundle.sums, bundle.m, bundle.v, bundle.weights, bundle.after)
+    tensors = (*bundle.sums, bundle.m, bundle.v, bundle.weights)
     fits = all(one.dtype == torch.float32 and one.shape == (size,) for one in tensors)
     return Check("weights", fits, f"float32 [{size}] like all other tensors")
 

@@ -47,7 +47,7 @@ def test_a_primary_that_swapped_its_update_is_upheld(
     publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
     first = home.json("arbitrate", "member-0", short)
     assert first["ruling"] == "upheld" and "disagree" in first["reason"]
-    assert any("signature of the primary" in line for line in first["checks"])
+    assert any("signature of the keeper" in line for line in first["checks"])
     assert "the case is ruled upheld" in home("arbitrate", "member-2", short)
     home("case", "execute", "seat-0", short)
     home("case", "settle", "seat-0", short)

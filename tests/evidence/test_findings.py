@@ -71,6 +71,6 @@ def test_an_update_that_was_not_made(tmp_path: Path) -> None:
     before = made().weights
     assert before is not None
     bundle = made(lambda _: before)
-    write_update_bundle(tmp_path, replace(bundle, verdict=judge_update(bundle)[0]))
+    write_update_bundle(tmp_path, replace(bundle, verdict=judge_update(bundle)))
     said = CliRunner().invoke(cli, ["explain", str(tmp_path)]).output
-    assert " ".join(said.split()).endswith("It returned a weight update of only zeros.")
+    assert " ".join(said.split()).endswith("It returned a weight update that differs from the correct one.")

@@ -1,4 +1,4 @@
-"""Evidence against a primary: what its signature binds, and the step made again."""
+"""Evidence against a keeper: what its signature binds, and the step made again."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def made(change: Callable[[torch.Tensor], torch.Tensor] = lambda weights: weight
     sums = tuple(torch.randn(before.shape, generator=generator) for _ in range(2))
     m, v = torch.randn(before.shape, generator=generator) / 10, torch.rand(before.shape, generator=generator)
     entries = tuple(StageSum(2 + i, 9, 3, WORD, tensor_hash(one), ()) for i, one in enumerate(sums))
-    blank = AggregateCommitment(JOB, STAGE, STEP, SEAT, *([WORD] * 6))
+    blank = AggregateCommitment(JOB, STAGE, STEP, SEAT, *([WORD] * 5))
     bundle = UpdateBundle(
         domain=DOMAIN,
         model=CONFIG,
@@ -56,14 +56,14 @@ def made(change: Callable[[torch.Tensor], torch.Tensor] = lambda weights: weight
         m=m,
         v=v,
         weights=before,
-        after=before,
         verdict=Verdict(VerdictKind.VIOLATION, "a test"),
     )
-    after = change(bundle.remade[0])
+    after, *moments = bundle.remade
+    new_state = pair_hash(*map(tensor_hash, moments))
     old_state = pair_hash(tensor_hash(m), tensor_hash(v))
-    signed = (gradient_set_digest(entries), WORD, tensor_hash(before), tensor_hash(after), old_state, WORD)
+    signed = (gradient_set_digest(entries), tensor_hash(before), tensor_hash(change(after)), old_state, new_state)
     message = AggregateCommitment(JOB, STAGE, STEP, SEAT, *signed)
-    return replace(bundle, commitment=sign(KEYS[0], DOMAIN, message), after=after, **fields)
+    return replace(bundle, commitment=sign(KEYS[0], DOMAIN, message), **fields)
 
 
 def verdict_of(bundle: UpdateBundle, **known: Any) -> VerdictKind:
@@ -72,14 +72,21 @@ def verdict_of(bundle: UpdateBundle, **known: Any) -> VerdictKind:
 
 def test_the_right_weights_clear_and_others_convict() -> None:
     assert verdict_of(made()) is VerdictKind.ACCEPT
-    assert verdict_of(made(lambda weights: weights * (1 + 4e-7))) is VerdictKind.ACCEPT, "another machine"
-    assert verdict_of(made(lambda weights: weights * (1 + 1e-5))) is VerdictKind.VIOLATION
+    one_bit = made(lambda weights: torch.cat([weights[:1].nextafter(weights[:1] + 1), weights[1:]]))
+    assert verdict_of(one_bit) is VerdictKind.VIOLATION
     assert verdict_of(made(lambda weights: weights * torch.nan)) is VerdictKind.VIOLATION
 
 
-def test_sums_that_overflow_convict_nobody() -> None:
+def test_wrong_moments_convict() -> None:
     bundle = made()
-    sums = (torch.full_like(bundle.sums[0], torch.inf), bundle.sums[1])
+    signed = sign(KEYS[0], DOMAIN, replace(bundle.commitment.message, new_state=WORD))
+    assert verdict_of(replace(bundle, commitment=signed)) is VerdictKind.VIOLATION
+
+
+@pytest.mark.parametrize("value", [torch.inf, 1e30], ids=["the sum", "only the second moment"])
+def test_sums_that_overflow_convict_nobody(value: float) -> None:
+    bundle = made()
+    sums = (torch.full_like(bundle.sums[0], value), bundle.sums[1])
     entries = tuple(
         replace(entry, gradient_hash=tensor_hash(one)) for entry, one in zip(bundle.entries, sums, strict=True)
     )
@@ -96,7 +103,6 @@ def test_everything_is_bound_by_the_signature_of_the_accused() -> None:
         {"commitment": replace(bundle.commitment, signer=KEYS[1].address)},
         {"entries": bundle.entries[::-1]},
         {"m": other},
-        {"after": bundle.after + 1},
         {"weights": None},
         {"weights": bundle.weights[:-64]},
         {"num_stages": 1},
@@ -144,7 +150,7 @@ def test_a_bundle_survives_disk_and_tar(tmp_path: Path) -> None:
         ("weights", "00" * 32),
         ("rule", "best"),
         ("signer", 5),
-        ("after", "../../x"),
+        ("m", "../../x"),
         ("optimizer", {"learning_rate": "nan"}),
         ("message", {}),
     ],

@@ -129,9 +129,7 @@ class Trial:
         m = v = torch.zeros_like(before)
         seat, domain = self.seats[PRIMARY], self.net.network.domain("JobMarket")
         hashes = (tensor_hash(before), tensor_hash(before), pair_hash(tensor_hash(m), tensor_hash(v)), bytes(32))
-        message = AggregateCommitment(
-            self.job_id, 1, step, seat.account, gradient_set_digest(entries), bytes(32), *hashes
-        )
+        message = AggregateCommitment(self.job_id, 1, step, seat.account, gradient_set_digest(entries), *hashes)
         bundle = UpdateBundle(
             domain=domain,
             model=SPEC.model,
@@ -144,12 +142,11 @@ class Trial:
             m=m,
             v=v,
             weights=before,
-            after=before,
             verdict=Verdict(VerdictKind.VIOLATION, "a test"),
         )
-        after = (replace(bundle, sums=(-flat,)) if wrong else replace(bundle)).remade[0]
-        signed = sign(seat.hot_key, domain, replace(message, new_weights=tensor_hash(after)))
-        bundle = replace(bundle, commitment=signed, after=after)
+        after, *moments = map(tensor_hash, replace(bundle, sums=(-flat if wrong else flat,)).remade)
+        signed = sign(seat.hot_key, domain, replace(message, new_weights=after, new_state=pair_hash(*moments)))
+        bundle = replace(bundle, commitment=signed)
         return write_update_bundle(folder, bundle, weights_directory=folder.parent / "weights"), signed.digest
 
     def report(
