@@ -56,6 +56,8 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
     mapping(bytes32 caseId => Arbitration) private _arbitrations;
     /// @dev The newest case about a worker's lock, and under 0 that about any of the job's seats.
     mapping(uint256 jobId => mapping(uint256 lockId => bytes32 caseId)) private _newest;
+    /// @dev The newest report about a worker's or a seat's lock.
+    mapping(uint256 lockId => bytes32 caseId) private _newestReport;
     /// @dev Offences that a complaint has slashed.
     mapping(bytes32 offenceId => bool) private _slashed;
 
@@ -85,6 +87,7 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
         if (state > CaseState.Arbitrating) revert WrongCaseState(caseId, state);
         if (state == CaseState.None) {
             Case storage own = _open(caseId, a, CaseState.Appealable);
+            _admitReport(caseId, own.lockId);
             own.appealUntil = uint40(_now() + _params.caseTerms(own.paramsVersion).appeal);
             _escrow.capPay(a.jobId, own.accused, keep);
             emit CaseQuorum(caseId, a.jobId, own.accused, keep, own.appealUntil);
@@ -281,6 +284,13 @@ contract ViolationCourt is EIP712, ActiveClock, IViolationCourt {
         uint256 lockId = own.kind.ofSeat() ? 0 : own.lockId;
         own.previous = _newest[own.jobId][lockId];
         _newest[own.jobId][lockId] = caseId;
+    }
+
+    /// @dev A lock is sure to have room for one appeal only. With more reports at once, a false one could stand unappealed.
+    function _admitReport(bytes32 caseId, uint256 lockId) private {
+        bytes32 earlier = _newestReport[lockId];
+        if (earlier != 0 && _cases[earlier].state != CaseState.Executed) revert EarlierReportOpen(earlier);
+        _newestReport[lockId] = caseId;
     }
 
     function _announce(bytes32 caseId, Case storage own, bytes32 commitmentHash) private {

@@ -57,7 +57,7 @@ class Rejected(UserError):  # noqa: N818
     """A contract refused a transaction; the message is the decoded custom error with its numbers."""
 
     exit_code = 3
-    LATER = frozenset({"AreaPaused", "SlashRateExceeded"})
+    LATER = frozenset({"AreaPaused", "EarlierReportOpen", "SlashRateExceeded"})
 
     def __init__(self, name: str, message: str, args: dict[str, object] | None = None) -> None:
         self.name = name
@@ -66,7 +66,7 @@ class Rejected(UserError):  # noqa: N818
 
     @property
     def later(self) -> bool:
-        """Whether the same call will be taken later: the market is paused, or too much is being slashed at once."""
+        """Whether the same call may be taken later: after a pause, an earlier report, or a burst of slashes."""
         return self.name in self.LATER
 
 

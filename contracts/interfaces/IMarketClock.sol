@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 /// @dev What a pause can close, as bits. Withdrawing matured stake and claiming pay are in no area: they always work.
 uint8 constant STAKE_AREA = 1; // deposits, new locks, releases, slashes: so nothing that the court or the market does with stake
-uint8 constant PAY_AREA = 2; // new budgets and new pay roots
+uint8 constant PAY_AREA = 2; // new budgets and new step records
 uint8 constant ALL_AREAS = 3;
 
 /// @title The clock of the market

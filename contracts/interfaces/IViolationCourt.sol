@@ -155,6 +155,8 @@ interface IViolationCourt is IArbitrable {
     error TooEarly(uint256 from, uint256 nowAt);
     /// @notice An earlier case holds the same stake: execute that one first.
     error EarlierCaseOpen(bytes32 earlier);
+    /// @notice The accused's lock has a report that is not executed yet.
+    error EarlierReportOpen(bytes32 earlier);
     /// @notice This seat has nothing (more) to settle in this case.
     error NoBond(bytes32 caseId, uint8 seat);
     /// @notice Only the arbitrator of this case may.
@@ -166,6 +168,7 @@ interface IViolationCourt is IArbitrable {
 
     /// @notice Opens a case of BadCompute or BadAggregate with the votes of a quorum, or adds votes and their evidence until it is
     /// decided. Anyone may carry them. Each vote pledges a bond from the reserve in its seat's lock.
+    /// A lock has at most one report that is not executed. Complaints and equivocations do not count.
     /// @param keep what the accused had earned before the offence; that of the first quorum counts
     function report(Accusation calldata accusation, uint96 keep, Vote[] calldata votes) external returns (bytes32 caseId);
     /// @notice Asks the committee to decide on BadCompute, BadAggregate or FalseRecord, for the caller's account (caller: its hot key or

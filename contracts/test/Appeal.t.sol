@@ -2,6 +2,7 @@
 pragma solidity ^0.8.28;
 
 import {Ruling} from "../interfaces/IArbitrator.sol";
+import {Cheque} from "../interfaces/IJobEscrow.sol";
 import {IJobMarket, JobTerms} from "../interfaces/IJobMarket.sol";
 import {Params} from "../interfaces/IMarketParams.sol";
 import {IStakeVault, Lock, LockState} from "../interfaces/IStakeVault.sol";
@@ -154,13 +155,8 @@ contract AppealTest is ArbitrationFixture {
         begin(p);
         strip();
         appealBy(cold(1), quorate(a));
-        // A second one does not fit.
-        bytes32 caseId = quorate(accuse(jobId, 0, 0, 2));
-        vm.expectRevert(
-            abi.encodeWithSelector(IStakeVault.InsufficientFreeStake.selector, cold(1), 50 ether - 3, 0)
-        );
-        appealBy(cold(1), caseId);
-        // And a job whose locks could not carry one is refused.
+        eq(vault.getLock(held(jobId, 0).lockId).pledged, 50 ether - 3, "the bond just fits");
+        // A job whose locks could not carry one is refused.
         JobTerms memory t = terms();
         p.arbitrationFee = 44 ether - 2;
         t.paramsVersion = params.add(p);
@@ -168,44 +164,64 @@ contract AppealTest is ArbitrationFixture {
         market.postJob(t, "");
     }
 
-    function test_ASecondCaseDoesNotTakeTheMeansToAppealAway() public {
+    function test_AQuorumCannotOutnumberAWorkersAppeals() public {
         strip();
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        bytes32 first = quorate(a);
-        bytes32 second = quorate(b);
-        appealBy(cold(1), first);
-        appealBy(cold(1), second);
-        eq(vault.getLock(held(jobId, 0).lockId).pledged, 2 * APPEAL_BOND, "both pledged");
-        rules(first, Ruling.Overturned);
-        rules(second, Ruling.Overturned);
-        court.execute(first);
-        court.execute(second);
-        settles(first);
-        settles(second);
+        vm.warp(T0 + 50);
+        Cheque memory c = postRecord(cheque(jobId, 1, 9 ether, 0));
+        // The lock could pledge five bonds at once.
+        for (uint256 i = 0; i < 6; ++i) {
+            Accusation memory next = accuse(jobId, 0, 0, i + 1);
+            bytes32 caseId = quorate(accuse(jobId, 0, 0, i));
+            reportRefused(next, 7, reportOpen(caseId));
+            appealBy(cold(1), caseId);
+            reportRefused(next, 7, reportOpen(caseId));
+            rules(caseId, Ruling.Overturned);
+            reportRefused(next, 7, reportOpen(caseId));
+            court.execute(caseId);
+            settles(caseId);
+        }
+        vm.warp(T0 + 54);
+        eq(draw(c, 0), 9 ether, "no cap stays");
         eq(bonded(cold(1)), SLOT_STAKE, "stake untouched");
         nothingStays();
     }
 
+    function test_ASeatHasOneReportAtATime() public {
+        bytes32 caseId = quorate(ofSeat(3, 1));
+        reportBy(ofSeat(0, 1), 14); // seats share a queue of cases, but no lock
+        reportRefused(ofSeat(3, 2), 7, reportOpen(caseId));
+        appealBy(cold(104), caseId);
+        decided(caseId, Ruling.Overturned);
+        isState(quorate(ofSeat(3, 2)), CaseState.Appealable);
+    }
+
+    function test_OnlyAReportOfTheSameLockBlocksAReport() public {
+        claimSlot(jobId, 6, 1);
+        equivocation(6, 0);
+        quorate(accuse(jobId, 6, 0, 1));
+        complained();
+        bytes32 caseId = quorate(a);
+        complainBy(cold(2), a);
+        equivocation(0, 0);
+        reportRefused(accuse(jobId, 0, 0, 2), 7, reportOpen(caseId));
+    }
+
     function test_AnExhaustedLockHoldsNoPledge() public {
         strip();
-        bytes32[3] memory ids;
-        for (uint256 i = 0; i < 3; ++i) ids[i] = quorate(accuse(jobId, 0, 0, 10 + i));
-        vm.warp(T0 + 3);
-        bytes32 late = quorate(accuse(jobId, 0, 0, 20));
-        vm.warp(T0 + 4);
-        court.execute(ids[0]);
-        court.execute(ids[1]);
+        bytes32 first = equivocation(0, 0);
+        bytes32 late = quorate(a);
+        court.execute(first);
         vm.expectRevert(abi.encodeWithSelector(IStakeVault.Banned.selector, cold(1)));
         appealBy(cold(1), late);
-        court.execute(ids[2]);
-        eq(court.getCase(ids[2]).slashed, 0, "nothing left");
+        vm.warp(T0 + 4);
+        court.execute(late);
+        eq(court.getCase(late).slashed, 0, "nothing left");
     }
 
     function test_OthersAppealForABannedAccused() public {
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        bytes32 first = quorate(a);
+        bytes32 first = upheldComplaint(2);
         vm.warp(T0 + 2);
-        bytes32 second = quorate(b);
+        bytes32 second = quorate(a);
         vm.warp(T0 + 4);
         court.execute(first);
         yes(vault.isBanned(cold(1)), "banned meanwhile");
@@ -216,7 +232,6 @@ contract AppealTest is ArbitrationFixture {
         appealBy(cold(APPELLANT), second); // but anyone may for it
         rules(second, Ruling.Overturned);
         court.execute(second);
-        settles(first);
         settles(second);
         eq(credits(cold(1)), 30 ether, "compensated all the same");
         eq(bonded(cold(1)), STAKE - ASK, "only the first case cost stake");
@@ -229,10 +244,9 @@ contract AppealTest is ArbitrationFixture {
         Params memory p = longParams();
         p.slashBadComputeBps = 2_000;
         begin(p);
-        Accusation memory b = accuse(jobId, 0, 0, 2);
-        bytes32 first = quorate(a);
+        bytes32 first = upheldComplaint(2);
         vm.warp(T0 + 2);
-        bytes32 second = quorate(b);
+        bytes32 second = quorate(a);
         vm.warp(T0 + 4);
         court.execute(first); // 20 of 100
         appealBy(cold(1), second);
@@ -243,8 +257,7 @@ contract AppealTest is ArbitrationFixture {
     /// @dev Other slashes leave what is pledged; slash and bond together never exceed the lock.
     function test_PledgedBondsOutliveOtherSlashes() public {
         strip();
-        bytes32[3] memory ids;
-        for (uint256 i = 0; i < 3; ++i) ids[i] = quorate(accuse(jobId, 0, 0, i));
+        bytes32[3] memory ids = [upheldComplaint(2), upheldComplaint(3), quorate(a)];
         uint256 lockId = held(jobId, 0).lockId;
         appealBy(cold(1), ids[2]);
         vm.warp(T0 + 4);
@@ -259,16 +272,9 @@ contract AppealTest is ArbitrationFixture {
         Lock memory l = vault.getLock(lockId);
         yes(l.state == LockState.Released && l.amount == 0, "all of it is gone");
         eq(bonded(cold(1)), 0, "the whole lock, not more");
-        for (uint256 i = 0; i < 3; ++i) settles(ids[i]);
-        eq(credits(address(arbitrator)), FEE, "the fee came in whole");
+        settles(ids[2]);
+        eq(credits(address(arbitrator)), 3 * FEE, "each fee came in whole");
         eq(court.getCase(ids[2]).rewardEach, 2 ether, "the share of the bond");
         nothingStays();
-    }
-
-    function test_AFullLockLeavesTheBondToFreeStake() public {
-        for (uint256 i = 0; i < 5; ++i) appealBy(cold(1), quorate(accuse(jobId, 0, 0, i)));
-        eq(locked(cold(1)), SLOT_STAKE, "five bonds fit beside the slash");
-        appealBy(cold(1), quorate(accuse(jobId, 0, 0, 5)));
-        eq(locked(cold(1)), SLOT_STAKE + APPEAL_BOND, "the sixth does not");
     }
 }

@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {Ruling} from "../interfaces/IArbitrator.sol";
 import {Verdict} from "../interfaces/ICommitteeArbitrator.sol";
-import {SeatNumber, SeatStatement, Statement, WorkNumber} from "../interfaces/IEvidenceDesk.sol";
+import {Statement, WorkNumber} from "../interfaces/IEvidenceDesk.sol";
 import {JobTerms, Slot} from "../interfaces/IJobMarket.sol";
 import {Params} from "../interfaces/IMarketParams.sol";
 import {LockState} from "../interfaces/IStakeVault.sol";
@@ -72,6 +72,12 @@ abstract contract ArbitrationFixture is MarketFixture {
         return complainBy(cold(101), a);
     }
 
+    /// @dev Worker 2 complains of an offence of worker 1, and the committee agrees. The case is not executed yet.
+    function upheldComplaint(uint256 salt) internal returns (bytes32 caseId) {
+        caseId = complainBy(cold(2), accuse(jobId, 0, 0, salt));
+        rules(caseId, Ruling.Upheld);
+    }
+
     /// @dev The worker on a slot signs two frames under one number, and a seat files them.
     function equivocation(uint32 slot, uint8 reporter) internal returns (bytes32 caseId) {
         Slot memory own = held(jobId, slot);
@@ -85,20 +91,6 @@ abstract contract ArbitrationFixture is MarketFixture {
         bytes32 hash = desk.equivocationHash(number, both[0], both[1]);
         Vote memory v = vote(Accusation(jobId, slot, own.nonce, ViolationKind.Equivocation, hash), reporter);
         return desk.reportEquivocation(number, both[0], both[1], v);
-    }
-
-    /// @dev A seat signs two records of one step, and another seat files them.
-    function seatEquivocation(uint8 accused, uint8 reporter) internal returns (bytes32 caseId) {
-        SeatNumber memory number = SeatNumber(jobId, accused, false, 3, 0);
-        SeatStatement[2] memory both;
-        for (uint256 i = 0; i < 2; ++i) {
-            both[i].rest = new bytes32[](4);
-            both[i].rest[3] = bytes32(i);
-            both[i].signature = signed(hotKey(101 + accused), desk.seatStatementDigest(number, both[i]));
-        }
-        bytes32 hash = desk.seatEquivocationHash(number, both[0], both[1]);
-        Vote memory v = vote(Accusation(jobId, FIRST_SEAT_ID + accused, 0, ViolationKind.VerifierEquivocation, hash), reporter);
-        return desk.reportSeatEquivocation(number, both[0], both[1], v);
     }
 
     function appealBy(address who, bytes32 caseId) internal {
@@ -169,6 +161,10 @@ abstract contract ArbitrationFixture is MarketFixture {
 
     function votesMissing(uint256 needed, uint256 had) internal pure returns (bytes memory) {
         return abi.encodeWithSelector(IViolationCourt.VotesMissing.selector, needed, had);
+    }
+
+    function reportOpen(bytes32 earlier) internal pure returns (bytes memory) {
+        return abi.encodeWithSelector(IViolationCourt.EarlierReportOpen.selector, earlier);
     }
 
     function seatPledged(uint8 seatIndex) internal view returns (uint256) {

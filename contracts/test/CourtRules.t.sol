@@ -18,7 +18,7 @@ contract CourtRulesTest is ArbitrationFixture {
 
     function test_AnySignerBringsAConviction() public {
         for (uint256 i = 0; i < 3; ++i) {
-            a = accuse(jobId, 0, 0, i);
+            begin();
             Vote[] memory votes = votesOf(a, 0, quorum());
             vm.prank(hot(101 + i));
             isState(court.report(a, 0, votes), CaseState.Appealable);
@@ -40,7 +40,13 @@ contract CourtRulesTest is ArbitrationFixture {
     function test_ASeatNeedsNoFreeStake() public {
         eq(locked(cold(101)), SEAT_STAKE + RESERVE, "stake and reserve");
         for (uint256 i = 101; i <= 104; ++i) unbondFree(cold(i));
-        for (uint256 i = 0; i < 12; ++i) quorate(accuse(jobId, 0, 0, i));
+        for (uint32 slot = 0; slot < 12; ++slot) {
+            if (held(jobId, slot).account == address(0)) {
+                join(10 + slot);
+                claimSlot(jobId, slot, 10 + slot);
+            }
+            quorate(accuse(jobId, slot, 0, 1));
+        }
         quorate(ofSeat(3, 1));
         eq(seatPledged(0), RESERVE - 15 ether, "the bond of its own appeal is left");
     }
@@ -104,7 +110,7 @@ contract CourtRulesTest is ArbitrationFixture {
     function test_ASignersConfessionWaitsForTheFalseRecord() public {
         vm.warp(T0 + 50);
         bytes32 caseId = complainBy(cold(1), falseRecord(postRecord(cheque(jobId, 1, 0, 100 ether))));
-        bytes32 confession = seatEquivocation(0, 1);
+        bytes32 confession = seatEquivocation(jobId, 0, 1);
         vm.expectRevert(abi.encodeWithSelector(IViolationCourt.EarlierCaseOpen.selector, caseId));
         court.execute(confession);
         decided(caseId, Ruling.Upheld);
@@ -134,7 +140,7 @@ contract CourtRulesTest is ArbitrationFixture {
     function test_CasesOfOthersDoNotWait() public {
         appealed();
         court.execute(equivocation(3, 0));
-        court.execute(seatEquivocation(0, 1));
+        court.execute(seatEquivocation(jobId, 0, 1));
     }
 
     // --- Every job ends.

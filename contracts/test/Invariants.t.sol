@@ -183,6 +183,7 @@ contract Actors is ArbitrationFixture {
             bool known = court.getCase(court.caseIdOf(what)).state != CaseState.None;
             uint96 keep = uint96(x) * 0.01 ether;
             bytes32 caseId = court.report(what, keep, votesOf(what, keep, someQuorum(y)));
+            checkOnlyReport(caseId);
             if (known) took(Path.VoteAdded);
             else cases.push(caseId);
         } else if (how < 12) {
@@ -190,7 +191,16 @@ contract Actors is ArbitrationFixture {
         } else if (how < 15) {
             if (records.length != 0) cases.push(complainBy(party, falseRecord(records[records.length - 1])));
         } else {
-            cases.push(y >= 160 ? seatEquivocation(x % 4, y % 4) : equivocation(slot, y % 4));
+            cases.push(y >= 160 ? seatEquivocation(jobId, x % 4, y % 4) : equivocation(slot, y % 4));
+        }
+    }
+
+    function checkOnlyReport(bytes32 caseId) internal view {
+        uint256 lockId = court.getCase(caseId).lockId;
+        for (uint256 i = 0; i < cases.length; ++i) {
+            if (cases[i] == caseId || ended[cases[i]] != 0) continue;
+            Case memory other = court.getCase(cases[i]);
+            yes(other.appealUntil == 0 || other.lockId != lockId, "a lock has one open report");
         }
     }
 

@@ -344,8 +344,8 @@ abstract contract MarketFixture is Check {
         court.execute(caseId);
     }
 
-    /// @dev A seat signs two records of one step, and is slashed at once.
-    function slashSeat(uint256 jobId, uint8 accused, uint8 reporter) internal returns (bytes32 caseId) {
+    /// @dev A seat signs two records of one step, and another seat files them.
+    function seatEquivocation(uint256 jobId, uint8 accused, uint8 reporter) internal returns (bytes32 caseId) {
         SeatNumber memory number = SeatNumber(jobId, accused, false, 3, 0);
         SeatStatement[2] memory both;
         for (uint256 i = 0; i < 2; ++i) {
@@ -355,7 +355,11 @@ abstract contract MarketFixture is Check {
         }
         bytes32 hash = desk.seatEquivocationHash(number, both[0], both[1]);
         Vote memory v = vote(Accusation(jobId, FIRST_SEAT_ID + accused, 0, ViolationKind.VerifierEquivocation, hash), reporter);
-        caseId = desk.reportSeatEquivocation(number, both[0], both[1], v);
+        return desk.reportSeatEquivocation(number, both[0], both[1], v);
+    }
+
+    function slashSeat(uint256 jobId, uint8 accused, uint8 reporter) internal returns (bytes32 caseId) {
+        caseId = seatEquivocation(jobId, accused, reporter);
         court.execute(caseId);
     }
 

@@ -94,20 +94,16 @@ contract OutcomesTest is ArbitrationFixture {
 
     /// @dev Another case may have taken the lock: then the fee comes from what the reporter brought for it.
     function test_FeeOfAComplaintWhenTheLockIsEmpty() public {
-        bytes32 second = quorate(accuse(jobId, 0, 0, 2));
-        bytes32 third = quorate(accuse(jobId, 0, 0, 3));
+        bytes32 earlier = equivocation(0, 1);
         bytes32 caseId = complained();
-        vm.warp(T0 + 4);
-        court.execute(second);
-        court.execute(third);
+        court.execute(earlier);
         rules(caseId, Ruling.Upheld);
         court.execute(caseId);
         eq(court.getCase(caseId).slashed, 0, "nothing left");
         eq(credits(address(arbitrator)), FEE, "the fee all the same");
         eq(bonded(cold(101)), STAKE - FEE, "from the reporter");
         settles(caseId);
-        settles(second);
-        settles(third);
+        settles(earlier);
         nothingStays();
     }
 
@@ -311,7 +307,7 @@ contract OutcomesTest is ArbitrationFixture {
     }
 
     function test_ACaseEndsWhileALaterOneIsInArbitration() public {
-        bytes32 earlier = quorate(accuse(jobId, 0, 0, 2));
+        bytes32 earlier = upheldComplaint(2);
         bytes32 later = appealed();
         vm.warp(T0 + 4);
         court.execute(earlier); // the slot is terminated, the account banned
@@ -320,7 +316,6 @@ contract OutcomesTest is ArbitrationFixture {
         rules(later, Ruling.Overturned);
         court.execute(later);
         settles(later);
-        settles(earlier);
         eq(bonded(cold(1)), STAKE - ASK, "the earlier alone");
         eq(credits(cold(1)), 30 ether, "compensated for the later");
         eq(locked(cold(1)), 0, "free");
@@ -401,10 +396,11 @@ contract OutcomesTest is ArbitrationFixture {
     }
 
     function test_AnAcquittalLeavesTheCapOfAnotherCase() public {
+        claimSlot(jobId, 6, 1);
         vm.warp(T0 + 50);
         Cheque memory c = postRecord(cheque(jobId, 1, 9 ether, 7 ether));
         bytes32 first = reported(a, 4 ether);
-        bytes32 second = reported(accuse(jobId, 0, 0, 2), 6 ether);
+        bytes32 second = reported(accuse(jobId, 6, 0, 2), 6 ether);
         appealBy(cold(1), second);
         vm.warp(T0 + 54);
         court.execute(first);

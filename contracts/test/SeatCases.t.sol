@@ -192,7 +192,7 @@ contract SeatCasesTest is ArbitrationFixture {
     }
 
     function test_ASeatThatIsConvictedTwiceCountsOnce() public {
-        bytes32 first = seatEquivocation(0, 1);
+        bytes32 first = seatEquivocation(jobId, 0, 1);
         bytes32 second = byOthers();
         appealBy(cold(101), second);
         court.execute(first);

@@ -105,17 +105,6 @@ contract SeatRegistryTest is MarketFixture {
         registry.releaseSeat(jobId, 3);
     }
 
-    function test_ASeatThatIsSlashedTwiceCountsOnce() public {
-        uint256 jobId = running();
-        bytes32 first = reported(againstSeat3(jobId, 1), 0);
-        bytes32 second = reported(againstSeat3(jobId, 2), 0);
-        vm.warp(T0 + 4);
-        court.execute(first);
-        court.execute(second);
-        eq(bonded(cold(104)), STAKE - 200 ether, "slashed by both");
-        eq(escrow.cover(jobId), 2 * SEAT_STAKE, "one seat less");
-    }
-
     function test_ASeatIsReleasedAfterItsBondsAreSettled() public {
         uint256 jobId = running();
         bytes32 caseId = convicted(jobId, 0, 0, 1);

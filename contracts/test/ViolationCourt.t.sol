@@ -139,7 +139,7 @@ contract ViolationCourtTest is ArbitrationFixture {
 
     function test_TwoCasesOnOneLock() public {
         bytes32 first = quorate(a);
-        bytes32 second = quorate(accuse(jobId, 0, 0, 2));
+        bytes32 second = equivocation(0, 0);
         bytes32 third = complainBy(cold(2), accuse(jobId, 0, 0, 3));
         uint256 lockId = held(jobId, 0).lockId;
         vm.warp(T0 + 4);

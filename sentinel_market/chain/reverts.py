@@ -197,6 +197,7 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
         "who is not accused"
     ),
     "EarlierCaseOpen": "the earlier case {earlier:hex} is about the same stake; try again when it is decided",
+    "EarlierReportOpen": "the earlier report {earlier:hex} is about the same stake; try again when it is executed",
     "UnknownCase": "there is no case {caseId:hex}",
     "WrongCaseState": "case {caseId:hex} is {had:case}, which does not allow this",
     "VotesMissing": (

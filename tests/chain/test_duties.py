@@ -36,7 +36,11 @@ def test_earlier_cases_end_first_and_a_convicts_surplus_is_refunded_without_a_fe
     trial = Trial(court_net, 8400)
     client, convict = trial.reader, trial.accused.account
     trial.post(trial.cheque(3, {convict: 30 * TOKEN, trial.workers[0].account: 40 * TOKEN}))
-    cases = [trial.report(WORD, bytes([number]) * 32, keep=10 * TOKEN) for number in range(3)]
+    cases = [trial.report(WORD, WORD, keep=10 * TOKEN)]
+    with pytest.raises(Rejected, match=f"the earlier report 0x{cases[0].hex()}") as refused:
+        trial.report(WORD, bytes(32))
+    assert refused.value.later
+    cases += [trial.complain(WORD, WORD, seat) for seat in trial.seats[:2]]
     court_net.chain.warp(601)
     assert pay_of(trial, convict) == (20, 10, 0)
     with pytest.raises(Rejected, match=f"the earlier case 0x{cases[1].hex()}"):

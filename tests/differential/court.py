@@ -98,6 +98,9 @@ class Books:
             self._count_votes(case, seats, 1)
             return
         case = self._open(case_id, what, "report", now)
+        for other in self.open_cases:
+            if other is not case and other.way == "report":
+                require(other.locks[0] is not case.locks[0], "EarlierReportOpen", other.id)
         case.state, case.until = "appealable", now + self.params.appeal
         self.pay.caps[case.accused] = min(keep, self.pay.caps.get(case.accused, NO_CAP))
         self._count_votes(case, seats, self.terms.quorum)

@@ -15,15 +15,15 @@ from tests.differential.history import History
 from tests.differential.world import world
 
 SOAK = bool(os.environ.get("SENTINEL_SOAK"))
-SEEDS = random.sample(range(10**9), 500) if SOAK else [8, 9, 21, 61, 67, 173, 186, 197]
-"""These few reach as much as the seeds 0 to 199 together. Choose them anew when the moves change."""
+SEEDS = random.sample(range(10**9), 500) if SOAK else [5, 21, 23, 30, 62, 186]
+"""These few reach as much as 131 seeds together. Choose them anew when the moves change."""
 MOVES = 160
 MUST_HAPPEN = {
     *(f"{way} {end}" for way in ("report", "complaint") for end in ("upheld", "overturned", "inconclusive")),
     *("reportEquivocation", "reportSeatEquivocation", "equivocation upheld", "settleBond", "EarlierCaseOpen"),
     *("claim", "held", "void", "pay returned", "pay expired", "RateExceeded", "TotalExceeded", "VotesMissing"),
     *("requestClose", "withdrawRefund", "withdrawFees", "releaseSlot", "releaseSeat", "LockPledged"),
-    *("withdraw", "withdrawCredits", "JobLimitExceeded", "TotalLimitExceeded"),
+    *("withdraw", "withdrawCredits", "JobLimitExceeded", "TotalLimitExceeded", "EarlierReportOpen"),
 }
 """Histories that never get this far would agree with any contract."""
 

@@ -159,34 +159,23 @@ ON_BUDGET = (budget_to_a_friend, records_voided)
 # --- a quorum and the stakes of others
 
 
-def _false_reports(job: Job, case: CaseMoney, victims: int, appeals: int) -> Price:
-    """Reports against one victim after the other, as far as the reserves go. Each victim appeals the first ones."""
-    bonds = job.reserve // case.vote_bond
-    upheld = min(case.stake // case.ask, bonds - appeals)
-    if upheld <= 0:
-        return Price(0, 0)
-    if appeals:
-        victims = min(victims, (bonds - upheld) // appeals)
-    won, lost = case.report_upheld(job.quorum), case.appeal_won(job.quorum)
-    return _sum(victims * upheld * (won.seats + won.submitter), victims * appeals * lost.seats)
+def _false_reports(job: Job, case: CaseMoney, victims: int) -> Price:
+    """One report for each victim: a lock takes one at a time, and a conviction ends its slot or seat."""
+    won = case.report_upheld(job.quorum)
+    return _sum(victims * (won.seats + won.submitter))
 
 
 def nobody_appeals(job: Job) -> Price:
     """A quorum and the submitter | report every worker falsely, and nobody appeals"""
-    return _false_reports(job, job.slot, job.slots, appeals=0)
-
-
-def too_many_reports(job: Job) -> Price:
-    """A quorum and the submitter | report a worker more often than its lock can pay appeals"""
-    return _false_reports(job, job.slot, job.slots, (job.slot.stake - job.slot.ask) // job.slot.appeal_bond)
+    return _false_reports(job, job.slot, job.slots)
 
 
 def verifiers_do_not_appeal(job: Job) -> Price:
     """A quorum and the submitter | report the other verifiers falsely, and nobody appeals"""
-    return _false_reports(job, job.seat, job.seats - job.quorum, appeals=0)
+    return _false_reports(job, job.seat, job.seats - job.quorum)
 
 
-ON_STAKES = (nobody_appeals, verifiers_do_not_appeal, too_many_reports)
+ON_STAKES = (nobody_appeals, verifiers_do_not_appeal)
 
 # --- a stolen hot key
 
@@ -208,11 +197,9 @@ def key_complains(job: Job) -> Price:
 
 
 def key_appeals(job: Job) -> Price:
-    """A thief with its own job | reports its own worker many times, and makes the key lose the appeals"""
-    case = job.slot
-    each = case.appeal_lost(job.quorum).seats - case.report_upheld(job.quorum).seats
-    slash = case.equivocation()  # the worker's whole stake goes, but only once
-    return _sum(key_limit(job) // case.appeal_bond * each, slash.accused, slash.seats, slash.submitter)
+    """A thief with its own job | reports its own workers, and makes the key lose the appeals"""
+    flow, appeals = job.slot.appeal_lost(job.quorum), key_limit(job) // job.slot.appeal_bond
+    return _sum(appeals * flow.accused, appeals * flow.seats, appeals * flow.submitter)
 
 
 STOLEN_KEY = (key_equivocates, key_complains, key_appeals)

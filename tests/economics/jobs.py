@@ -71,8 +71,7 @@ def _corner_rules() -> Iterator[CaseRules]:
     shares = [(0, 0), (7_000, 0), (3_000, 4_000), (0, 4_000)]  # of reporters and submitter
     bonds = [(BPS, 1), (50_000, TOKEN)]  # gamma and the least bond: both only raise the bond of a vote
     for (verifiers, submitter), (gamma, least), appeal, fee in itertools.product(shares, bonds, (1, BPS), (1, 2**64)):
-        # 2100 is no corner. The number of appeals that a stake can pay is rounded down, and that costs most near it.
-        for severity in (1, 2_100, (BPS**2 - 1) // (BPS + appeal)):
+        for severity in (1, (BPS**2 - 1) // (BPS + appeal)):
             yield CaseRules(severity, gamma, verifiers, submitter, appeal, least, fee)
 
 

@@ -48,9 +48,9 @@ def test_a_quorum_takes_less_of_the_budget_than_it_has_locked(attack: Attack) ->
     assert 0 < worst(attack) < 1
 
 
-@pytest.mark.parametrize("attack", [attacks.nobody_appeals, attacks.too_many_reports])
-def test_reports_without_an_appeal_can_bring_a_quorum_more_than_it_has_locked(attack: Attack) -> None:
-    assert worst(attack) > 1, "the condition is not needed any more"
+@pytest.mark.parametrize("attack", attacks.ON_STAKES)
+def test_reports_without_an_appeal_pay_but_less_than_the_quorum_has_locked(attack: Attack) -> None:
+    assert 0 < worst(attack) < 1
 
 
 def test_in_the_default_job_a_quorum_gains_less_than_it_has_locked_even_if_nobody_appeals() -> None:
@@ -59,7 +59,7 @@ def test_in_the_default_job_a_quorum_gains_less_than_it_has_locked_even_if_nobod
 
 
 def test_a_thief_gets_less_than_the_limit_of_the_key() -> None:
-    assert Fraction(9, 10) < max(map(worst, attacks.STOLEN_KEY)) < 1
+    assert Fraction(6, 10) < max(map(worst, attacks.STOLEN_KEY)) < 1
 
 
 def test_the_page_has_the_tables() -> None:
@@ -79,7 +79,6 @@ def test_the_figures_in_the_text_are_computed() -> None:
         f"That brings it {tokens(slot.report_upheld(job.seats).seats // job.seats)}",
         f"the result is +{tokens(attacks.records_voided(least).net)}",
         f"fewer than {100 * gain // (gain + attacks.false_report(job).cost)} %",
-        f"pays for {(slot.stake - slot.ask) // slot.appeal_bond} appeals",
         f"needs {tokens(slot.appeal_bond)} of free stake",
     ):
         assert sentence in text
