@@ -360,7 +360,7 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None, 
     client = app.reader if name is None else app.hot(name)
     account = None if name is None else app.account(name)
     records: RecordWatch | None = None
-    status = "running"
+    status, away = ("running", ""), list[str]()
 
     def line(kind: str, data: dict[str, Any], text: str) -> None:
         click.echo(json.dumps({"kind": kind, **data}) if app.as_json else text)
@@ -394,7 +394,8 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None, 
         if metrics is not None:
             since = metrics.next_since
             for step in metrics.steps:
-                line("step", step.model_dump(), _step_text(step))
+                if step.loss is not None or step.validation_loss is not None:
+                    line("step", step.model_dump(), _step_text(step))
         for one in verdicts:
             after = max(after, one.id)
             event = one.event
@@ -402,9 +403,14 @@ def watch(app: App, job_id: int, interval: float, once: bool, name: str | None, 
             if numbers:
                 text += "\n  " + wrapped(f"{event.kind}, says {app.name_of(one.verifier)}: {one.numbers}")
             line("verdict", {"verifier": one.verifier, "sentence": one.sentence, **event.model_dump()}, text)
-        if view is not None and view.status.kind not in (status, "waiting"):
-            status = view.status.kind
-            line("status", {"status": status, "text": view.status.text}, view.status.text.replace(". ", ".\n"))
+        if view is not None and (run := view.status).kind != "waiting":
+            if (run.kind, run.reason) != status:
+                status = run.kind, run.reason
+                text = "".join(filter(str.isprintable, run.text)).replace(". ", ".\n")
+                line("status", {"status": run.kind, "text": run.text}, text)
+            if run.away != away and run.kind in ("running", "silent"):
+                away = run.away
+                line("away", {"away": away}, "\n".join(away) or "No verifier is reported away any more.")
         if state in OVER and not app.as_json:
             model = f"the model: `sentinel job pull {job_id} DIR`; " if state == "settled" else ""
             click.echo(f"{model}pay and refunds: `sentinel pay claim NAME`")

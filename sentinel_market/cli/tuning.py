@@ -6,7 +6,7 @@ import itertools
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -144,7 +144,16 @@ def _ask(yes: bool) -> None:
     raise ConfigError("nothing was started and nothing was paid; to start, answer y or add --yes")
 
 
-def train_here(app: App, crew: Crew, offer: Offer, out: Path, samples: int, *, merge: bool = False) -> Trained:
+def train_here(
+    app: App,
+    crew: Crew,
+    offer: Offer,
+    out: Path,
+    samples: int,
+    *,
+    merge: bool = False,
+    on_step: Callable[[int], None] | None = None,
+) -> Trained:
     """Train on a network that ends with this command. If the job stops, its last checkpoint is saved first."""
     torch.set_num_threads(1)  # the cores are shared: more threads would spin while they wait for each other
     client = crew.market.submitter(crew.cast.submitter)
@@ -152,22 +161,29 @@ def train_here(app: App, crew: Crew, offer: Offer, out: Path, samples: int, *, m
     say(app, f"Job {job_id} is posted. Watch it in a browser: {client.coordinator.url}/")
     try:
         crew.start(job_id)
-        follow(app, client, job_id, crew)
+        follow(app, client, job_id, crew, on_step)
         chosen, before = _before(client.spec(job_id), offer, samples)  # meanwhile the verifiers settle the job
         crew.wait()
         return Trained(out, client.result(job_id, out, merge=merge), chosen, before)
-    except (KeyboardInterrupt, Exception):
+    except (KeyboardInterrupt, Exception) as error:
         say(app, "\nThe job stops here, because its network ends with this command.")
-        _save_checkpoint(app, crew, client, job_id, out, merge=merge)
+        again = _save_checkpoint(app, crew, client, job_id, out, merge=merge)
+        say(app, _advice(error, again))
         raise
 
 
-def _save_checkpoint(app: App, crew: Crew, client: Client, job_id: int, out: Path, *, merge: bool) -> None:
+def _advice(error: BaseException, again: str) -> str:
+    """With the same settings a diverged run would diverge again."""
+    return "Start a new run with a lower --learning-rate." if "NaN" in str(error) else again
+
+
+def _save_checkpoint(app: App, crew: Crew, client: Client, job_id: int, out: Path, *, merge: bool) -> str:
+    """Returns how to go on."""
     crew.market.nursery.stop()
     try:
         if not any(step.records for step in published_steps(client.coordinator, job_id)):
-            say(app, "It had no checkpoint yet. Run the same command to start again.")
-            return
+            say(app, "It had no checkpoint yet.")
+            return "Run the same command to start again."
         say(app, "Saving its last checkpoint ...")
         try:
             receipt = client.result(job_id, out, merge=merge)
@@ -176,10 +192,10 @@ def _save_checkpoint(app: App, crew: Crew, client: Client, job_id: int, out: Pat
             receipt = client.result(job_id, out)
     except SentinelError as error:
         say(app, wrapped(f"The checkpoint could not be saved: {error}"))
-        return
+        return ""
     say(app, f"The model after step {receipt.steps} is in {out}")
-    if receipt.steps < receipt.spec.training.steps:
-        say(app, f"To go on: sentinel job continue {shlex.quote(str(out))} --local")
+    unfinished = receipt.steps < receipt.spec.training.steps
+    return f"To go on: sentinel job continue {shlex.quote(str(out))} --local" if unfinished else ""
 
 
 def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, *, merge: bool) -> Trained:
@@ -197,14 +213,17 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
         say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
         raise
-    except SentinelError:
-        say(app, f"\nIf job {job_id} has a checkpoint:\n{get}\n  go on from it:  sentinel job continue {job_id}")
+    except SentinelError as error:
+        say(app, f"\nIf job {job_id} has a checkpoint:\n{get}")
+        say(app, _advice(error, f"  go on from it:  sentinel job continue {job_id}"))
         say(app, f"Once it is settled, take back the rest: sentinel pay claim {payer}")
         raise
 
 
-def follow(app: App, client: Client, job_id: int, crew: Crew | None = None) -> None:
-    """Print progress until the last checkpoint is there. Raises Fatal."""
+def follow(
+    app: App, client: Client, job_id: int, crew: Crew | None = None, on_step: Callable[[int], None] | None = None
+) -> None:
+    """Print progress until the last checkpoint is there. ``on_step`` gets the number of trained steps. Raises Fatal."""
     step, saved, printed_at, told = 0, 0, time.monotonic(), tuple[str, ...]()
     for now in client.follow(job_id, interval=1.0):
         due = now.step >= min(now.steps, step + now.steps / _PROGRESS_LINES)
@@ -220,6 +239,8 @@ def follow(app: App, client: Client, job_id: int, crew: Crew | None = None) -> N
             if note != old:
                 say(app, wrapped(f"{note.partition(':')[0]}:{note.removeprefix(old)}" if old else note))
         told = now.notes
+        if on_step is not None:
+            on_step(now.step)
         if crew is not None:
             crew.check(begun=now.step > 0)
 

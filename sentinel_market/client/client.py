@@ -33,7 +33,7 @@ _RECENT_JOBS = 200
 class Progress:
     """A job after ``step`` of its ``steps``; ``saved`` of them are in a checkpoint. Losses are in nats a token, the
     held-out one is that of the checkpoint. ``money_left`` is an estimate in base units. ``notes``: sentences on who was
-    caught, on false pay records, and on what the job waits for."""
+    caught or is away, on false pay records, and on what the job waits for."""
 
     steps: int
     money_left: int
@@ -144,7 +144,8 @@ class Client:
 
     def _look(self, job_id: int, spec: JobSpec, known: Progress) -> Progress:
         job, view, training = self.chain.market.job(job_id), self.coordinator.job(job_id), spec.training
-        ended = job.state not in ("open", "active")
+        reason = "".join(filter(str.isprintable, view.status.reason))
+        ended = bool(reason) or job.state not in ("open", "active")
         step = 0 if view.last_step is None else view.last_step + 1
         # Earlier steps too: the checkpoint of a step is told later than its loss.
         since = max(known.saved, step - min(2 * training.epoch_steps, 1000))
@@ -156,18 +157,24 @@ class Client:
             if one.loss is not None and one.tokens_per_second:
                 left = (training.steps - one.step - 1) * spec.step_tokens / one.tokens_per_second
                 known = replace(known, step=one.step + 1, loss=one.loss, seconds_left=left)
-            if checkpoint is not None and checkpoint.steps == one.step + 1:
-                known = replace(known, saved=one.step + 1, held_out_loss=one.validation_loss)
-        if known.saved < known.steps and ended:
-            raise Fatal(f"job {job_id} ended after {known.step} of {known.steps} steps")
+            if checkpoint is not None and checkpoint.record_step == one.step:
+                known = replace(known, saved=checkpoint.steps, held_out_loss=one.validation_loss)
+        # The last checkpoint can be told after the record that closes the job.
+        awaited = (reason or step == known.steps) and known.saved < step and job.state in ("active", "closing")
+        if known.saved < known.steps and ended and not awaited:
+            raise Fatal(f"job {job_id} ended after {step} of {known.steps} steps" + (f": {reason}" if reason else ""))
         notes = [f"Worker {one.slot}: {one.sentence}" for one in self.coordinator.workers(job_id) if one.sentence]
+        notes += view.status.away
+        if ended and awaited:
+            notes.append("Training has ended. Waiting for its last checkpoint.")
         if not step:
             if problem := job.stranded(self.chain.now()):
                 raise Fatal(problem)
             notes.append(f"Waiting for {job.num_slots} workers and {job.num_seats} verifiers to begin.")
         elif view.status.kind == "silent":
             notes.append(
-                f"No step has followed step {step} for unusually long. Check the network with `sentinel doctor`, "
+                f"The job stands still after step {step}. It goes on when enough verifiers answer. "
+                "Check the network with `sentinel doctor`, "
                 f"or end the job with `sentinel job close NAME {job_id}`."
             )
         earned = known.step * training.microbatches * (spec.market.price_per_microbatch + spec.market.relay_price)

@@ -6,6 +6,7 @@ import hashlib
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
+from statistics import median_low
 from typing import Any, Final, TypeVar
 
 from sentinel_market import __version__
@@ -204,14 +205,17 @@ class Service:
         return dto.Stored(new=True)
 
     def put_metrics(self, job_id: int, seat: SeatState, metrics: dto.StepMetrics) -> dto.Stored:
-        """Store a seat's metrics of a step; the newest ``issued`` wins."""
+        """Store a seat's metrics of a step. A newer report adds to the older: a checkpoint is told after its step,
+        perhaps by a new process."""
         self._same_job(job_id, metrics.job_id)
         self._check_issued(metrics.issued)
         with self.store.write() as unit:
             spec = self.spec_of(unit, self.job_row(unit, job_id))
             if spec is not None and metrics.step >= spec.training.steps:
                 raise Refusal(400, "bad-step", f"step {metrics.step} of a job of {spec.training.steps} steps")
-            new = unit.metrics.put(job_id, metrics.step, seat.account, metrics.issued, metrics.model_dump())
+            known = {row["verifier"]: row["body"] for row in unit.metrics.at(job_id, [metrics.step])}
+            body = known.get(seat.account.lower(), metrics.model_dump()) | metrics.model_dump(exclude_defaults=True)
+            new = unit.metrics.put(job_id, metrics.step, seat.account, metrics.issued, body)
         if not new:
             raise Refusal(409, "stale", f"metrics of step {metrics.step} that are as new or newer are here already")
         return dto.Stored(new=True)
@@ -338,7 +342,7 @@ def money_view(job: JobMoney) -> dto.MoneyView:
 
 
 def merge_steps(rows: Sequence[Mapping[str, Any]]) -> list[dto.StepView]:
-    """One line a step from one row a (step, seat): losses weighted by tokens, tokens and suspects summed."""
+    """One line a step from one row a (step, seat). Each seat reports the whole step, so the median counts."""
     steps: dict[int, list[Mapping[str, Any]]] = {}
     for row in rows:
         steps.setdefault(row["step"], []).append(row["body"])
@@ -346,19 +350,15 @@ def merge_steps(rows: Sequence[Mapping[str, Any]]) -> list[dto.StepView]:
 
 
 def _merged(step: int, bodies: Sequence[Mapping[str, Any]]) -> dto.StepView:
-    losses = [(body["loss"], max(1, body["tokens"])) for body in bodies if body["loss"] is not None]
+    trained = [body for body in bodies if body["loss"] is not None]
     held_out = [body["validation_loss"] for body in bodies if body["validation_loss"] is not None]
-    weight = sum(tokens for _, tokens in losses)
+    figures = ("loss", "tokens", "tokens_per_second", "suspects", "quarantines")
     return dto.StepView(
         step=step,
         seats=len(bodies),
-        loss=sum(loss * tokens for loss, tokens in losses) / weight if losses else None,
-        tokens=sum(body["tokens"] for body in bodies),
-        tokens_per_second=sum(body["tokens_per_second"] for body in bodies),
-        suspects=sum(body["suspects"] for body in bodies),
-        quarantines=max(body["quarantines"] for body in bodies),
+        **{name: median_low(body[name] for body in trained or bodies[:1]) for name in figures},
         bans=max(body["bans"] for body in bodies),
-        validation_loss=sum(held_out) / len(held_out) if held_out else None,
+        validation_loss=median_low(held_out) if held_out else None,
         checkpoint=_newest(bodies, "checkpoint"),
         records=sorted({body["record"] for body in bodies if body.get("record")}),
     )

@@ -39,9 +39,10 @@ def job_view(service: Service, job_id: int) -> dto.JobView:
         spec = service.spec_of(unit, row)
         people = service.members(unit, job_id)
         summary = _summary(unit, row, spec)
+        run, summary["last_step"] = status(unit, summary, len(people.seats), service.settings.clock())
         return dto.JobView(
             **summary,
-            status=status(unit, summary, service.settings.clock()),
+            status=run,
             stages=spec.parallelism.stages if spec else None,
             replicas=spec.parallelism.replicas if spec else None,
             quorum=spec.seats.quorum if spec else None,

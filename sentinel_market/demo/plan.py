@@ -10,6 +10,8 @@ ATTACKS: tuple[tuple[str, ...], ...] = (
     ("ones:direction=backward", "random_value:direction=backward", "grad_sign_flip:consistent=0"),
 )
 """For each of the two stages, attacks that spoil the result if nobody stops them."""
+MIN_STEPS_TO_KILL = 20
+"""A shorter run would be over before the killed are back."""
 
 
 @dataclass(frozen=True)
@@ -39,3 +41,20 @@ def draw_hostiles(seed: int, steps: int, replicas: int) -> tuple[Hostile, ...]:
         )
         for stage, attacks in enumerate(ATTACKS)
     )
+
+
+@dataclass(frozen=True)
+class Victims:
+    """The verifier and the worker that are killed after ``step`` steps."""
+
+    verifier: int
+    slot: int
+    step: int
+
+
+def draw_victims(seed: int, steps: int, replicas: int, verifiers: int) -> Victims:
+    """The worker is honest. They die after the attacks have begun, and in the first half of the run."""
+    rng = random.Random(f"sentinel-demo-victims-{seed}")
+    hostile = {one.slot for one in draw_hostiles(seed, steps, replicas)}
+    honest = [slot for slot in range(len(ATTACKS) * replicas) if slot not in hostile]
+    return Victims(rng.randrange(verifiers), rng.choice(honest), rng.randint(steps * 2 // 5, steps // 2))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,8 @@ from sentinel_market.cli.local.market import LocalMarket
 from sentinel_market.client import Offer, Options
 from sentinel_market.data.prepare import Sample
 from sentinel_market.demo import results
-from sentinel_market.demo.plan import Hostile, draw_hostiles
+from sentinel_market.demo.outage import Outage
+from sentinel_market.demo.plan import MIN_STEPS_TO_KILL, Hostile, Victims, draw_hostiles, draw_victims
 from sentinel_market.demo.run import JobRun, collect
 from sentinel_market.domain.job_settings import VerificationSection
 from sentinel_market.errors import Fatal
@@ -37,7 +39,10 @@ def play(
     offer = tuning.quote(app, MODEL, str(DATA / "train.jsonl"), options, local=True, offline=offline)
     hostiles = () if honest else draw_hostiles(seed, offer.spec.training.steps, options.replicas)
     tuning.say(app, f"\n{offer}\n\n{len(hostiles) or 'None'} of the workers will cheat. The verifiers are not told.")
-    run, trained = _job(app, market, offer, hostiles, folder)
+    victims = None
+    if not honest and offer.spec.training.steps >= MIN_STEPS_TO_KILL:
+        victims = draw_victims(seed, offer.spec.training.steps, options.replicas, offer.spec.seats.num)
+    run, trained = _job(app, market, offer, hostiles, folder, victims=victims)
     runs = {"verified": run}
     if compare:
         unverified = replace(offer, spec=replace(offer.spec, verification=_UNVERIFIED))
@@ -78,14 +83,23 @@ def exact(samples: Sequence[Sample], answers: Sequence[str]) -> float:
 
 
 def _job(
-    app: App, market: LocalMarket, offer: Offer, hostiles: tuple[Hostile, ...], folder: Path, prefix: str = ""
+    app: App,
+    market: LocalMarket,
+    offer: Offer,
+    hostiles: tuple[Hostile, ...],
+    folder: Path,
+    prefix: str = "",
+    victims: Victims | None = None,
 ) -> tuple[JobRun, tuning.Trained]:
     cast = Cast.of(offer.spec.parallelism.num_slots, offer.spec.seats.num, prefix)
     cast = replace(cast, arguments={cast.workers[one.slot]: one.arguments for one in hostiles})
     crew = Crew(market, offer.spec, cast)
-    trained = tuning.train_here(app, crew, offer, folder / f"{prefix}model", _HELD_OUT)
+    outage = Outage(crew, victims, partial(tuning.say, app)) if victims else None
+    on_step = outage.on_step if outage else None
+    trained = tuning.train_here(app, crew, offer, folder / f"{prefix}model", _HELD_OUT, on_step=on_step)
     run = JobRun(cast, trained.receipt.spec, trained.receipt.job_id, crew.deposits, hostiles)
     collect(crew, run)
+    run.killed = outage.measured(run) if outage else []
     return run, trained
 
 

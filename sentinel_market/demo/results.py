@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
+from dataclasses import asdict
 from statistics import median
 from typing import Any
 
@@ -14,7 +15,7 @@ from sentinel_market.demo.claim import Claim
 from sentinel_market.demo.run import JobRun, evidence_dirs, verification_share
 from sentinel_market.domain.amounts import show_amount
 from sentinel_market.domain.pay import last_step
-from sentinel_market.web.report import Curve, DistanceSeries, ReportExtras, write_report
+from sentinel_market.web.report import Curve, DistanceSeries, ReportExtras, killed_in_words, write_report
 
 UNBOND_PATIENCE_SECONDS = 90.0
 
@@ -49,6 +50,7 @@ def summarize(
         },
         "workers": [_worker(market, run, slot) for slot in range(len(run.cast.workers))],
         "verifiers": [_paid(market, run, name) for name in run.cast.verifiers],
+        "killed": [asdict(one) for one in run.killed],
         "job": {
             "id": run.job_id,
             **{name: str(getattr(money, name)) for name in ("budget", "paid", "refunded", "fee")},
@@ -235,6 +237,7 @@ def who_did_what(run: JobRun, summary: dict[str, Any]) -> str:
     for slot, row in enumerate(summary["workers"]):
         if row["reason"]:
             lines.append(wrapped(f"Worker {slot} was caught in step {row['quarantined_at_step']}. {row['reason']}"))
+    lines += map(wrapped, killed_in_words(summary))
     people = zip((*run.cast.workers, *run.cast.verifiers), (*summary["workers"], *summary["verifiers"]), strict=True)
     for name, row in people:
         attack = (row.get("attack") or "").partition(":")[0]

@@ -13,6 +13,15 @@ from sentinel_market.demo.plan import Hostile
 from sentinel_market.domain.job_spec import JobSpec
 
 
+@dataclass(frozen=True)
+class Killed:
+    """A process that was killed in ``step``. ``back_at_step``: the first step that it signed or worked in again."""
+
+    role: str
+    step: int
+    back_at_step: int | None
+
+
 @dataclass
 class JobRun:
     """What happened, as the seats' own logs and the chain say."""
@@ -29,23 +38,28 @@ class JobRun:
     exit_codes: dict[str, int | None] = field(default_factory=dict)
     costs: list[dict[str, Any]] = field(default_factory=list)
     first_bad_step: dict[int, int] = field(default_factory=dict)
+    rejoined: dict[str, int] = field(default_factory=dict)
+    """By name, the first step that a verifier signed after a restart."""
+    killed: list[Killed] = field(default_factory=list)
     stopped: str = ""
     """What the seats said when the run stopped before its last step."""
 
     @property
     def losses(self) -> list[tuple[int, float]]:
-        return [(int(s["step"]), float(s["loss"])) for s in self.steps if s.get("loss") is not None]
+        return self._by_step("loss")
 
     @property
     def validation(self) -> list[tuple[int, float]]:
-        return [
-            (int(s["step"]), float(s["validation_loss"])) for s in self.steps if s.get("validation_loss") is not None
-        ]
+        return self._by_step("validation_loss")
 
     @property
     def tokens_per_second(self) -> float:
-        found = [float(s["tokens_per_second"]) for s in self.steps if s.get("tokens_per_second")]
-        return found[-1] if found else 0.0
+        found = self._by_step("tokens_per_second")
+        return found[-1][1] if found else 0.0
+
+    def _by_step(self, name: str) -> list[tuple[int, float]]:
+        """One value a step, though several seats tell it."""
+        return sorted({int(one["step"]): float(one[name]) for one in self.steps if one.get(name) is not None}.items())
 
     def attack_of(self, slot: int) -> Hostile | None:
         return next((one for one in self.hostiles if one.slot == slot), None)
@@ -69,6 +83,8 @@ def collect(crew: Crew, run: JobRun) -> None:
         for path in (market.people[name].home / "verifier").glob(f"job-{run.job_id}-seat-*/events.jsonl"):
             for event in map(json.loads, path.read_text(encoding="utf-8").split("\n")[:-1]):
                 topics.get(event["topic"], []).append(event)
+                if event.get("kind") == "rejoined":
+                    run.rejoined[name] = event["step"]
     run.verdicts.sort(key=lambda event: event["at"])
     for hostile in run.hostiles:
         path = market.people[cast.workers[hostile.slot]].home / "attack.json"
@@ -79,7 +95,9 @@ def collect(crew: Crew, run: JobRun) -> None:
 
 
 def verification_share(run: JobRun) -> float:
-    """CPU seconds of checks, hashing, signing, replays and recomputes over all CPU seconds of workers and seats."""
+    """CPU seconds of checks, hashing, signing, replays and recomputes over all CPU seconds of workers and seats.
+
+    Of a seat that was started again, only the last process counts, in both sums."""
     checks = total = 0.0
     workers: dict[str, float] = {}
     for seat in run.costs:

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 from sentinel_market.chain.eip712 import Domain
 from sentinel_market.domain.job_settings import StartSection
 from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.domain.step_record import NONE
 from sentinel_market.errors import ChainMismatch, ConfigError, PeerGone, ProtocolError
 from sentinel_market.wire.dto import StepView
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
@@ -36,6 +37,11 @@ class Checkpoint:
     earned: Mapping[str, int]
     """What the record pays each account, in base units."""
 
+    @property
+    def record_step(self) -> int:
+        """The step of the record. After an early stop it is the first step that was not trained."""
+        return self.steps - bool(self.signed.work)
+
     @classmethod
     def of(cls, job_id: int, spec: JobSpec, domain: Domain, verifiers: Sequence[str], data: bytes) -> Checkpoint:
         """From the bytes of a signed record. ChainMismatch unless a quorum of ``verifiers`` signed it for this job."""
@@ -44,9 +50,12 @@ class Checkpoint:
             cheque = check_quorum(domain, job_id, signed, verifiers, spec.seats.quorum)
             if len(signed.new_weights) != spec.parallelism.stages:
                 raise ProtocolError("record", f"it names {len(signed.new_weights)} stages")
+            if signed.checkpoint == NONE:
+                raise ProtocolError("record", "it names no checkpoint")
         except (DecodeError, ProtocolError) as error:
             raise ChainMismatch(f"the signed record of job {job_id} is not valid ({error})") from None
-        return cls(job_id, spec, cheque.record.step + 1, domain, tuple(sorted(verifiers)), signed, cheque.amounts)
+        steps = cheque.record.step + bool(signed.work)
+        return cls(job_id, spec, steps, domain, tuple(sorted(verifiers)), signed, cheque.amounts)
 
 
 def continued(checkpoint: Checkpoint, steps: int = 0) -> JobSpec:
@@ -102,14 +111,12 @@ def newest_among(
 ) -> Checkpoint | None:
     """The last checkpoint of these steps. One verifier can publish anything, so a false record is passed over.
     Raises PeerGone."""
-    named = [(one.step + 1, digest) for one in steps for digest in one.records]
+    named = [(one.step, digest) for one in steps for digest in one.records]
     if not named:
         return None
     spec = coordinator.spec(chain.market.job(job_id).spec_digest)
     domain, verifiers = chain.network.domain("JobMarket"), [seat.hot_key for seat in chain.seats.of_job(job_id)]
-    for done, digest in reversed(named):
-        if done % spec.training.epoch_steps and done != spec.training.steps:
-            continue  # such a step has a record too, but its weights are not stored
+    for step, digest in reversed(named):
         try:
             found = Checkpoint.of(job_id, spec, domain, verifiers, coordinator.get(digest))
         except ChainMismatch:
@@ -118,6 +125,6 @@ def newest_among(
             if isinstance(error.__cause__, Refused) and error.__cause__.status == HTTPStatus.NOT_FOUND:
                 continue
             raise
-        if found.steps == done:
+        if found.record_step == step:
             return found
     return None

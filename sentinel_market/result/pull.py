@@ -23,7 +23,7 @@ def pull(
 ) -> Receipt:
     """Write the job's newest checkpoint as ``write_result`` does. Raises ConfigError, ChainMismatch, PeerGone."""
     checkpoint = newest_checkpoint(chain, coordinator, job_id)
-    steps = [one for one in published_steps(coordinator, job_id) if one.step < checkpoint.steps]
+    steps = [one for one in published_steps(coordinator, job_id) if one.step <= checkpoint.record_step]
     losses = [one.loss for one in steps if one.loss is not None]
     workers = coordinator.workers(job_id)
     figures = Figures(

@@ -72,7 +72,7 @@ class Figures(_Part):
 class Receipt(_Part):
     """See docs/result.md for what is signed, and what is only reported."""
 
-    version: Literal[2] = 2
+    version: Literal[3] = 3
     job_id: Count
     steps: Count
     merged: bool

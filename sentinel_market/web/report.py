@@ -87,6 +87,7 @@ def render_report(
         _figures(summary),
         _curves(summary, curves),
         _verdicts(summary),
+        _killed(summary),
         _people(summary),
         _distances(distances, _names(summary)),
         _money(summary, ledger_rows),
@@ -171,6 +172,21 @@ def _verdicts(summary: Mapping[str, Any]) -> str:
             parts.append(f"<p><b>{_account(worker['address'], names)}:</b> {escape(sentence)}</p>")
     more = '<p class="muted">For all numbers, run <code>sentinel explain . --numbers</code> in this folder.</p>'
     return _section("Who was caught", *parts, more) if parts else ""
+
+
+def killed_in_words(summary: Mapping[str, Any]) -> list[str]:
+    """One line for each process that was killed."""
+    lines = []
+    for one in summary["killed"]:
+        back = "not back before the end" if one["back_at_step"] is None else f"back in step {one['back_at_step']}"
+        lines.append(f"A {one['role']} was killed in step {one['step']}, and was {back}.")
+    return lines
+
+
+def _killed(summary: Mapping[str, Any]) -> str:
+    parts = [f"<p>{escape(line)}</p>" for line in killed_in_words(summary)]
+    more = '<p class="muted">The other verifiers, and the other workers of the stage, did their work.</p>'
+    return _section("Who was away", *parts, more) if parts else ""
 
 
 def _people(summary: Mapping[str, Any]) -> str:

@@ -36,7 +36,6 @@ Finite = Annotated[float, Field(allow_inf_nan=False)]
 VerdictName = Literal["suspect", "cleared", "violation", "quarantine", "inconclusive", "false-alarm"]
 FaultName = Literal[
     "UNSERVED_FRAME",
-    "UNSERVED_UPDATE",
     "UNREVEALED",
     "WRONG_UPDATE",
     "RUBBER_STAMP",
@@ -95,8 +94,15 @@ class VerdictOfMember(Strict):
         )
 
 
+class SeatAway(Strict):
+    """A seat that has done no work ``since`` a step."""
+
+    seat: Uint32
+    since: Count
+
+
 class StepMetrics(Strict):
-    """What one seat saw of one step: of the microbatches that it drove. Display only."""
+    """What one seat says of a whole step. Display only. A later report adds to the earlier one."""
 
     job_id: Count
     step: Count
@@ -104,6 +110,7 @@ class StepMetrics(Strict):
     loss: Finite | None = None
     """Mean training loss, nats a token."""
     tokens: Count = 0
+    """Of the run so far."""
     tokens_per_second: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     suspects: Count = 0
     """Frames held for confirmation in this step."""
@@ -113,9 +120,14 @@ class StepMetrics(Strict):
     """Workers banned so far, in all."""
     validation_loss: Finite | None = None
     checkpoint: Hex32 | None = None
-    """Blob of the checkpoint's manifest, at the end of an epoch."""
+    """Blob of the checkpoint's manifest, at the end of an epoch or of the training."""
     record: Hex32 | None = None
     """Blob of the signed step record that names the manifest: what ties it to the chain."""
+    team: Annotated[list[Uint32], Field(max_length=MAX_SEATS)] = []
+    """The seats that did the work."""
+    away: Annotated[list[SeatAway], Field(max_length=MAX_SEATS)] = []
+    stopped: Annotated[str, Field(max_length=MAX_REASON)] | None = None
+    """Why training ended early. This step was not trained."""
 
 
 class VerdictEvent(Strict):
@@ -157,7 +169,7 @@ class SeatStanding(Strict):
 
     account: AddressText
     drawn: Count
-    """Its frames and updates that were drawn for a cross-audit."""
+    """Its frames that were drawn for a cross-audit."""
     audits_due: Count
     """Draws that it was to audit."""
     audits_done: Count
@@ -245,6 +257,10 @@ class RunStatus(Answer):
 
     kind: Literal["waiting", "running", "silent", "stopped", "finished"]
     text: str
+    reason: str = ""
+    """Why the verifiers ended the training early."""
+    away: list[str] = []
+    """For each verifier that is away: since when, and who does its work."""
 
 
 class JobView(JobSummary):
@@ -270,7 +286,7 @@ class JobList(Answer):
 
 
 class StepView(Answer):
-    """One step over all seats: losses weighted by tokens, tokens and suspects summed."""
+    """One step over all seats: the median of what they say."""
 
     step: int
     seats: int

@@ -12,8 +12,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from sentinel_market.cli import tuning
+from sentinel_market.cli.local.crew import Cast, Crew
 from sentinel_market.cli.local.processes import run_folder
-from sentinel_market.errors import ConfigError, PeerGone
+from sentinel_market.errors import ConfigError, Fatal, PeerGone
 from sentinel_market.result.folder import require_free
 
 
@@ -77,3 +78,25 @@ def test_no_child_outlives_a_killed_command(tmp_path: Path) -> None:
     # The fork server holds the captured output open until its last child has ended.
     done = subprocess.run([sys.executable, "-c", command], cwd=tmp_path, capture_output=True, check=False)
     assert done.returncode == -signal.SIGKILL and "still here" not in (tmp_path / "log").read_text()
+
+
+def test_a_diverged_run_is_saved_and_not_continued(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(Fatal):
+        train(tmp_path, monkeypatch, Fatal("the model gives NaN or Inf"))
+    said = capsys.readouterr().out
+    assert "after step 3 is in" in said and "lower --learning-rate" in said and "job continue" not in said
+
+
+def test_a_crew_needs_all_verifiers_to_begin_and_then_a_quorum() -> None:
+    market, spec = MagicMock(**{"net.problem.return_value": ""}), MagicMock(**{"seats.num": 4, "seats.quorum": 3})
+    crew = Crew(market, spec, Cast.of(0, 4))
+    crew.verifiers = [MagicMock(exit_code=code) for code in (0, 0, 0, 4)]
+    crew.check(begun=True)
+    crew.wait()
+    with pytest.raises(Fatal, match="exit code 4"):
+        crew.check(begun=False)
+    crew.verifiers[0] = MagicMock(exit_code=-9)
+    with pytest.raises(Fatal, match="needs 3 verifiers"):
+        crew.wait()

@@ -239,15 +239,17 @@ def test_a_seat_taken_a_moment_ago_is_known(http: TestClient, chain: FakeChain, 
 
 
 def test_metrics_are_merged_over_seats(http: TestClient) -> None:
-    assert post(http, "/jobs/1/metrics", metrics(0, loss=4.0, tokens=100, tokens_per_second=50.0)).status_code == 201
-    other = metrics(0, loss=1.0, tokens=300, tokens_per_second=70.0, suspects=2, bans=1, validation_loss=2.5)
-    assert post(http, "/jobs/1/metrics", other, SEAT_KEYS[1]).status_code == 201
+    true = metrics(0, loss=1.75, tokens=400, tokens_per_second=120.0, suspects=2, bans=1)
+    false = metrics(0, loss=0.1, tokens=9000, tokens_per_second=1.0, quarantines=7)
+    late = dto.StepMetrics(job_id=1, step=0, issued=2000, validation_loss=2.5)
+    for seat, told in ((0, false), (1, true), (2, true), (2, late)):
+        assert post(http, "/jobs/1/metrics", told, SEAT_KEYS[seat]).status_code == 201
     assert post(http, "/jobs/1/metrics", metrics(2, loss=None)).status_code == 201
     answer = http.get("/jobs/1/metrics").json()
     assert answer["next_since"] == 3
     assert answer["steps"][0] == {
         "step": 0,
-        "seats": 2,
+        "seats": 3,
         "loss": 1.75,
         "tokens": 400,
         "tokens_per_second": 120.0,

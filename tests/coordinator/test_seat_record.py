@@ -159,7 +159,7 @@ def test_bodies_of_the_wrong_form(http: TestClient, old: bytes, new: bytes) -> N
 def test_sizes_are_bounded_and_the_fullest_record_fits(http: TestClient) -> None:
     most = 2**63 - 1
     faults = [
-        dto.SeatFault(kind="UNSERVED_UPDATE", step=most, recorded=most, subject=f"{number:064x}")
+        dto.SeatFault(kind="UNSERVED_FRAME", step=most, recorded=most, subject=f"{number:064x}")
         for number in range(dto.MAX_FAULTS)
     ]
     counts = dict.fromkeys(("drawn", "audits_due", "audits_done", "voided", "charged"), most)

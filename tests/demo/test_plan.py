@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lab.attacks import get_attack
-from sentinel_market.demo.plan import draw_hostiles
+from sentinel_market.demo.plan import MIN_STEPS_TO_KILL, draw_hostiles, draw_victims
 
 
 @given(seed=st.integers(0, 2**31), steps=st.integers(2, 5000), replicas=st.integers(1, 5))
@@ -23,3 +23,9 @@ def test_seeds_reach_every_worker_and_at_least_six_kinds() -> None:
     drawn = [one for seed in range(50) for one in draw_hostiles(seed, 27, 3)]
     assert {one.slot for one in drawn} == set(range(6))
     assert len({one.attack.partition(":")[0] for one in drawn}) >= 6
+
+
+@given(seed=st.integers(0, 2**31), steps=st.integers(MIN_STEPS_TO_KILL, 5000))
+def test_the_killed_worker_is_honest_and_dies_after_the_attacks_began(seed: int, steps: int) -> None:
+    victims = draw_victims(seed, steps, 3, 4)
+    assert all(one.slot != victims.slot and one.onset < victims.step for one in draw_hostiles(seed, steps, 3))

@@ -5,15 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
 from sentinel_market.cli.local.crew import Cast
 from sentinel_market.data.prepare import Sample
-from sentinel_market.demo.plan import Hostile
+from sentinel_market.demo.outage import Outage
+from sentinel_market.demo.plan import Hostile, Victims
 from sentinel_market.demo.play import exact
 from sentinel_market.demo.results import check, detections
-from sentinel_market.demo.run import JobRun, verification_share
+from sentinel_market.demo.run import JobRun, Killed, verification_share
 from sentinel_market.domain.job_spec import parse_job, template
 from sentinel_market.domain.pay import last_step
 
@@ -136,3 +138,21 @@ def test_the_share_of_verification_counts_each_worker_once() -> None:
     }
     one.costs = [seat, seat]
     assert verification_share(one) == pytest.approx(2 * 4.5 / (40.0 + 30.0))
+
+
+def test_a_step_that_two_seats_tell_counts_once() -> None:
+    one = run()
+    one.steps = one.steps[::-1] * 2
+    assert one.losses == [(0, 2.0), (1, 1.0)]
+
+
+def test_death_and_return_are_read_from_the_logs_and_not_from_the_plan() -> None:
+    one = run()
+    crew = MagicMock(cast=one.cast, **{"spec.training.steps": 20})
+    outage = Outage(crew, Victims(verifier=2, slot=1, step=3), print)
+    for done, calls in ((2, (0, 0)), (4, (1, 0)), (5, (1, 0)), (6, (1, 1)), (7, (1, 1))):
+        outage.on_step(done)
+        assert (crew.kill.call_count, crew.restart.call_count) == calls
+    work = {4: [0], 5: [0], 6: [], 9: [2]}
+    one.steps = [{"step": step, "at": (step - 4) * 1e12, "multisets": [[[1, did]]]} for step, did in work.items()]
+    assert outage.measured(one) == [Killed("verifier", 5, None), Killed("worker", 5, 9)]

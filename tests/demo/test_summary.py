@@ -41,6 +41,7 @@ def summary() -> dict[str, Any]:
         "val_loss": {"verified": 1.73, "clean": None, "unverified": None},
         "workers": [worker(1), worker(2, caught=True)],
         "verifiers": [{"address": address(9), "paid": "20"}],
+        "killed": [{"role": "verifier", "step": 12, "back_at_step": 15}],
         "job": {"id": 1, "budget": "100", "paid": "80", "refunded": "18", "fee": "2"},
         "chain": {"rpc": "http://127.0.0.1:8545", "chain_id": 31337, "contracts": {"JobMarket": address(100)}},
         "detection": {"median_steps_to_quarantine": 3, "max_seconds_to_ban": 9},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -18,7 +19,7 @@ from sentinel_market.evidence import replay_bundle
 from tests.support.summary import check_summary
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
-STEPS = 30
+STEPS = 60
 SENTINEL = Path(sys.executable).with_name("sentinel")
 
 
@@ -38,12 +39,11 @@ def listening(port: int) -> bool:
 
 
 def process_ids(out: Path) -> dict[str, int]:
-    """Participant -> process id, from the first line of each log."""
+    """Participant -> id of its newest process, from its log."""
     found = {}
     for log in out.glob("*/logs/*.log"):
-        first = log.read_text(errors="replace").partition("\n")[0]
-        if first.startswith("pid "):
-            found[log.stem] = int(first.removeprefix("pid ").partition(":")[0])
+        for number in re.findall(r"^pid (\d+):", log.read_text(errors="replace"), re.MULTILINE):
+            found[log.stem] = int(number)
     return found
 
 
@@ -92,6 +92,16 @@ def test_every_hostile_worker_is_banned_and_slashed_and_nobody_else(finished: tu
             assert int(worker["paid"]) > 0
     assert summary["detection"]["median_steps_to_quarantine"] <= 3
     assert summary["detection"]["max_seconds_to_ban"] <= 30
+
+
+def test_a_killed_verifier_and_a_killed_worker_come_back(finished: tuple[Path, str]) -> None:
+    directory, printed = finished
+    killed = json.loads((directory / "summary.json").read_text())["killed"]
+    assert [one["role"] for one in killed] == ["verifier", "worker"]
+    for one in killed:
+        assert 0 < one["step"] < one["back_at_step"] < STEPS
+        assert f"A {one['role']} was killed in step {one['step']}" in (directory / "report.html").read_text()
+    assert "is away since step" in printed
 
 
 def test_the_money_adds_up_to_the_base_unit(finished: tuple[Path, str]) -> None:
@@ -158,14 +168,15 @@ def test_ctrl_c_stops_everything_and_a_second_run_can_start_at_once(tmp_path: Pa
     assert alive(tmp_path) == []
 
 
-def test_a_verifier_that_dies_stops_the_run_which_says_who_and_what(tmp_path: Path) -> None:
+def test_the_run_goes_on_without_one_verifier_and_stops_without_two(tmp_path: Path) -> None:
     process, _, _ = start(tmp_path, "--steps", "5000", "--honest")
     until_step_one(process)
     os.kill(process_ids(tmp_path)["verifier-1"], signal.SIGKILL)
+    assert any("is away since step" in line for line in process.stdout or ())
+    os.kill(process_ids(tmp_path)["verifier-2"], signal.SIGKILL)
     printed, _ = process.communicate(timeout=120)
     assert process.returncode == 4
-    assert "stopped answering" in printed
-    assert "it held stages" in printed
+    assert "the job needs 3 verifiers" in printed
     assert "verifier-1 stopped with exit code -9" in printed
     assert "Traceback" not in printed
     assert alive(tmp_path) == []

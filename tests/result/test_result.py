@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -19,27 +20,28 @@ from safetensors.torch import load_file, save_file
 from sentinel_market.chain.signing import sign
 from sentinel_market.cli.local.market import local_params
 from sentinel_market.cli.main import cli
-from sentinel_market.client import Options
+from sentinel_market.client import Client, Options
 from sentinel_market.client.offer import offer_to_continue
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.domain.job_spec import parse_job
-from sentinel_market.domain.step_record import NONE, StepBody
-from sentinel_market.errors import ChainMismatch, ConfigError
+from sentinel_market.domain.step_record import NONE, StepBody, WorkDone
+from sentinel_market.errors import ChainMismatch, ConfigError, Fatal
 from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.init import init_flat
 from sentinel_market.result import weights
 from sentinel_market.result.answers import TextGenerator
-from sentinel_market.result.checkpoint import Checkpoint
+from sentinel_market.result.checkpoint import Checkpoint, continued
 from sentinel_market.result.folder import write_result
 from sentinel_market.result.receipt import RECEIPT, Figures, File, files_in, read_receipt
 from sentinel_market.result.verify import chain_confirms, changes
-from sentinel_market.wire.records import make_record, signed_record
+from sentinel_market.wire.records import body_of, make_record, signed_record
 from sentinel_market.wire.signed import to_wire
 from sentinel_market.wire.tensors import encode
 from tests.support.mesh import MARKET, MemoryBlobs, key
 from tests.support.models import job_file, model_of, write_model
 
 KEYS = [key(f"seat-{index}") for index in range(3)]
+WORK = (WorkDone(KEYS[0].address, 0, (0,)),)
 KINDS = {
     "adapter": ("llama-3.2", "lora", False),
     "merged": ("qwen2.5", "lora", True),
@@ -89,7 +91,7 @@ def make(home: Path, family: str, method: str, merge: bool) -> Made:
     for tensor in weights.trained_tensors(model, flats).values():
         tensor.add_(0.03 * torch.randn_like(tensor))
     hashes = [bytes.fromhex(blobs.put(encode(flat))) for flat in flats]
-    body = StepBody(new_weights=tuple(hashes), new_states=tuple(hashes))
+    body = StepBody(new_weights=tuple(hashes), new_states=tuple(hashes), work=WORK, checkpoint=b"c" * 32)
     signatures = [to_wire(sign(one, MARKET, make_record(1, 49, body, {}))) for one in KEYS[: spec.seats.quorum]]
     data = signed_record(signatures, body, {}).SerializeToString()
     made = Made(home / "result", Checkpoint.of(1, spec, MARKET, [one.address for one in KEYS], data), blobs, flats)
@@ -293,3 +295,34 @@ def test_a_local_job_does_not_go_on_if_its_result_could_not_be_written(results: 
     moved = replace(old, spec=replace(old.spec, model=replace(old.spec.model, name="/moved/base")))
     with pytest.raises(ConfigError, match="/moved/base is not on this machine; put"):
         offer_to_continue(moved, MemoryBlobs(), Options(), local_params(), local=True)
+
+
+def signed_again(made: Made, step: int, **changed: Any) -> bytes:
+    body = replace(body_of(made.checkpoint.signed), **changed)
+    signatures = [to_wire(sign(one, MARKET, make_record(1, step, body, {}))) for one in KEYS]
+    return signed_record(signatures, body, {}).SerializeToString()
+
+
+def test_an_early_stop_gives_its_reason_and_the_weights_of_the_trained_steps(
+    results: dict[str, Made], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made, client = results["adapter"], Client.__new__(Client)
+    monkeypatch.setattr("sentinel_market.client.client.RecordWatch", MagicMock())
+    client.chain, client.coordinator = chain, coordinator = MagicMock(), MagicMock(get=made.blobs.get)
+    chain.market.job.return_value = MagicMock(state="closing", budget=9)
+    chain.network.domain.return_value = MARKET
+    chain.seats.of_job.return_value = [SimpleNamespace(hot_key=one.address) for one in KEYS]
+    coordinator.spec.return_value = made.checkpoint.spec
+    coordinator.job.return_value = MagicMock(last_step=6, status=MagicMock(reason="it gives NaN", away=[]))
+    page = coordinator.metrics.return_value = SimpleNamespace(steps=[], next_since=0)
+    progress = client.follow(1, interval=0)
+    assert "Waiting for its last checkpoint" in next(progress).notes[0]
+
+    # The next record has the same weights. A liar must not pass it off as one more trained step.
+    for step, record in ((7, signed_again(made, 7, work=())), (8, signed_again(made, 8, work=(), checkpoint=NONE))):
+        page.steps.append(SimpleNamespace(step=step, loss=None, validation_loss=2.5, records=[made.blobs.put(record)]))
+    with pytest.raises(Fatal, match=r"ended after 7 of \d+ steps: it gives NaN"):
+        next(progress)
+    receipt = client.result(1, tmp_path)
+    assert (receipt.steps, receipt.figures.held_out_loss, changes(tmp_path)) == (7, 2.5, [])
+    assert continued(receipt.checkpoint()).start.steps == 7

@@ -60,6 +60,7 @@ _WORKER: Final[Mapping[str, Check]] = {
     "paid": _amount,
 }
 _VERIFIER: Final[Mapping[str, Check]] = {"address": _address, "paid": _amount}
+_KILLED: Final[Mapping[str, Check]] = {"role": _text, "step": _whole, "back_at_step": _or_null(_whole)}
 _JOB: Final[Mapping[str, Check]] = {
     "id": _whole,
     "budget": _amount,
@@ -94,6 +95,7 @@ _TOP: Final[Mapping[str, Check]] = {
     "val_loss": lambda value: isinstance(value, dict),
     "workers": lambda value: isinstance(value, list),
     "verifiers": lambda value: isinstance(value, list),
+    "killed": lambda value: isinstance(value, list),
     "job": lambda value: isinstance(value, dict),
     "chain": lambda value: isinstance(value, dict),
     "detection": lambda value: isinstance(value, dict),
@@ -107,7 +109,7 @@ def check_summary(summary: Mapping[str, Any]) -> list[str]:
     for key, checks in parts.items():
         if isinstance(summary.get(key), dict):
             found += _shape(summary[key], checks, f"{key}.")
-    for key, checks in (("workers", _WORKER), ("verifiers", _VERIFIER)):
+    for key, checks in (("workers", _WORKER), ("verifiers", _VERIFIER), ("killed", _KILLED)):
         rows = summary.get(key)
         for index, row in enumerate(rows if isinstance(rows, list) else []):
             name = f"{key}[{index}]."

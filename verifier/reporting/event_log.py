@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import queue
 import threading
 import time
-from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -28,12 +28,10 @@ class SeatEvents:
 
     def __init__(self, path: Path, coordinator: CoordinatorClient, job_id: int) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._steps: deque[dict[str, object]] = deque(maxlen=256)
         self._path = path
         self._coordinator = coordinator
         self._job_id = job_id
         self._bans = 0
-        self._quarantines = 0
         self._jobs: queue.SimpleQueue[tuple[str, dict[str, object]] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, daemon=True, name="events")
         self._thread.start()
@@ -56,7 +54,9 @@ class SeatEvents:
             while (job := self._jobs.get()) is not None:
                 topic, data = job
                 try:
-                    print(json.dumps({"topic": topic, "at": time.time(), **data}, default=str), file=out, flush=True)
+                    # One write: a seat that is killed must not leave a line without its end.
+                    out.write(json.dumps({"topic": topic, "at": time.time(), **data}, default=str) + "\n")
+                    out.flush()
                 except OSError as error:  # those who watch are told all the same
                     log.error("%s", disk_trouble(error, self._path))
                 try:
@@ -75,26 +75,16 @@ class SeatEvents:
             self._publish_seat(data)
 
     def _publish_step(self, data: dict[str, object]) -> None:
-        self._quarantines = int(str(data.get("quarantines", self._quarantines)))
-        # A checkpoint is told later than its step, and at the coordinator the newer report replaces the older.
-        data = next((one for one in self._steps if one["step"] == data["step"]), {}) | data
-        self._steps.append(data)
-        self._coordinator.post_metrics(
-            dto.StepMetrics(
-                job_id=self._job_id,
-                step=int(str(data["step"])),
-                issued=_now(),
-                loss=_number(data.get("loss")),
-                tokens=int(str(data.get("tokens", 0))),
-                tokens_per_second=_number(data.get("tokens_per_second")) or 0.0,
-                suspects=int(str(data.get("suspects", 0))),
-                quarantines=self._quarantines,
-                bans=self._bans,
-                validation_loss=_number(data.get("validation_loss")),
-                checkpoint=_text(data.get("checkpoint")),
-                record=_text(data.get("record")),
-            )
-        )
+        told = {
+            name: value
+            for name, value in data.items()
+            # A diverged model has no finite loss, and its checkpoint must be told all the same.
+            if name in dto.StepMetrics.model_fields and (not isinstance(value, float) or math.isfinite(value))
+        }
+        if "stopped" in told:
+            told["stopped"] = str(told["stopped"])[:MAX_REASON]
+        told |= {"job_id": self._job_id, "issued": _now(), "bans": self._bans}
+        self._coordinator.post_metrics(dto.StepMetrics.model_validate(told, strict=False))
 
     def _publish_verdict(self, data: dict[str, object]) -> None:
         kinds: dict[str, dto.VerdictName] = {
@@ -138,10 +128,6 @@ class SeatEvents:
             return
         told = {"job_id": self._job_id, "step": data["step"], "issued": _now(), "seats": data["seats"]}
         self._coordinator.post_seats_record(dto.SeatsRecord.model_validate(told))
-
-
-def _number(value: object) -> float | None:
-    return None if value is None else float(str(value))
 
 
 def _int(value: object) -> int | None:

@@ -14,8 +14,6 @@ from sentinel_market.errors import Fatal
 
 _POLL_SECONDS: Final = 0.25
 _SETTLE_SECONDS: Final = 180.0
-_NOTICE_SECONDS: Final = 90.0
-"""Time for the other verifiers to report a failed one: ten seconds if it died, about a minute if it is silent."""
 
 
 @dataclass(frozen=True)
@@ -47,6 +45,7 @@ class Crew:
         slot_stake, seat_stake = spec.market.slot_stake, spec.market.seat_stake
         self.deposits = dict.fromkeys(cast.workers, slot_stake * 3 // 2)
         self.deposits |= dict.fromkeys(cast.verifiers, 2 * seat_stake + spec.parallelism.num_slots * slot_stake)
+        self.job_id = 0
         self.workers: list[Child] = []
         self.verifiers: list[Child] = []
         market.enroll([cast.submitter, *self.deposits])
@@ -55,22 +54,38 @@ class Crew:
 
     def start(self, job_id: int) -> None:
         """One process each. A verifier takes the newest job; one that is not drawn waits for the next."""
+        self.job_id = job_id
+        self.workers = [self._start(name) for name in self.cast.workers]
+        self.verifiers = [self._start(name) for name in self.cast.verifiers]
 
-        def start(role: str, name: str, *more: str) -> Child:
-            return self.market.start_verb(name, name, (role, "start", name, *more), self.cast.arguments.get(name, ()))
+    def _start(self, name: str) -> Child:
+        command = ["verifier", "start", name]
+        if name in self.cast.workers:
+            command = ["worker", "start", name, "--job", str(self.job_id), "--slot", str(self.cast.workers.index(name))]
+        return self.market.start_verb(name, name, command, self.cast.arguments.get(name, ()))
 
-        for slot, name in enumerate(self.cast.workers):
-            self.workers.append(start("worker", name, "--job", str(job_id), "--slot", str(slot)))
-        self.verifiers = [start("verifier", name) for name in self.cast.verifiers]
+    def kill(self, *names: str) -> None:
+        """With SIGKILL, as in a crash."""
+        children = [one for one in (*self.verifiers, *self.workers) if one.name in names]
+        for one in children:
+            one.process.kill()
+        _wait(children, _SETTLE_SECONDS)
+
+    def restart(self, *names: str) -> None:
+        """Give the same commands again. The old processes must have ended."""
+        for children in (self.verifiers, self.workers):
+            children[:] = [self._start(one.name) if one.name in names else one for one in children]
 
     def check(self, *, begun: bool) -> None:
-        """Raises Fatal if a process that the job needs has stopped. The message quotes the errors in the logs."""
+        """Raises Fatal if a process that the job needs has stopped. The message quotes the errors in the logs.
+
+        A job needs all its verifiers to begin, and a quorum from then on."""
         if problem := self.market.net.problem():
             raise Fatal(problem)
         gone = [one for one in self.verifiers if one.exit_code]
-        if gone:
-            _wait(self.verifiers, _NOTICE_SECONDS if begun else 0)
-        elif not begun:  # later the verifiers decide whether enough workers are left
+        if begun and self.spec.seats.num - len(gone) >= self.spec.seats.quorum:
+            return
+        if not gone:  # later the verifiers decide whether enough workers are left
             replicas = self.spec.parallelism.replicas
             stages = (self.workers[first : first + replicas] for first in range(0, len(self.workers), replicas))
             gone = next((stage for stage in stages if all(one.exit_code for one in stage)), [])
@@ -78,14 +93,18 @@ class Crew:
             words = [f"{one.name} stopped with exit code {one.exit_code}; its log is {one.log}" for one in gone]
             for one in (*self.verifiers, *([] if begun else self.workers)):
                 words += [f"{one.name}: {line}" for line in one.tail(40).splitlines() if line.startswith("Error: ")]
+            if begun:
+                words.insert(0, f"the job needs {self.spec.seats.quorum} verifiers, and fewer are left")
             raise Fatal("\n".join(words))
 
     def wait(self) -> None:
         """After the last step, until the job is settled and everybody has left. Raises Fatal."""
-        while sum(one.exit_code == 0 for one in self.verifiers) < self.spec.seats.num:
+        while sum(one.exit_code == 0 for one in self.verifiers) < self.spec.seats.quorum:
             self.check(begun=True)
             time.sleep(_POLL_SECONDS)
-        _wait(self.workers, _SETTLE_SECONDS)
+        seated = {seat.account for seat in self.market.reader.seats.of_job(self.job_id)}
+        late = [one for one in self.verifiers if self.market.people[one.name].account in seated]
+        _wait([*late, *self.workers], _SETTLE_SECONDS)
 
 
 def _wait(children: Sequence[Child], seconds: float) -> None:

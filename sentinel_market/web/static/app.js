@@ -171,7 +171,7 @@ function draw(job, workers, verdicts, record, ledger, health, curve, zoomed) {
     ...job.seats.map((one) => [one.account.toLowerCase(), `Verifier ${one.seat}`]),
     ...workers.map((one) => [one.account.toLowerCase(), `Worker ${one.slot}`]),
   ]);
-  say("status", job.status.kind === "running" ? "" : job.status.text);
+  say("status", [...(job.status.kind === "running" ? [] : [job.status.text]), ...job.status.away].join(" "));
   $("status").className = job.status.kind;
   $("tiles").classList.toggle("old", job.status.kind === "silent");
   document.title = `${job.name || `Job ${job.job_id}`} · Sentinel Market`;
