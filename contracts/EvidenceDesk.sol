@@ -49,7 +49,7 @@ contract EvidenceDesk is IEvidenceDesk {
         SeatStatement calldata second,
         Vote calldata vote
     ) external returns (bytes32 caseId) {
-        Seat memory accused = _seat(number);
+        Seat memory accused = ISeatRegistry(_market.seatRegistry()).getSeat(number.jobId, number.seat);
         bytes32 one = _requireSeatSigned(number, accused, first);
         bytes32 other = _requireSeatSigned(number, accused, second);
         return
@@ -96,19 +96,7 @@ contract EvidenceDesk is IEvidenceDesk {
         SeatNumber calldata number,
         SeatStatement calldata statement
     ) public view returns (bytes32) {
-        return _seatDigest(number, _seat(number).account, statement);
-    }
-
-    function _seat(SeatNumber calldata number) private view returns (Seat memory) {
-        return ISeatRegistry(_market.seatRegistry()).getSeat(number.jobId, number.seat);
-    }
-
-    function _seatDigest(
-        SeatNumber calldata number,
-        address account,
-        SeatStatement calldata statement
-    ) private view returns (bytes32) {
-        return EvidenceLib.seatDigest(_market.domainSeparator(), number, account, statement.rest);
+        return EvidenceLib.seatDigest(_market.domainSeparator(), number, statement.rest);
     }
 
     function _requireSeatSigned(
@@ -116,7 +104,7 @@ contract EvidenceDesk is IEvidenceDesk {
         Seat memory accused,
         SeatStatement calldata statement
     ) private view returns (bytes32 digest) {
-        digest = _seatDigest(number, accused.account, statement);
+        digest = seatStatementDigest(number, statement);
         address recovered = ECDSA.recover(digest, statement.signature);
         if (recovered != accused.hotKey) {
             revert ISeatRegistry.BadSeatSignature(number.seat, accused.hotKey, recovered);

@@ -21,19 +21,19 @@ struct Statement {
     bytes signature;
 }
 
-/// @notice The number under which a seat signs one StepRecord, or one DriverRoot, and never two.
+/// @notice The number under which a seat signs one StepRecord, or one RoundMessage, and never two.
 struct SeatNumber {
     uint256 jobId;
     uint8 seat;
-    bool root; // a DriverRoot, else a StepRecord
     uint64 step;
     uint32 round; // of a StepRecord: its view
+    uint8 kind; // of a RoundMessage, 1 or more; 0 stands for a StepRecord
+    uint32 index; // of a RoundMessage; not read for a StepRecord
 }
 
 /// @notice What a seat signed under a number.
 struct SeatStatement {
-    bytes32[] rest; // the other members, a word each: payRoot, total, last and rest of a StepRecord; root, leaves and
-    // nextSecretHash of a DriverRoot
+    bytes32[] rest; // the other members, a word each: payRoot, total, last and rest of a StepRecord; content of a RoundMessage
     bytes signature;
 }
 
@@ -56,8 +56,8 @@ interface IEvidenceDesk {
         Vote calldata vote
     ) external returns (bytes32 caseId);
 
-    /// @notice The same of a seat: two different records of one (step, view), or roots of one (step, round). The report is another
-    /// seat's.
+    /// @notice The same of a seat: two different records of one (step, view), or round messages of one (step, round, kind,
+    /// index). The report is another seat's.
     function reportSeatEquivocation(
         SeatNumber calldata number,
         SeatStatement calldata first,

@@ -18,14 +18,12 @@ library EvidenceLib {
         );
     bytes32 internal constant RECORD_TYPEHASH =
         keccak256("StepRecord(uint256 jobId,uint64 step,uint32 view,bytes32 payRoot,uint128 total,bool last,bytes32 rest)");
-    bytes32 internal constant ROOT_TYPEHASH =
-        keccak256(
-            "DriverRoot(uint256 jobId,uint64 step,uint32 round,address verifier,bytes32 root,uint32 leaves,bytes32 nextSecretHash)"
-        );
+    bytes32 internal constant ROUND_TYPEHASH =
+        keccak256("RoundMessage(uint256 jobId,uint64 step,uint32 round,uint8 kind,uint32 index,bytes32 content)");
     uint256 internal constant FRAME_REST = 5; // microbatch, direction, inputHash, outputHash, weightsHash
     uint256 internal constant GRADIENT_REST = 4; // acceptedSet, count, gradientHash, weightsHash
     uint256 internal constant RECORD_REST = 4; // payRoot, total, last, rest
-    uint256 internal constant ROOT_REST = 3; // root, leaves, nextSecretHash
+    uint256 internal constant ROUND_REST = 1; // content
 
     /// @notice EIP-712 digest of what a worker signed under a number. Every member of both types is one word, and the
     /// members of the number come first in both.
@@ -55,18 +53,18 @@ library EvidenceLib {
             );
     }
 
-    /// @notice EIP-712 digest of what a seat signed under a number. `account`, the seat's, is a member of a DriverRoot only.
+    /// @notice EIP-712 digest of what a seat signed under a number.
     function seatDigest(
         bytes32 domainSeparator,
         SeatNumber calldata number,
-        address account,
         bytes32[] calldata rest
     ) internal pure returns (bytes32) {
-        uint256 needed = number.root ? ROOT_REST : RECORD_REST;
+        bool record = number.kind == 0;
+        uint256 needed = record ? RECORD_REST : ROUND_REST;
         if (rest.length != needed) revert IEvidenceDesk.BadStatement(needed, rest.length);
-        bytes32 typeHash = number.root ? ROOT_TYPEHASH : RECORD_TYPEHASH;
-        bytes memory words = abi.encode(typeHash, number.jobId, number.step, number.round);
-        if (number.root) words = abi.encodePacked(words, abi.encode(account));
+        bytes memory words = record
+            ? abi.encode(RECORD_TYPEHASH, number.jobId, number.step, number.round)
+            : abi.encode(ROUND_TYPEHASH, number.jobId, number.step, number.round, number.kind, number.index);
         return MessageHashUtils.toTypedDataHash(domainSeparator, keccak256(abi.encodePacked(words, rest)));
     }
 

@@ -154,6 +154,31 @@ contract JobEscrowTest is MarketFixture {
         postRecord(cheque(jobId, 2, 1, 2));
     }
 
+    /// @dev Posts a last record that pays. The job settles one evidence tail after T0 + 50.
+    function endsEarly() internal {
+        Cheque memory c = cheque(jobId, 1, 1, 2);
+        c.last = true;
+        postRecord(c);
+        eq(market.getJob(jobId).closingAt, T0 + 50, "start of the evidence tail");
+        vm.warp(T0 + 54);
+        market.settleJob(jobId);
+        registry.releaseSeat(jobId, 0);
+        eq(locked(cold(101)), 0, "the seat's stake is free");
+        eq(draw(c, 0) + draw(c, 1), 3, "the finished steps are paid");
+    }
+
+    function test_ALastRecordEndsAnActiveJobEarly() public {
+        yes(T0 + 54 < market.getJob(jobId).activeAt + market.getJob(jobId).plannedSeconds, "before the planned end");
+        endsEarly();
+    }
+
+    function test_ALastRecordDoesNotRestartTheTailOfAClosingJob() public {
+        vm.prank(submitter);
+        market.closeJob(jobId);
+        vm.warp(T0 + 52); // its objection window ends with the tail
+        endsEarly();
+    }
+
     function test_SettleWaitsForTheLastRecord() public {
         vm.prank(submitter);
         market.closeJob(jobId);

@@ -346,7 +346,7 @@ abstract contract MarketFixture is Check {
 
     /// @dev A seat signs two records of one step, and another seat files them.
     function seatEquivocation(uint256 jobId, uint8 accused, uint8 reporter) internal returns (bytes32 caseId) {
-        SeatNumber memory number = SeatNumber(jobId, accused, false, 3, 0);
+        SeatNumber memory number = SeatNumber(jobId, accused, 3, 0, 0, 0);
         SeatStatement[2] memory both;
         for (uint256 i = 0; i < 2; ++i) {
             both[i].rest = new bytes32[](4);

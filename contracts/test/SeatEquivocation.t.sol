@@ -6,17 +6,17 @@ import {ISeatRegistry, SeatState} from "../interfaces/ISeatRegistry.sol";
 import {Accusation, Case, CaseState, FIRST_SEAT_ID, IViolationCourt, ViolationKind, Vote} from "../interfaces/IViolationCourt.sol";
 import {ArbitrationFixture} from "./ArbitrationFixture.sol";
 
-/// @notice Two records of one step, or two driver roots of one round, both signed by a seat.
+/// @notice Two records of one step, or two round messages under one number, both signed by a seat.
 contract SeatEquivocationTest is ArbitrationFixture {
     SeatNumber internal number;
 
     function setUp() public {
         begin();
-        number = SeatNumber(jobId, 0, false, 3, 0);
+        number = SeatNumber(jobId, 0, 3, 0, 0, 0);
     }
 
     function said(uint256 key, uint256 salt) internal view returns (SeatStatement memory s) {
-        s.rest = new bytes32[](number.root ? 3 : 4);
+        s.rest = new bytes32[](number.kind == 0 ? 4 : 1);
         for (uint256 i = 0; i < s.rest.length; ++i) s.rest[i] = bytes32(i + 1);
         s.rest[s.rest.length - 1] = bytes32(salt);
         s.signature = signed(key, desk.seatStatementDigest(number, s));
@@ -70,31 +70,57 @@ contract SeatEquivocationTest is ArbitrationFixture {
         convicts(caseId);
     }
 
-    function test_TwoRootsOfOneRound() public {
-        (number.root, number.round) = (true, 4);
+    function test_TwoRoundMessagesUnderOneNumber() public {
+        (number.round, number.kind, number.index) = (4, 2, 7);
         (SeatStatement memory x, SeatStatement memory y) = two();
         convicts(file(y, x, 2));
     }
 
-    /// @dev What a driver says in another round, or of another step, is another number: honest ones do.
-    function test_EveryPartOfTheNumberIsSigned() public {
-        SeatNumber memory good = number;
-        for (uint256 i = 0; i < 5; ++i) {
-            number = good;
-            number.root = i == 4;
-            (SeatStatement memory x, SeatStatement memory y) = two();
-            if (i == 0) number.round = 1;
-            else if (i == 1) number.step = 4;
-            else if (i == 2) number.seat = 1;
-            else if (i == 3) number.jobId = post();
-            else number.root = false;
-            if (i == 4) (x.rest, y.rest) = (new bytes32[](4), new bytes32[](4));
-            if (i == 4) y.rest[0] = bytes32(uint256(1));
-            if (i == 3) for (uint256 id = 101; id <= 104; ++id) seat(number.jobId, id);
+    /// @dev A statement under `number` and one under `other` are refused, under whichever of the two they are filed.
+    function noOffence(SeatNumber memory other) internal {
+        SeatNumber memory own = number;
+        SeatStatement memory x = said(hotKey(101), 1);
+        number = other;
+        SeatStatement memory y = said(hotKey(101), 2);
+        for (uint256 i = 0; i < 2; ++i) {
             Vote memory v = votes(x, y, 2);
             vm.expectPartialRevert(ISeatRegistry.BadSeatSignature.selector);
             desk.reportSeatEquivocation(number, x, y, v);
+            number = own;
         }
+    }
+
+    /// @dev An honest seat signs all of these pairs.
+    function test_EveryPartOfTheNumberIsSigned() public {
+        uint256 otherJob = post();
+        for (uint256 id = 101; id <= 104; ++id) seat(otherJob, id);
+        for (uint8 kind = 0; kind < 2; ++kind) {
+            number.kind = kind;
+            noOffence(SeatNumber(otherJob, 0, 3, 0, kind, 0));
+            noOffence(SeatNumber(jobId, 0, 4, 0, kind, 0));
+            noOffence(SeatNumber(jobId, 0, 3, 1, kind, 0));
+        }
+        noOffence(SeatNumber(jobId, 0, 3, 0, 2, 0));
+        noOffence(SeatNumber(jobId, 0, 3, 0, 1, 1));
+    }
+
+    /// @dev A round message does not name its seat. Only the key does.
+    function test_TwoRoundMessagesConvictNoOtherSeat() public {
+        (number.kind, number.seat) = (1, 1);
+        (SeatStatement memory x, SeatStatement memory y) = two();
+        Vote memory v = votes(x, y, 2);
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.BadSeatSignature.selector, 1, hot(102), hot(101)));
+        desk.reportSeatEquivocation(number, x, y, v);
+    }
+
+    /// @dev A record has no index, so the reporter can choose any.
+    function test_AnotherIndexMakesNoSecondCaseOfTwoRecords() public {
+        (SeatStatement memory x, SeatStatement memory y) = two();
+        bytes32 caseId = file(x, y, 2);
+        number.index = 1;
+        Vote memory v = votes(x, y, 1);
+        vm.expectRevert(abi.encodeWithSelector(IViolationCourt.WrongCaseState.selector, caseId, CaseState.Upheld));
+        desk.reportSeatEquivocation(number, x, y, v);
     }
 
     function test_BothAreSignedByTheSeatsKey() public {
@@ -127,8 +153,8 @@ contract SeatEquivocationTest is ArbitrationFixture {
         x.rest = new bytes32[](8);
         vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 4, 8));
         desk.reportSeatEquivocation(number, x, y, v);
-        number.root = true;
-        vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 3, 4));
+        number.kind = 1;
+        vm.expectRevert(abi.encodeWithSelector(IEvidenceDesk.BadStatement.selector, 1, 4));
         desk.reportSeatEquivocation(number, y, y, v);
     }
 

@@ -137,11 +137,10 @@ contract VectorsTest is MarketFixture {
 
     function seatDigest(
         SeatNumber calldata number,
-        address account,
         bytes32[] calldata rest
     ) external view returns (bytes32) {
         bytes32 separator = vm.parseJsonBytes32(json, "$.domains.JobMarket.separator");
-        return EvidenceLib.seatDigest(separator, number, account, rest);
+        return EvidenceLib.seatDigest(separator, number, rest);
     }
 
     function test_StepRecord() public view {
@@ -152,19 +151,20 @@ contract VectorsTest is MarketFixture {
             bytes32[] memory rest = new bytes32[](4);
             (rest[0], rest[1], rest[3]) = (word(b, "payRoot"), bytes32(num(b, "total")), word(b, "rest"));
             if (vm.parseJsonBool(json, string.concat(b, ".message.last"))) rest[2] = bytes32(uint256(1));
-            same(b, this.seatDigest(number, address(0), rest));
+            same(b, this.seatDigest(number, rest));
         }
     }
 
-    function test_DriverRoot() public view {
-        for (uint256 i = 0; i < CASES; ++i) {
-            string memory b = path("DriverRoot", i);
+    /// @dev Vector 0 has kind 0, which no round message has.
+    function test_RoundMessage() public view {
+        for (uint256 i = 1; i < CASES; ++i) {
+            string memory b = path("RoundMessage", i);
             SeatNumber memory number;
             (number.jobId, number.step, number.round) = (num(b, "jobId"), uint64(num(b, "step")), uint32(num(b, "round")));
-            number.root = true;
-            bytes32[] memory rest = new bytes32[](3);
-            (rest[0], rest[1], rest[2]) = (word(b, "root"), bytes32(num(b, "leaves")), word(b, "nextSecretHash"));
-            same(b, this.seatDigest(number, who(b, "verifier"), rest));
+            (number.kind, number.index) = (uint8(num(b, "kind")), uint32(num(b, "index")));
+            bytes32[] memory rest = new bytes32[](1);
+            rest[0] = word(b, "content");
+            same(b, this.seatDigest(number, rest));
         }
     }
 

@@ -7,7 +7,7 @@ from typing import Any
 from sentinel_market.chain.contract import Contract
 from sentinel_market.chain.eip712 import members, number
 from sentinel_market.chain.transaction import Receipt
-from sentinel_market.domain.messages import DriverRoot, SeatSigned, Signed, StageGradient, Work
+from sentinel_market.domain.messages import RoundMessage, SeatSigned, Signed, StageGradient, Work
 from sentinel_market.ports import SignedReport
 
 
@@ -34,9 +34,10 @@ class EvidenceDesk(Contract):
         """Convict a seat of two messages under one number, by another seat's report."""
         m = first.message
         _, step, round_ = number(m)[:3]
+        kind, index = (m.kind, m.index) if isinstance(m, RoundMessage) else (0, 0)
         return self._send(
             "reportSeatEquivocation",
-            (job_id, seat, isinstance(m, DriverRoot), step, round_),
+            (job_id, seat, step, round_, kind, index),
             (_rest(first), first.signature),
             (_rest(second), second.signature),
             report,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -64,17 +65,17 @@ def test_digest_signature_and_recovery(name: str, case: dict[str, Any]) -> None:
 
 
 def test_members_out_of_range_are_refused_not_truncated() -> None:
-    done = messages.DriverDone(1, 2, 3, KEY.address, bytes(32))
+    good = messages.SeatFault(1, 2, KEY.address, 3, bytes(32))
     for bad in (
-        messages.DriverDone(1, 2**64, 3, KEY.address, bytes(32)),
-        messages.DriverDone(1, -1, 3, KEY.address, bytes(32)),
-        messages.DriverDone(1, 2, 2**32, KEY.address, bytes(32)),
-        messages.DriverDone(1, 2, 3, KEY.address[:-2], bytes(32)),
-        messages.DriverDone(1, 2, 3, KEY.address, bytes(31)),
+        replace(good, step=2**64),
+        replace(good, step=-1),
+        replace(good, kind=2**8),
+        replace(good, seat=KEY.address[:-2]),
+        replace(good, subject=bytes(31)),
     ):
         with pytest.raises(ValueError, match=r"fit|address|bytes32"):
             struct_hash(bad)
-    assert len(struct_hash(done)) == 32
+    assert len(struct_hash(good)) == 32
 
 
 def test_only_the_canonical_signature_is_accepted() -> None:

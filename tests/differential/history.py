@@ -176,7 +176,7 @@ class History:
             both = [digest(self._market, FrameCommitment(*number, step, 0, 0, ZERO, ZERO, ZERO)) for step in (0, 1)]
             said = [(False, step, [ZERO] * 5, key.sign(both[step])) for step in (0, 1)]
         else:
-            key, number = self.world.seats[accused].hot_key, (JOB, accused, False, 0, 0)
+            key, number = self.world.seats[accused].hot_key, (JOB, accused, 0, 0, 0, 0)
             accused, kind, name = FIRST_SEAT_ID + accused, Kind.VERIFIER_EQUIVOCATION, "reportSeatEquivocation"
             both = [digest(self._market, StepRecord(JOB, 0, 0, root, 0, False, ZERO)) for root in (ZERO, ONE)]
             said = [([root, ZERO, ZERO, ZERO], key.sign(one)) for root, one in zip((ZERO, ONE), both, strict=True)]

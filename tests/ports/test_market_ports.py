@@ -13,7 +13,7 @@ from sentinel_market.chain.job_ports import ChainRoster
 from sentinel_market.chain.signing import HotKey, sign
 from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.merkle import pay_tree
-from sentinel_market.domain.messages import StepRecord, ViolationReport
+from sentinel_market.domain.messages import RoundMessage, SeatSigned, StepRecord, ViolationReport
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Rejected, SentinelError
 from sentinel_market.ports import Court, Escrow, Roster, SignedReport, SlotState
@@ -213,10 +213,19 @@ def test_a_reported_case_ends_executed_after_its_window_and_pays_its_reporters(w
         assert world.court.settle_bond(case_id, seat).startswith("0x")
 
 
-def test_a_seat_that_signed_two_records_of_a_step_is_convicted_at_once(world: World) -> None:
+@pytest.mark.parametrize(
+    "said",
+    [
+        lambda job_id, one: StepRecord(job_id, 5, 0, bytes([one]) * 32, one, one == 2, RECORD),
+        lambda job_id, one: RoundMessage(job_id, 5, 4, 3, 7, bytes([one]) * 32),
+    ],
+    ids=["records", "round messages"],
+)
+def test_a_seat_that_signed_twice_under_one_number_is_convicted_at_once(
+    world: World, said: Callable[[int, int], SeatSigned]
+) -> None:
     seat, market = 2, domain(world, "JobMarket")
-    records = [StepRecord(world.job_id, 5, 0, bytes([one]) * 32, one, one == 2, RECORD) for one in (1, 2)]
-    first, second = (sign(world.seat_keys[seat], market, one) for one in records)
+    first, second = (sign(world.seat_keys[seat], market, said(world.job_id, one)) for one in (1, 2))
     kind, commitment = ViolationKind.VERIFIER_EQUIVOCATION, pair_digest(first.digest, second.digest)
     case_id = world.court.case_id(world.job_id, seat, 0, kind, commitment)
     reporter, deadline = world.roster.seats(world.job_id)[0].account, world.court.now() + 60

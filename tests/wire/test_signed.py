@@ -11,7 +11,7 @@ import pytest
 from sentinel_market.chain.eip712 import Domain, digest
 from sentinel_market.chain.signing import HotKey, check, checksum_address, sign
 from sentinel_market.domain import messages
-from sentinel_market.domain.messages import DriverDone, DriverRoot, SessionHello, Signed, Typed
+from sentinel_market.domain.messages import RoundMessage, SessionHello, Signed, StepRecord, Typed
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire.signed import SIGNATURE_BYTES, from_json, from_wire, message_of, to_json, to_wire
 
@@ -55,10 +55,10 @@ HELLO = sign(KEY, DOMAIN, SessionHello(1, 2, 3, "0x" + "44" * 20, bytes(32), byt
 
 def test_bytes_of_another_form_are_refused() -> None:
     data = to_wire(HELLO)
-    root = to_wire(sign(KEY, DOMAIN, example(DriverRoot, True)))
-    for wrong in (b"", data[:-1], data + b"0", data[4:], bytes(len(data)), root):
+    other = to_wire(sign(KEY, DOMAIN, example(RoundMessage, True)))
+    for wrong in (b"", data[:-1], data + b"0", data[4:], bytes(len(data)), other):
         with pytest.raises(ProtocolError) as caught:
-            message_of(wrong, SessionHello, DriverDone)
+            message_of(wrong, SessionHello, StepRecord)
         assert caught.value.code == "message"
 
 
