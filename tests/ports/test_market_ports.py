@@ -214,17 +214,17 @@ def test_a_reported_case_ends_executed_after_its_window_and_pays_its_reporters(w
 
 
 @pytest.mark.parametrize(
-    "said",
+    ("seat", "said"),  # the tests share a job, and a seat is slashed only once
     [
-        lambda job_id, one: StepRecord(job_id, 5, 0, bytes([one]) * 32, one, one == 2, RECORD),
-        lambda job_id, one: RoundMessage(job_id, 5, 4, 3, 7, bytes([one]) * 32),
+        (2, lambda job_id, one: StepRecord(job_id, 5, 0, bytes([one]) * 32, one, one == 2, RECORD)),
+        (1, lambda job_id, one: RoundMessage(job_id, 5, 4, 3, 7, bytes([one]) * 32)),
     ],
     ids=["records", "round messages"],
 )
 def test_a_seat_that_signed_twice_under_one_number_is_convicted_at_once(
-    world: World, said: Callable[[int, int], SeatSigned]
+    world: World, seat: int, said: Callable[[int, int], SeatSigned]
 ) -> None:
-    seat, market = 2, domain(world, "JobMarket")
+    market = domain(world, "JobMarket")
     first, second = (sign(world.seat_keys[seat], market, said(world.job_id, one)) for one in (1, 2))
     kind, commitment = ViolationKind.VERIFIER_EQUIVOCATION, pair_digest(first.digest, second.digest)
     case_id = world.court.case_id(world.job_id, seat, 0, kind, commitment)
