@@ -11,6 +11,7 @@ import signal
 import time
 from collections.abc import Callable, Container
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -45,18 +46,23 @@ from sentinel_market.models.jobs import require_trainable, seat_bytes
 from sentinel_market.ports import JobInfo, SeatInfo
 from sentinel_market.readiness import require_ready
 from sentinel_market.waiting import cycle, until_async
+from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
+from verifier.agreement.consensus import NoHonestQuorum
+from verifier.agreement.log import Log
 from verifier.cases.own_cases import OWN_CASE, own_cases
 from verifier.context import SeatContext
 from verifier.links.worker_server import listen
 from verifier.reporting.event_log import SeatEvents
-from verifier.seat import Outside, Seat
+from verifier.seat import Outside, Seat, stop_reason
 from verifier.seat_application import Candidate
+from verifier.tasks import Tasks
 
 log = logging.getLogger("verifier")
 
 _T = TypeVar("_T")
 POLL_SECONDS = 0.3
+ENDPOINT_SECONDS = 1.0
 JOB_SECONDS = 2.0
 """Between two looks for a job with a free seat."""
 COMPLETE = frozenset({"NoSeatLeft", "TooLate", "WrongJobState"})
@@ -71,7 +77,8 @@ _LATER = "`sentinel pay claim` draws the pay; `sentinel job settle` and `sentine
 @dataclass(frozen=True, kw_only=True)
 class VerifierOptions:
     """What the command line says. ``listen``: host:port to bind; port 0 takes a free one. ``public``: what workers
-    dial, where it differs. ``job_id`` None: the newest job with a free seat. ``appeal`` where others convict
+    dial, where it differs. ``job_id`` None: the running job in which it has a seat, or else the newest one with a free
+    seat. ``appeal`` where others convict
     this verifier and the evidence does not."""
 
     name: str
@@ -203,9 +210,14 @@ class _Agent:
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
         corpus = await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
         start = await asyncio.to_thread(fetch_start, spec, coordinator)
+        # Seats sign only when all of them are taken.
+        nothing_signed = len(await asyncio.to_thread(roster.seats, job_id)) < job.num_seats
         seat = await self._take_seat(roster, job_id)
         # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
         home = self.settings.home / "verifier" / f"job-{job_id}-seat-{seat.index}-{client.label}"
+        if nothing_signed:
+            with closing(Log(home)) as new_log:
+                new_log.set_complete_from(0)
         return _Place(
             client=client,
             roster=roster,
@@ -303,40 +315,57 @@ class _Agent:
         announced = self.options.public or f"{self.address[0]}:{self.port}"
         message = Endpoint(job_id, mine.account, announced, int(time.time() * 1000))
         await announce(coordinator, message, context.sign(message).signature)
-        self.say(f"seat {mine.index} listens on {announced}; primary of stages {list(context.my_stages)}")
-        paid = asyncio.create_task(self._watch_pay(place, outside.cheque_path))
-        try:
-            # Again under this seat's signature, because the coordinator may forget what others store. Arbitrators
-            # need the data, and workers that come late need the first weights.
-            await seat.store(place.corpus.to_bytes(), "the job's data")
-            for stage, digest in enumerate(spec.start.weights.split()):
-                if stage in context.my_stages:
-                    await seat.store(bytes(place.start[digest]), "the checkpoint that the job starts from")
-            await self._find_peers(coordinator, context)
-            await self._wait_for(
-                "slots",
-                job_id,
-                roster,
-                lambda: _stages_covered(roster, job_id, job.replicas),
-                lambda covered: covered == job.stages,
+        self.say(f"seat {mine.index} listens on {announced}")
+        if seat.consensus.votes_from is None:
+            self.say(
+                f"{seat.consensus.log.path} was missing, so this seat votes only after the others have done two steps"
             )
-            await seat.holders.refresh()
+        elif seat.step:
+            self.say(f"going on from step {seat.step}")
+        paid = asyncio.create_task(self._watch_pay(place, outside.cheque_path))
+        beside = Tasks()
+        beside.start(self._follow_endpoints(coordinator, seat))
+        try:
+            if seat.step == 0 and not seat.consensus.abstains:
+                await self._before_first_step(place, seat)
             await seat.run()
         except SentinelError as error:
-            self.accused = seat.audits.awaits_case()
+            self.accused = seat.audits.ledger.proven_lie(mine.account) is not None
             await seat.stop("stopped", str(error), end_cases=True)
             _write_costs(place.home, seat)
-            await asyncio.to_thread(self._request_close, client, job_id, mine.index)
+            if isinstance(error, NoHonestQuorum):
+                await asyncio.to_thread(self._request_close, client, job_id, mine.index)
             raise
         except asyncio.CancelledError:
-            await seat.stop("stopped", f"seat {mine.index} was stopped")
+            await seat.stop("paused", f"seat {mine.index} was stopped")
             raise
-        trained = seat.audits.ledger.step >= spec.training.steps
+        finally:
+            beside.cancel()
+        state = seat.consensus.state
+        trained = state.trained == spec.training.steps
         await seat.stop("finished", f"job {job_id} is {'finished' if trained else 'closed'}")
         _write_costs(place.home, seat)
         self.say(f"job {job_id} is {'trained' if trained else 'closed'}; waiting for its settlement on chain")
         await self._settle(client, job_id, mine.index, paid)
+        if state.stop is not None and state.stop.reason != pb.Stop.CLOSED:
+            raise Fatal(stop_reason(state))
         return 0
+
+    async def _before_first_step(self, place: _Place, seat: Seat) -> None:
+        """Store data and first weights again under this seat's signature, because the coordinator may forget what
+        others store. Arbitrators need the data, and late workers the weights. Then wait for a worker in each stage."""
+        job, c = place.job, seat.context
+        blobs = [place.corpus.to_bytes()]
+        for stage, digest in enumerate(place.spec.start.weights.split()):
+            if c.me in c.keepers(stage, range(len(c.seats))):
+                blobs.append(bytes(place.start[digest]))
+        for blob in blobs:
+            await until_async(
+                partial(asyncio.to_thread, place.coordinator.put, blob), JOB_SECONDS, trouble=(Recoverable,)
+            )
+        covered = partial(_stages_covered, place.roster, job.job_id, job.replicas)
+        await self._wait_for("slots", job.job_id, place.roster, covered, lambda stages: stages == job.stages)
+        await seat.holders.refresh()
 
     async def _watch_pay(self, place: _Place, path: Path) -> None:
         """Draw this seat's pay, and complain of false records, until the job is over and all is drawn."""
@@ -382,16 +411,16 @@ class _Agent:
         # Others wait for this seat: it does not go because a node was away.
         return await until_async(look, POLL_SECONDS)
 
-    async def _find_peers(self, coordinator: CoordinatorClient, context: SeatContext) -> None:
-        """Signed announcements of all other seats."""
+    async def _follow_endpoints(self, coordinator: CoordinatorClient, seat: Seat) -> None:
+        """Read the signed announcements while a seat is not found: it may have come back at another address."""
+        c = seat.context
 
-        async def look() -> bool:
-            views = await asyncio.to_thread(coordinator.endpoints, context.job_id)
-            found = signed_endpoints(views, context.job_id, context.domain, context.hot_keys)
-            self.endpoints.update({account: at for account, at in found.items() if account != context.account})
-            return len(self.endpoints) >= len(context.others)
+        async def look() -> None:
+            if seat.peers.unreached:
+                views = await asyncio.to_thread(coordinator.endpoints, c.job_id)
+                self.endpoints.update(signed_endpoints(views, c.job_id, c.domain, c.hot_keys))
 
-        await until_async(look, POLL_SECONDS)
+        await until_async(look, ENDPOINT_SECONDS)
 
     async def _settle(self, client: ChainClient, job_id: int, seat: int, paid: asyncio.Task[None]) -> None:
         """Push the job to Settled, get the pay and the seat's lock, where that takes seconds; else say how."""
@@ -410,15 +439,16 @@ def _stages_covered(roster: ChainRoster, job_id: int, replicas: int) -> int:
 
 
 def _newest_job(client: ChainClient, passed: Container[int]) -> int | None:
-    """The newest job with a seat that can still be taken, but for those that were passed over."""
-    now = client.now()
+    """The newest running job in which this key has a seat, or else the newest with a seat that can still be taken."""
+    now, free = client.now(), []
     for job_id in range(client.market.job_count(), 0, -1):
-        if job_id in passed:
+        if job_id in passed or (job := client.market.job(job_id)).state not in {"open", "active"}:
             continue
-        job = client.market.job(job_id)
-        if job.state in {"open", "active"} and now < job.claim_deadline and job.seats_taken < job.num_seats:
+        if any(seat.hot_key == client.address for seat in client.seats.of_job(job_id)):
             return job_id
-    return None
+        if now < job.claim_deadline and job.seats_taken < job.num_seats:
+            free.append(job_id)
+    return max(free, default=None)
 
 
 def check_dialable(options: VerifierOptions, network: Network) -> None:

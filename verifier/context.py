@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TypeVar
@@ -14,7 +16,7 @@ from sentinel_market.data.job_start import StartBlobs
 from sentinel_market.domain import assignment
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.messages import M, Signed, Typed, Work
+from sentinel_market.domain.messages import M, SecretSeed, Signed, Typed, Work
 from sentinel_market.domain.pace import Pace
 from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.models.jobs import frame_shapes
@@ -78,10 +80,6 @@ class SeatContext:
         return self.seats[self.me].account
 
     @cached_property
-    def live(self) -> tuple[int, ...]:
-        return tuple(seat.index for seat in self.seats)
-
-    @cached_property
     def hot_keys(self) -> dict[str, str]:
         return {seat.account: seat.hot_key for seat in self.seats}
 
@@ -89,22 +87,22 @@ class SeatContext:
     def others(self) -> tuple[SeatInfo, ...]:
         return tuple(seat for seat in self.seats if seat.index != self.me)
 
-    @cached_property
-    def my_stages(self) -> tuple[int, ...]:
-        return self.stages_of(self.me)
+    def index_of(self, account: str) -> int:
+        """The seat of an account that has one."""
+        return list(self.hot_keys).index(account)
 
-    def stages_of(self, seat: int) -> tuple[int, ...]:
-        return tuple(s for s in range(self.num_stages) if assignment.primary_of(s, self.live) == seat)
+    def keepers(self, stage: int, team: Sequence[int]) -> tuple[int, ...]:
+        """The seats of a team that compute a stage's update, the primary first."""
+        return assignment.keepers_of(stage, team, len(self.seats))
 
-    def primary(self, stage: int) -> SeatInfo:
-        return self.seats[assignment.primary_of(stage, self.live)]
+    def microbatches(self, seat: int, team: Sequence[int]) -> tuple[int, ...]:
+        """Those that a seat drives in this team."""
+        return assignment.microbatches_of(seat, self.spec.training.microbatches, team)
 
-    def my_microbatches(self) -> tuple[int, ...]:
-        return assignment.microbatches_of(self.me, self.spec.training.microbatches, self.live)
-
-    def share_of(self, seat: int) -> int:
-        """How many microbatches a seat drives a step."""
-        return len(assignment.microbatches_of(seat, self.spec.training.microbatches, self.live))
+    def secret(self, step: int) -> bytes:
+        """32 bytes that draw this seat's audits. They follow from its key, so they outlive a restart."""
+        seed = self.sign(SecretSeed(self.job_id, self.account)).signature
+        return hashlib.sha256(seed + step.to_bytes(8, signed=True)).digest()
 
     def is_present(self, slot: int, nonce: int) -> bool:
         """Whether the slot is under this nonce still."""

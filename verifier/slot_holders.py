@@ -8,21 +8,24 @@ import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from sentinel_market.domain import assignment
 from sentinel_market.domain.messages import StageGradient
-from sentinel_market.domain.step_record import WorkDone
-from sentinel_market.errors import ProtocolError
+from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.ports import SlotInfo
 from sentinel_market.waiting import until_async
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import from_wire
-from verifier.agreement.step_state import SlotSession, StepState
+from verifier.agreement.round_state import RoundState, SlotSession
+from verifier.links import timeouts
 from verifier.links.worker_server import WorkerSession
+from verifier.tasks import Tasks
 
 if TYPE_CHECKING:
     from verifier.seat import Seat
 
 log = logging.getLogger("verifier")
 
+START_SECONDS = 10.0
 NODE_LAG_SECONDS = 30.0
 """How far this seat's node may be behind that of a seat which knows a new worker already."""
 
@@ -36,6 +39,8 @@ class SlotHolders:
         self.read_slots = read_slots
         self._refreshed = 0.0
         self._refreshing = asyncio.Lock()
+        self._covered_since = 0.0
+        self.sending = Tasks()
 
     async def slot_of(self, slot: int, nonce: int) -> SlotInfo | None:
         """The holder of a slot; the chain is asked again when a worker names another nonce than the known one."""
@@ -83,26 +88,57 @@ class SlotHolders:
         session.fresh = lambda step: step >= seat.step - 2
         session.signed_twice = seat.equivocations.found
         seat.driver.choice.met(session)
-        if session.stage in seat.reducers:
-            self.let_begin_anew(seat.state_of(seat.step), session.id)
+        if seat.round is not None:
+            self.let_begin_anew(seat.round.state, session.id)
         self.send_record([session])
 
-    def send_record(self, sessions: Iterable[WorkerSession]) -> None:
-        """The newest record; with its weights, to the workers of this seat's stages."""
-        seat, last = self._seat, self._seat.last
-        if last is None:
-            return
-        messages: dict[int, pb.ToWorker] = {}
-        for session in sessions:
-            stage = session.stage
-            if stage not in messages:
-                messages[stage] = pb.ToWorker(record=last.signed)
-                if stage in seat.reducers and (payload := seat.weights.payload(last.step + 1, stage)):
-                    weights = pb.Weights(record=last.signed, payload=payload, step=last.step + 1)
-                    messages[stage] = pb.ToWorker(weights=weights)
-            session.send(messages[stage])
+    def ready(self) -> bool:
+        """Whether each stage has a worker. Before the first step, the other workers get some time to start too."""
+        c, sessions = self._seat.context, self._seat.worker_server.sessions.values()
+        ready = [session for session in sessions if session.ready is not None]
+        if len({session.stage for session in ready}) < c.num_stages:
+            return False
+        self._covered_since = self._covered_since or timeouts.now()
+        claimed = sum(int(slot.hot_key, 16) != 0 for slot in c.slots.values())
+        waited = timeouts.now() - self._covered_since > START_SECONDS + c.pace.start
+        return self._seat.step > 0 or len(ready) >= claimed or waited
 
-    async def work_of(self, step: int, entry: pb.StageSum) -> WorkDone:
+    def send_record(self, sessions: Iterable[WorkerSession]) -> None:
+        """The newest record: the workers' cheque."""
+        if (last := self._seat.consensus.last) is not None:
+            for session in sessions:
+                session.send(pb.ToWorker(record=last))
+
+    def send_weights(self, state: RoundState) -> None:
+        """A stage's primary sends its workers the weights of the step. It may be gone, or lie. So the other keepers
+        send them to a worker that joins, and any seat sends them to a worker that does not answer."""
+        seat, me = self._seat, self._seat.context.me
+        due: dict[int, list[WorkerSession]] = {}
+        for session in seat.worker_server.sessions.values():
+            if session.weights_sent < state.step and (
+                (state.team and assignment.primary_of(session.stage, state.team) == me)
+                or (session.ready is None and me in seat.weights.keepers(session.stage))
+                or session.silent_seconds
+            ):
+                session.weights_sent = state.step
+                due.setdefault(session.stage, []).append(session)
+        for stage, sessions in due.items():
+            self.sending.start(self._send(stage, pb.Weights(record=seat.consensus.last, step=state.step), sessions))
+
+    async def _send(self, stage: int, weights: pb.Weights, sessions: list[WorkerSession]) -> None:
+        message = pb.ToWorker(weights=weights)
+        while self._seat.step == weights.step:
+            try:
+                message.weights.payload = bytes(await self._seat.weights.payload(weights.step, stage))
+            except PeerGone as error:
+                log.warning("the weights of stage %d cannot be sent yet: %s", stage, error)
+                await asyncio.sleep(1.0)
+            else:
+                for session in sessions:
+                    session.send(message)
+                return
+
+    async def account_of(self, step: int, entry: pb.StageSum) -> str:
         """Who is paid for a sum: the holder that signed it, also one that this seat has never met.
 
         Raises ProtocolError unless the chain knows the signer as a holder of that slot."""
@@ -116,12 +152,12 @@ class SlotHolders:
                 held = await asyncio.to_thread(self._seat.outside.slots.assignment, c.job_id, m.slot, m.nonce)
             return held if int(held.hot_key, 16) else None
 
-        held = await until_async(look, 0.5, seconds=NODE_LAG_SECONDS)
+        held = await until_async(look, 0.5, seconds=NODE_LAG_SECONDS) if m.slot in c.slots else None
         if held is None or (signed.signer, m.job_id, m.step) != (held.hot_key, c.job_id, step):
             raise ProtocolError("aggregate", f"no holder of slot {m.slot} signed its sum of step {step}")
-        return WorkDone(held.account, m.slot, tuple(entry.microbatches))
+        return held.account
 
-    def let_begin_anew(self, state: StepState, key: SlotSession) -> None:
+    def let_begin_anew(self, state: RoundState, key: SlotSession) -> None:
         """Where its sum is dropped, as everybody knows by now: with a new session it may do more of the step."""
         session = self._seat.worker_server.sessions.get(key[0])
         if session is not None and session.id == key and key in state.excluded:

@@ -72,7 +72,7 @@ class SlotUpkeep:
             await asyncio.to_thread(self._chain.activate, self.context.job_id, self.context.me, idle)
             again = time.monotonic() + TURN_SECONDS  # by then the chain has shown it here, or has lost it
             self._met |= {(slot, self.context.slots[slot].nonce): again for slot in idle}
-        if self.context.me == self.context.live[0]:
+        if all(seat.account in self._peers.silent for seat in self.context.seats[: self.context.me]):
             for slot in self._held():
                 if self.is_gone(slot):
                     await self._evict(slot)
@@ -100,7 +100,7 @@ class SlotUpkeep:
 
     def _to_activate(self) -> list[int]:
         """Slots whose workers work, though the chain does not know it, when it is this seat's turn to say so."""
-        since = time.monotonic() - TURN_SECONDS * self.context.live.index(self.context.me)
+        since = time.monotonic() - TURN_SECONDS * self.context.me
         return [
             slot.slot
             for slot in self._held()

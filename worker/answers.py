@@ -146,7 +146,7 @@ class Answerer:
         if missing or dear or not named or len(once) != len(named):
             refusal = pb.Refusal(
                 step=request.step,
-                round=request.round,
+                dispatch=request.dispatch,
                 code="set",
                 message=f"{len(missing)} of {len(named)} named microbatches are not in this sum, {len(extra)} more are",
                 missing=missing,
@@ -160,7 +160,7 @@ class Answerer:
         asked = (*link.session_key, request.sequence, request.step)
         message = StageGradient(*asked, accepted, len(named), gradient_hash, self.runner.weights_hash)
         signed = to_wire(sign(self.context.key, self.context.domain, message))
-        return pb.ToSeat(gradient=pb.GradientSum(round=request.round, signed=signed, gradient=payload))
+        return pb.ToSeat(gradient=pb.GradientSum(dispatch=request.dispatch, signed=signed, gradient=payload))
 
 
 def _finite(data: bytes, shape: tuple[int, ...]) -> torch.Tensor:

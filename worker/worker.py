@@ -63,6 +63,8 @@ class Worker:
         self._pay = PayCheck(context, self._stopping)
         self._done_links: set[str] = set()
         self._turned_away: set[str] = set()
+        self._dropped_by: set[str] = set()
+        """Seats that say that this session's sum is dropped. One alone could say it to spoil every step."""
         self._dialler = Dialler(context, endpoint_of, self._inbox, self._stopping, self._opened, self._closed)
         self.links = [self._link(seat) for seat in context.seats]
         if genesis is not None:
@@ -109,6 +111,7 @@ class Worker:
     def _opened(self, link: SeatLink) -> None:
         self._duplicate_since = 0.0
         self._duplicates.clear()
+        self._turned_away.discard(link.seat.account)
         if self.runner.step >= 0:
             link.send(self._ready())
 
@@ -145,10 +148,8 @@ class Worker:
                 text = f"trouble on the machine of this worker: {disk_trouble(broken, self.context.state_dir)}"
             error = broken if isinstance(broken, ProtocolError) else ProtocolError("message", text)
             log.warning("refused a %s of seat %s: %s", kind, link.seat.account, error)
-            dispatch = message.task.dispatch if kind == "task" else 0
-            step = message.task.step if kind == "task" else message.sum.step if kind == "sum" else 0
-            round_ = message.sum.round if kind == "sum" else 0
-            refusal = pb.Refusal(dispatch=dispatch, step=step, round=round_, code=error.code, message=str(error))
+            asked = message.task if kind == "task" else message.sum
+            refusal = pb.Refusal(dispatch=asked.dispatch, step=asked.step, code=error.code, message=str(error))
             self._answer(link, stream, pb.ToSeat(refusal=refusal))
 
     def _answer(self, link: SeatLink, stream: Stream, message: pb.ToSeat) -> None:
@@ -214,6 +215,7 @@ class Worker:
         flat = decode(payload, shape=self.runner.module.flat.shape, dtype=torch.float32, shared=True)
         self._pay.require_paid(cheque, signed)
         self.runner.load(weights.step, flat, hashed)
+        self._dropped_by.clear()
         own = [] if joining else [one for one in signed.work if one.account == self.context.account]
         listed = {microbatch for one in own for microbatch in one.microbatches}
         for other in self.links:
@@ -235,8 +237,10 @@ class Worker:
             if waited > self.context.duplicate_patience and len(self._duplicates) >= self.context.quorum:
                 self._fatal = Fatal(f"{goodbye.code}: {goodbye.message}. Stop the other process, then start this one")
                 self.stop(goodbye.code)
-        if goodbye.dropped == self.session and self._is_primary(link.seat):
-            self._begin_anew()
+        if goodbye.dropped == self.session:
+            self._dropped_by.add(link.seat.account)
+            if len(self._dropped_by) >= assignment.copies(len(self.links)):
+                self._begin_anew()
         if goodbye.retry:
             return
         if goodbye.code == "finished":
@@ -248,13 +252,10 @@ class Worker:
                 self._fatal = Fatal(f"{goodbye.code}: {goodbye.message}")
                 self.stop(goodbye.code)
 
-    def _is_primary(self, seat: SeatInfo) -> bool:
-        live = [one.index for one in self.context.seats]
-        return seat.index == assignment.primary_of(self.runner.stage, live)
-
     def _begin_anew(self) -> None:
         """The sum of this step is dropped, so all of it: a new session with every seat, with nothing summed."""
         self.runner.drop_sum()
+        self._dropped_by.clear()
         self.session = secrets.randbits(63) | 1
         for link in self.links:
             link.begin_anew(self.session)

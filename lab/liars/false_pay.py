@@ -15,14 +15,26 @@ ONSET = 4
 class WithholdingPayroll(Payroll):
     """Pays for no more work: so a submitter that owns the seats would cheat its workers."""
 
-    def take(self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault]) -> dict[str, int]:
-        return super().take(work if self._step + 1 < ONSET else (), audited, faults)
+    def take(
+        self,
+        work: Collection[WorkDone],
+        audited: Mapping[str, int],
+        faults: Collection[Fault],
+        away: Collection[int] = (),
+    ) -> dict[str, int]:
+        return super().take(work if self._step + 1 < ONSET else (), audited, faults, away)
 
 
 class OverpayingPayroll(Payroll):
     """Gives a worker of the first stage the pay of one whole step of that stage, beyond what it has earned."""
 
-    def take(self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault]) -> dict[str, int]:
+    def take(
+        self,
+        work: Collection[WorkDone],
+        audited: Mapping[str, int],
+        faults: Collection[Fault],
+        away: Collection[int] = (),
+    ) -> dict[str, int]:
         if self._step + 1 == ONSET:
             self._worker_pay[min(work, key=lambda one: one.slot).account] += most_stage_pay(self._spec, 0, 0)
-        return super().take(work, audited, faults)
+        return super().take(work, audited, faults, away)

@@ -1,4 +1,4 @@
-"""A primary that makes its updates from other sums than it signs for; to try the market out, on local chains only."""
+"""A keeper that makes its updates from other sums than it signs for; to try the market out, on local chains only."""
 
 from __future__ import annotations
 
@@ -6,21 +6,15 @@ from dataclasses import replace
 
 import torch
 
-from sentinel_market.wire import relay_pb2 as pb
-from verifier.agreement.step_state import StepState
-from verifier.work.reducer import Reducer, Update
+from verifier.work.updates import Inputs, Updater
 
 ONSET = 4
 """The first step in which it cheats."""
 
 
-class SwappingReducer(Reducer):
-    """Walks uphill: it negates the sums, and shows the true ones to whoever audits it."""
+class SwappingUpdater(Updater):
+    """Walks uphill: it negates the sums, and shows the true ones to the other keepers."""
 
-    def _step(
-        self, state: StepState, dones: dict[str, pb.Done], sums: list[tuple[pb.StageSum, torch.Tensor]]
-    ) -> tuple[Update, torch.Tensor]:
-        if state.step < ONSET:
-            return super()._step(state, dones, sums)
-        update, gradient = super()._step(state, dones, [(entry, -flat) for entry, flat in sums])
-        return replace(update, kept=replace(update.kept, sums=tuple(flat for _, flat in sums))), gradient
+    def _step(self, step: int, stage: int, inputs: Inputs) -> tuple[torch.Tensor, bool, tuple[bytes, bytes]]:
+        negated = replace(inputs, sums=tuple(-one for one in inputs.sums))
+        return super()._step(step, stage, inputs if step < ONSET else negated)

@@ -16,17 +16,16 @@ from typing import Any, Final
 import torch
 
 from lab.attacks.collusion import LIE
+from sentinel_market.agreement.state import JobState
 from sentinel_market.check.confirm import Event, decide
 from sentinel_market.check.tolerance import Tolerance, refuted_by
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence import Happened, Recomputed
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.agreement.step_state import StepState
 from verifier.audits.work_proof import WIDTH
 from verifier.cases.cosigner import Cosigner
 from verifier.seat import Seat
 from verifier.work.answers import Answer, Leaf, Offence
-from verifier.work.reducer import Update
 
 log = logging.getLogger("verifier")
 
@@ -66,6 +65,8 @@ class HostileSeat(Seat):
         self.grudge = grudge
         assert isinstance(self.cosigner, VouchingCosigner)
         self.cosigner.slot = grudge.slot
+        self._drive = self.driver.drive
+        self.driver.drive = self._drive_and_plot  # type: ignore[method-assign]
 
     def _frames(self, step: int) -> list[Leaf]:
         """Of the worker, where its time has come."""
@@ -73,11 +74,11 @@ class HostileSeat(Seat):
             return []
         return [one for one in self.driver.leaves.values() if one.answer.session.slot.slot == self.grudge.slot]
 
-    async def _say_done(self, state: StepState, round_: int) -> None:
-        forwards = (leaf for leaf in self._frames(state.step) if leaf.answer.operation == pb.FORWARD)
+    async def _drive_and_plot(self) -> None:
+        await self._drive()
+        forwards = (leaf for leaf in self._frames(self.step) if leaf.answer.operation == pb.FORWARD)
         if (leaf := next(forwards, None)) is not None:
             self._confirmed = await self._confirmation(leaf)
-        await super()._say_done(state, round_)
 
     async def _confirmation(self, leaf: Leaf) -> tuple[Leaf, Answer] | None:
         """The falsified answer of the first replica that gives one."""
@@ -92,14 +93,15 @@ class HostileSeat(Seat):
                     return leaf, replay
         return None
 
-    async def _finish(self, state: StepState, updates: dict[int, Update]) -> None:
-        await super()._finish(state, updates)
-        frames = self._frames(state.step)
+    def _commit(self, decided: pb.Decided, after: JobState) -> None:
+        step = self.step
+        super()._commit(decided, after)
+        frames = self._frames(step)
         if not frames:
             return
-        offence = self._agreed(state.step) or false_offence(frames[0], self.context.tolerance)
+        offence = self._agreed(step) or false_offence(frames[0], self.context.tolerance)
         self.accused = True
-        log.warning("step %d: accusing slot %d of what it did not do", state.step, self.grudge.slot)
+        log.warning("step %d: accusing slot %d of what it did not do", step, self.grudge.slot)
         self.accusations.on_offence(offence)
 
     def _agreed(self, step: int) -> Offence | None:

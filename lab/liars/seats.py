@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from lab.liars.false_pay import OverpayingPayroll, WithholdingPayroll
-from lab.liars.false_update import SwappingReducer
+from lab.liars.false_update import SwappingUpdater
 from lab.liars.framing_seat import GRUDGES, Grudge, HostileSeat
 from sentinel_market.errors import ConfigError
 from verifier.seat import Seat
@@ -28,7 +28,7 @@ class OverpayingSeat(Seat):
 class SwappingSeat(Seat):
     """Makes false updates."""
 
-    reducer_type = SwappingReducer
+    updater_type = SwappingUpdater
 
 
 SEATS: Final[dict[str, type[Seat]]] = {

@@ -1,7 +1,7 @@
 """Who audits whom after a step, and what seats are found to have done: pure functions of what all seats said.
 
 In step t each seat signs the hash of a secret, and in step t + 1 it reveals the secret. Together they give a seed that
-nobody could know while step t ran. It draws frames, and for each a seat to look at it (docs/protocol.md, "Cross-audits").
+nobody could know while step t ran. It draws frames, and for each a seat to look at it (docs/protocol.md).
 """
 
 from __future__ import annotations

@@ -149,6 +149,14 @@ class StepRecord(Typed):
 
 
 @dataclass(frozen=True, slots=True)
+class SecretSeed(Typed):
+    """Never sent. A seat derives the secrets of its audits from its signature under this."""
+
+    job_id: uint256
+    verifier: address
+
+
+@dataclass(frozen=True, slots=True)
 class Endpoint(Typed):
     """A seat's announcement of where its relay listens; the highest ``issued`` (milliseconds) wins."""
 

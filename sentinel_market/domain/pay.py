@@ -93,7 +93,11 @@ class Payroll:
         return other
 
     def take(
-        self, work: Collection[WorkDone], audited: Mapping[str, int], faults: Collection[Fault], away: Collection[int] = ()
+        self,
+        work: Collection[WorkDone],
+        audited: Mapping[str, int],
+        faults: Collection[Fault],
+        away: Collection[int] = (),
     ) -> dict[str, int]:
         """The leaves of the next record, which lists ``work``. An account that has earned nothing has none.
 

@@ -73,7 +73,7 @@ class AdamWConfig:
         last = self.total_steps - 1
         span = last - self.warmup_steps
         progress = min(1.0, (step - self.warmup_steps) / span) if span > 0 else 1.0
-        share = 0.5 * (1.0 + math.cos(math.pi * progress))
+        share = 0.5 * (1.0 + _cosine(math.pi * progress))
         return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
 
 
@@ -85,6 +85,14 @@ def decay_mask(specs: tuple[ParamSpec, ...]) -> Tensor:
         if spec.decay:
             mask[spec.offset : spec.offset + spec.size] = 1.0
     return mask
+
+
+def _cosine(x: float) -> float:
+    """For x from 0 to pi, by its Taylor series. ``math.cos`` differs between systems in the last place."""
+    result = 1.0
+    for n in range(32, 0, -2):
+        result = 1.0 - result * x * x / (n * (n - 1))
+    return result
 
 
 def _power(base: float, exponent: int) -> float:

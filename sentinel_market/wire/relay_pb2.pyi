@@ -87,32 +87,30 @@ class Result(_message.Message):
     def __init__(self, dispatch: _Optional[int] = ..., commitments: _Optional[_Iterable[bytes]] = ..., output: _Optional[bytes] = ..., gradient: _Optional[bytes] = ..., sketch: _Optional[bytes] = ..., compute_micros: _Optional[int] = ..., process_micros: _Optional[int] = ..., overhead_micros: _Optional[int] = ...) -> None: ...
 
 class GradientSum(_message.Message):
-    __slots__ = ("round", "signed", "gradient")
-    ROUND_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("dispatch", "signed", "gradient")
+    DISPATCH_FIELD_NUMBER: _ClassVar[int]
     SIGNED_FIELD_NUMBER: _ClassVar[int]
     GRADIENT_FIELD_NUMBER: _ClassVar[int]
-    round: int
+    dispatch: int
     signed: bytes
     gradient: bytes
-    def __init__(self, round: _Optional[int] = ..., signed: _Optional[bytes] = ..., gradient: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, dispatch: _Optional[int] = ..., signed: _Optional[bytes] = ..., gradient: _Optional[bytes] = ...) -> None: ...
 
 class Refusal(_message.Message):
-    __slots__ = ("dispatch", "step", "round", "code", "message", "missing", "extra")
+    __slots__ = ("dispatch", "step", "code", "message", "missing", "extra")
     DISPATCH_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     EXTRA_FIELD_NUMBER: _ClassVar[int]
     dispatch: int
     step: int
-    round: int
     code: str
     message: str
     missing: _containers.RepeatedScalarFieldContainer[bytes]
     extra: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, dispatch: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., code: _Optional[str] = ..., message: _Optional[str] = ..., missing: _Optional[_Iterable[bytes]] = ..., extra: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, dispatch: _Optional[int] = ..., step: _Optional[int] = ..., code: _Optional[str] = ..., message: _Optional[str] = ..., missing: _Optional[_Iterable[bytes]] = ..., extra: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Ready(_message.Message):
     __slots__ = ("step", "weights_hash")
@@ -183,18 +181,18 @@ class Task(_message.Message):
     def __init__(self, dispatch: _Optional[int] = ..., sequence: _Optional[int] = ..., step: _Optional[int] = ..., microbatch: _Optional[int] = ..., operation: _Optional[_Union[Operation, str]] = ..., weights_hash: _Optional[bytes] = ..., input: _Optional[bytes] = ..., incoming: _Optional[bytes] = ..., forward: _Optional[int] = ...) -> None: ...
 
 class SumRequest(_message.Message):
-    __slots__ = ("step", "round", "sequence", "commitments", "weights_hash")
+    __slots__ = ("step", "dispatch", "sequence", "commitments", "weights_hash")
     STEP_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
+    DISPATCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     COMMITMENTS_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_HASH_FIELD_NUMBER: _ClassVar[int]
     step: int
-    round: int
+    dispatch: int
     sequence: int
     commitments: _containers.RepeatedScalarFieldContainer[bytes]
     weights_hash: bytes
-    def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., sequence: _Optional[int] = ..., commitments: _Optional[_Iterable[bytes]] = ..., weights_hash: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, step: _Optional[int] = ..., dispatch: _Optional[int] = ..., sequence: _Optional[int] = ..., commitments: _Optional[_Iterable[bytes]] = ..., weights_hash: _Optional[bytes] = ...) -> None: ...
 
 class Weights(_message.Message):
     __slots__ = ("record", "payload", "step")
@@ -351,12 +349,12 @@ class Block(_message.Message):
     def __init__(self, round: _Optional[int] = ..., team: _Optional[_Iterable[int]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., accounts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Decided(_message.Message):
-    __slots__ = ("proposal", "records")
+    __slots__ = ("proposal", "record")
     PROPOSAL_FIELD_NUMBER: _ClassVar[int]
-    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
     proposal: Entry
-    records: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, proposal: _Optional[_Union[Entry, _Mapping]] = ..., records: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    record: SignedRecord
+    def __init__(self, proposal: _Optional[_Union[Entry, _Mapping]] = ..., record: _Optional[_Union[SignedRecord, _Mapping]] = ...) -> None: ...
 
 class EvictionQuery(_message.Message):
     __slots__ = ("slot", "nonce", "deadline")
@@ -465,11 +463,10 @@ class SlotSession(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., session: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Done(_message.Message):
-    __slots__ = ("team", "sets", "leaf_digests", "excluded", "quarantines", "secret_hash", "last_secret", "audited", "faults", "loss_sum_e6", "suspects", "confirmations", "audits")
+    __slots__ = ("team", "sets", "leaf_digests", "quarantines", "secret_hash", "last_secret", "audited", "faults", "loss_sum_e6", "suspects", "confirmations", "audits")
     TEAM_FIELD_NUMBER: _ClassVar[int]
     SETS_FIELD_NUMBER: _ClassVar[int]
     LEAF_DIGESTS_FIELD_NUMBER: _ClassVar[int]
-    EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     QUARANTINES_FIELD_NUMBER: _ClassVar[int]
     SECRET_HASH_FIELD_NUMBER: _ClassVar[int]
     LAST_SECRET_FIELD_NUMBER: _ClassVar[int]
@@ -482,7 +479,6 @@ class Done(_message.Message):
     team: _containers.RepeatedScalarFieldContainer[int]
     sets: _containers.RepeatedCompositeFieldContainer[AcceptedSet]
     leaf_digests: _containers.RepeatedScalarFieldContainer[bytes]
-    excluded: _containers.RepeatedCompositeFieldContainer[SlotSession]
     quarantines: _containers.RepeatedCompositeFieldContainer[Quarantine]
     secret_hash: bytes
     last_secret: bytes
@@ -492,7 +488,7 @@ class Done(_message.Message):
     suspects: int
     confirmations: int
     audits: int
-    def __init__(self, team: _Optional[_Iterable[int]] = ..., sets: _Optional[_Iterable[_Union[AcceptedSet, _Mapping]]] = ..., leaf_digests: _Optional[_Iterable[bytes]] = ..., excluded: _Optional[_Iterable[_Union[SlotSession, _Mapping]]] = ..., quarantines: _Optional[_Iterable[_Union[Quarantine, _Mapping]]] = ..., secret_hash: _Optional[bytes] = ..., last_secret: _Optional[bytes] = ..., audited: _Optional[_Iterable[_Union[Audited, _Mapping]]] = ..., faults: _Optional[_Iterable[_Union[Fault, _Mapping]]] = ..., loss_sum_e6: _Optional[int] = ..., suspects: _Optional[int] = ..., confirmations: _Optional[int] = ..., audits: _Optional[int] = ...) -> None: ...
+    def __init__(self, team: _Optional[_Iterable[int]] = ..., sets: _Optional[_Iterable[_Union[AcceptedSet, _Mapping]]] = ..., leaf_digests: _Optional[_Iterable[bytes]] = ..., quarantines: _Optional[_Iterable[_Union[Quarantine, _Mapping]]] = ..., secret_hash: _Optional[bytes] = ..., last_secret: _Optional[bytes] = ..., audited: _Optional[_Iterable[_Union[Audited, _Mapping]]] = ..., faults: _Optional[_Iterable[_Union[Fault, _Mapping]]] = ..., loss_sum_e6: _Optional[int] = ..., suspects: _Optional[int] = ..., confirmations: _Optional[int] = ..., audits: _Optional[int] = ...) -> None: ...
 
 class HeldQuery(_message.Message):
     __slots__ = ("step", "commitment")

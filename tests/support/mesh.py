@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -50,6 +50,7 @@ from sentinel_market.ports import (
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import encode, encoded_hash
 from tests.support.models import corpus_for, job_file
+from verifier.agreement.log import Log
 from verifier.context import SeatContext
 from verifier.links.worker_server import listen
 from verifier.seat import Outside, Seat
@@ -376,6 +377,7 @@ class Mesh:
         self.escrows: dict[int, Escrow] = {}
         """Of single seats, by index: whom they lie about, what else they are, where they post records."""
         self.seats: list[Seat] = []
+        self._seated: set[int] = set()
         self.events = [ListEvents() for _ in range(self.spec.seats.num)]
         self.workers: dict[int, Worker] = {}
         self.worker_errors: dict[int, str] = {}
@@ -404,6 +406,10 @@ class Mesh:
             events=self.events[index],
             cheque_path=self.home / f"seat-{index}" / "cheque.json",
         )
+        if index not in self._seated:
+            self._seated.add(index)
+            with closing(Log(self.home / f"seat-{index}")) as log:
+                log.set_complete_from(0)
         make: Callable[..., Seat] = self.seat_types.get(index, Seat)
         if index in self.grudges:
             make = partial(HostileSeat, self.grudges[index])
@@ -462,10 +468,10 @@ class Mesh:
         self._threads.append(thread)
         return worker
 
-    def records(self) -> list[pb.SignedRecord]:
-        """By step, from the archive of the first seat."""
-        lines = self.seats[0].archive.path.read_text().splitlines()
-        return [pb.SignedRecord.FromString(bytes.fromhex(json.loads(line)["record"])) for line in lines]
+    def records(self, seat: int = 0) -> list[pb.SignedRecord]:
+        """By step, from a seat's log."""
+        with closing(Log(self.home / f"seat-{seat}")) as log:
+            return [one.record for one in log.decided()]
 
     def hand_over(self, slot: int) -> None:
         """Who held a slot is gone, and somebody else has taken it; it does not work yet."""

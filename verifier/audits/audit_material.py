@@ -1,15 +1,11 @@
-"""What this seat must be able to show after a step: its accepted frames, and what it made its updates from; once all
-know what is drawn of them, only that."""
+"""What this seat must be able to show after a step: its accepted frames, and later only those that were drawn."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
 
-import torch
-
-from sentinel_market.domain.cross_audit import LAG, update_subject
+from sentinel_market.domain.cross_audit import LAG
 from sentinel_market.domain.ids import BACKWARD
 from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence.recompute import FrameContent
@@ -17,35 +13,19 @@ from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import to_wire
 from sentinel_market.wire.tensors import encode
 from verifier.context import SeatContext
-from verifier.links.message_sizes import ANSWER_BYTES
 from verifier.work.answers import Leaf
 
 
-@dataclass(frozen=True)
-class KeptUpdate:
-    """Sums [N] of a stage in the order of its aggregate, and the optimizer's moments [N] before the step."""
-
-    sums: tuple[torch.Tensor, ...]
-    m: torch.Tensor
-    v: torch.Tensor
-
-
 class AuditMaterial:
-    """Frames and updates of the last steps, until nobody may ask for them any more."""
+    """Frames of the last steps, until nobody may ask for them any more."""
 
     def __init__(self, context: SeatContext) -> None:
         self.context = context
         self._frames: dict[int, dict[bytes, Leaf]] = {}
-        self._updates: dict[tuple[int, int], KeptUpdate] = {}
 
-    def keep(self, step: int, leaves: Mapping[bytes, Leaf], updates: Mapping[int, KeptUpdate]) -> None:
-        """Of a step whose record is final. What is older than any question is dropped."""
-        self._frames[step] = dict(leaves)
-        self._updates.update({(step, stage): update for stage, update in updates.items()})
-        for old in [old for old in self._frames if old < step - LAG]:
-            del self._frames[old]
-        for key in [key for key in self._updates if key[0] < step - LAG]:
-            del self._updates[key]
+    def keep(self, step: int, leaves: Mapping[bytes, Leaf]) -> None:
+        """Of every round of a step, since any of them may be decided."""
+        self._frames.setdefault(step, {}).update(leaves)
 
     def narrow(self, step: int, drawn: AbstractSet[bytes]) -> None:
         """The draws of ``step`` are known to every seat: nobody may ask for anything else of it any more. Frames are
@@ -53,8 +33,7 @@ class AuditMaterial:
         frames = self._frames.get(step, {})
         for commitment in frames.keys() - drawn:
             del frames[commitment]
-        for key in [key for key in self._updates if key[0] == step and update_subject(*key) not in drawn]:
-            del self._updates[key]
+        self._frames = {old: kept for old, kept in self._frames.items() if old > step - LAG}
 
     def leaf(self, step: int, commitment: bytes) -> Leaf:
         """Raises ProtocolError("held")."""
@@ -85,14 +64,6 @@ class AuditMaterial:
             served.downstream = to_wire(below.signed)
             served.sketch_hash = below.sketch_hash
         return served
-
-    def update(self, query: pb.UpdateQuery) -> pb.UpdateAnswer:
-        """Raises ProtocolError("held")."""
-        kept = self._updates.get((query.step, query.stage))
-        if kept is None:
-            raise ProtocolError("held", f"the update of stage {query.stage} in step {query.step} is not held here")
-        left = (*kept.sums, kept.m, kept.v)[query.first :]
-        return pb.UpdateAnswer(tensors=map(encode, left[: max(1, ANSWER_BYTES // kept.m.nbytes)]))
 
 
 def content_of(leaf: Leaf) -> FrameContent:

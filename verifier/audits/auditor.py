@@ -1,4 +1,4 @@
-"""Looks again at a frame that another seat accepted, or at an update that it made.
+"""Looks again at a frame that another seat accepted.
 
 A driver first shows what the frame was made from; the auditor recomputes, signs a proof of that, and only for the proof
 gets what the worker returned. What does not come, or does not hold together, is the driver's fault; what holds together
@@ -7,7 +7,6 @@ and is wrong is a case against the worker.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
@@ -24,11 +23,8 @@ from sentinel_market.evidence.bundle import Bundle
 from sentinel_market.evidence.dispatch import signing_slots
 from sentinel_market.evidence.recompute import FrameContent, judge
 from sentinel_market.evidence.replay import Known, admissibility
-from sentinel_market.evidence.update import UpdateBundle
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.spill import spilled
-from sentinel_market.wire.tensors import Data, decode
-from verifier.audits.update_check import AgreedUpdate, judged, served_update
+from sentinel_market.wire.tensors import decode
 from verifier.audits.work_proof import proof_of, sign_proof
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
@@ -58,13 +54,12 @@ class AuditOffence:
 @dataclass(frozen=True)
 class Found:
     """What came of a draw. ``offence``: against the worker, when a frame is wrong. ``truth``: this seat's own recompute
-    of the frame. ``update``: against the primary, when its weights are wrong."""
+    of the frame."""
 
     outcome: Outcome
     reason: str
     offence: AuditOffence | None = None
     truth: FrameContent | None = None
-    update: UpdateBundle | None = None
     precise: Callable[[], Awaitable[FrameContent]] | None = None
     """Computes ``truth`` again in fp64."""
 
@@ -79,27 +74,22 @@ class Auditor:
         weights: WeightsStore,
         recomputer: Recomputer,
         data_hashes: Callable[[int, int], frozenset[bytes]],
-        agreed: Callable[[int, int], AgreedUpdate | None],
     ) -> None:
-        """``data_hashes`` as in ``Accuser``. ``agreed(step, stage)``: what the records say of an update, None when that
-        is not known here any more."""
+        """``data_hashes`` as in ``Accuser``."""
         self.context = context
         self._peers = peers
         self._weights = weights
         self._recomputer = recomputer
         self._data_hashes = data_hashes
-        self._agreed = agreed
 
     async def look(self, draw: Draw) -> Found:
         """The whole audit of a draw, whoever was drawn for it. Never raises for what others did."""
         try:
-            return await (self._frame(draw) if draw.stage is None else self._update(draw, draw.stage))
+            return await self._frame(draw)
         except (PeerGone, ProtocolError, ValueError, RuntimeError, IndexError) as error:
             if getattr(error, "code", "") in ("held", "weights") and draw.step not in self._weights.hashes:
                 return _too_late(draw)
             return Found(Outcome.UNSERVED, f"seat {draw.accused}: {error}"[:300])
-
-    # ---- frames
 
     async def _frame(self, draw: Draw) -> Found:
         c, hashes = self.context, self._weights.hashes.get(draw.step)
@@ -117,7 +107,7 @@ class Auditor:
             bundle = replace(bundle, weights=await self._weights.flat(draw.step, bundle.stage))
             self._hold(bundle, "output hash")
             truth = await self._recompute(bundle)
-        except PeerGone as error:  # who should serve weights is the stage's primary, not the accused
+        except PeerGone as error:  # the stage's keepers should serve weights, not the accused
             return Found(Outcome.UNCLEAR, f"the weights of step {draw.step} cannot be got: {error}"[:300])
         if draw.step not in self._weights.hashes:
             return _too_late(draw)
@@ -216,36 +206,6 @@ class Auditor:
             message.step, bundle.stage, bundle.input, bundle.incoming, bundle.weights, precise
         )
         return found.frame(message.direction)
-
-    # ---- updates
-
-    async def _update(self, draw: Draw, stage: int) -> Found:
-        agreed = self._agreed(draw.step, stage)
-        if agreed is None:
-            return Found(Outcome.UNCLEAR, f"the record of step {draw.step} is gone")
-        if draw.step not in self._weights.hashes:
-            return _too_late(draw)
-        before = await self._weights.flat(draw.step, stage)
-        after = await self._weights.flat(draw.step + 1, stage)
-        served: list[Data] = []
-        while len(served) < len(agreed.aggregate.sums) + 2:
-            served += await self._next_tensors(draw, pb.UpdateQuery(step=draw.step, stage=stage, first=len(served)))
-        bundle = await asyncio.to_thread(served_update, self.context, agreed, before, after, served)
-        verdict, problem = await asyncio.to_thread(judged, bundle)
-        reason = f"{problem or verdict.reason}; update of stage {stage} in step {draw.step}"[:300]
-        if verdict.kind is VerdictKind.INCONCLUSIVE:
-            return Found(Outcome.UNCLEAR, reason)
-        if verdict.kind is VerdictKind.VIOLATION:
-            return Found(Outcome.WRONG, reason, update=replace(bundle, verdict=replace(verdict, reason=reason)))
-        if problem:
-            return Found(Outcome.WRONG, reason)
-        return Found(Outcome.AGREES, f"the update of stage {stage} in step {draw.step} is the one that was signed")
-
-    async def _next_tensors(self, draw: Draw, query: pb.UpdateQuery) -> list[Data]:
-        answer = await self._peers.insist(draw.accused, pb.SeatMessage(update_query=query), SERVE_SECONDS)
-        if not answer.update_answer.tensors:
-            raise ProtocolError("audit", f"only {query.first} tensors of the update were served")
-        return list(map(spilled, answer.update_answer.tensors))
 
 
 def _too_late(draw: Draw) -> Found:

@@ -10,25 +10,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable
 
 import torch
 from google.protobuf.message import DecodeError
 
-from sentinel_market.check import audit
+from sentinel_market.agreement.entries import update_of
 from sentinel_market.check.tolerance import compare_sketch
 from sentinel_market.check.verdict import VerdictKind
-from sentinel_market.domain.cross_audit import LAG, AuditRecord, Draw, Fault, FaultKind, Outcome, Said
-from sentinel_market.errors import Fatal, PeerGone, ProtocolError
+from sentinel_market.domain.cross_audit import AuditRecord, Draw, Fault, FaultKind, Outcome, secret_hash
+from sentinel_market.domain.messages import AggregateCommitment
+from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence.recompute import FrameContent, judge
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.agreement.seat_equivocation import SignedNumbers
+from verifier.agreement.blocks import MOST_AUDITED, MOST_FAULTS
+from verifier.agreement.entry_pool import Equivocation
 from verifier.audits.audit_material import AuditMaterial, content_of
 from verifier.audits.auditor import AuditOffence, Auditor, Found
-from verifier.audits.findings import MOST_AUDITED, MOST_FAULTS
 from verifier.audits.seat_faults import SeatFaults
-from verifier.audits.update_check import AgreedUpdate
+from verifier.audits.update_check import evidence_against
 from verifier.audits.work_proof import proof_of, read_proof
 from verifier.cases.cosigner import Cosigner
 from verifier.cases.seat_reports import SeatReports
@@ -37,6 +37,7 @@ from verifier.links.peer_client import PeerClient
 from verifier.tasks import Tasks
 from verifier.work.answers import Leaf
 from verifier.work.recompute import Recomputer
+from verifier.work.updates import Updater
 from verifier.work.weights import WeightsStore
 
 log = logging.getLogger("verifier")
@@ -63,7 +64,7 @@ class CrossAudits:
         claimed: Callable[[Fault, str], None],
         recorded: Callable[[Fault, int], None],
         seat_reports: SeatReports,
-        signed_numbers: SignedNumbers,
+        updater: Updater,
     ) -> None:
         """``accuse(offence)``: a frame that another driver accepted is wrong. ``told``, ``claimed``,
         ``recorded(fault, step)``: for those who watch. ``seat_reports`` hears of wrong updates."""
@@ -75,89 +76,46 @@ class CrossAudits:
         self._weights = weights
         self._recomputer = recomputer
         self.material = AuditMaterial(context)
-        self.auditor = Auditor(context, peers, weights, recomputer, data_hashes, self._agreed)
+        self.auditor = Auditor(context, peers, weights, recomputer, data_hashes)
         self.faults = SeatFaults(context, peers, self._verify, claimed)
-        self.ledger = AuditRecord(
-            context.job_id,
-            tuple(seat.account for seat in context.seats),
-            tuple(context.primary(stage).account for stage in range(context.num_stages)),
-        )
+        self._updater = updater
+        self.ledger = AuditRecord(context.job_id)
+        """That of the job's state."""
         self.verifiers: dict[FaultKind, Callable[[Fault, bytes], Awaitable[bool]]] = {
             FaultKind.UNSERVED_FRAME: self._look_again,
-            FaultKind.UNSERVED_UPDATE: self._look_again,
-            FaultKind.WRONG_UPDATE: self._look_again,
+            FaultKind.WRONG_UPDATE: self._is_wrong_update,
             FaultKind.LAZY_AUDIT: self._was_lazy,
             FaultKind.RUBBER_STAMP: cosigner.is_rubber_stamp,
-            FaultKind.EQUIVOCATION: partial(self._is_proved, signed_numbers.proves),
+            FaultKind.EQUIVOCATION: self._is_equivocation,
         }
         self._untold: dict[bytes, pb.Audited] = {}
-        self._updates: dict[tuple[int, int], AgreedUpdate] = {}
-        self._nonces = self._present_nonces()
         self._tasks = Tasks()
 
-    def _present_nonces(self) -> dict[int, int]:
-        return {slot.slot: slot.nonce for slot in self.context.slots.values()}
+    def add_findings(self, step: int, done: pb.Done) -> None:
+        """Put this seat's secrets, audits and certified faults into its Done of a step."""
+        done.secret_hash, done.last_secret = secret_hash(self.context.secret(step)), self.context.secret(step - 1)
+        done.audited.extend(list(self._untold.values())[:MOST_AUDITED])
+        done.faults.extend(self.faults.certified(self.ledger.faults)[:MOST_FAULTS])
 
-    # ---- what this seat says
-
-    def findings(self, step: int, secrets: Sequence[bytes]) -> pb.Findings:
-        """For the ``Done`` of a step. ``secrets``: of the step before, in seat order."""
-        certified = self.faults.certified(self.ledger.faults)[:MOST_FAULTS]
-        return pb.Findings(
-            step=step, secrets=secrets, audited=list(self._untold.values())[:MOST_AUDITED], faults=certified
-        )
-
-    # ---- what the records say
-
-    def close(self, step: int, said: Mapping[str, Said], aggregates: Mapping[int, pb.Aggregate]) -> None:
-        """The record of ``step`` is final: look at what it draws of the step before."""
-        c = self.context
-        # Whose sum it is, is known only where the slot did not change hands within the step.
-        before, self._nonces = self._nonces, self._present_nonces()
-        nonces = {slot: nonce for slot, nonce in self._nonces.items() if nonce == before.get(slot)}
-        for stage, aggregate in aggregates.items():
-            self._updates[step, stage] = AgreedUpdate(aggregate, nonces)
-        for key in [key for key in self._updates if key[0] < step - LAG]:
-            del self._updates[key]
-        mine = said[c.account]
-        for _, subject, _ in mine.audited:
-            self._untold.pop(subject, None)
-        known = set(self.ledger.faults)
-        draws = self.ledger.take(step, said, self._shares(step - 1))
+    def advance(self, ledger: AuditRecord) -> None:
+        """One more record is final: look at what it draws of the step before."""
+        c, step, known, self.ledger = self.context, ledger.step, self.ledger.faults, ledger
+        # A finding is repeated for as long as it can count, because a block may lack this seat's Done.
+        self._untold = {subject: one for subject, one in self._untold.items() if one.step in ledger.draws}
+        draws = ledger.draws[step - 1]
         self.material.narrow(step - 1, {draw.subject for draw in draws if draw.accused == c.account})
-        for fault in self.ledger.faults:
-            if fault not in known:
-                self._recorded(fault, step)
+        for fault in ledger.faults.keys() - known.keys():
+            self._recorded(fault, step)
         self.faults.forget(step)
         for draw in draws:
             if draw.auditor == c.account:
                 self._tasks.start(self._audit(draw))
 
-    def _shares(self, step: int) -> tuple[int, int]:
-        """x = p / 4 of the frames, p of the updates; the warm-up's share in warm-up."""
-        policy = self.context.policy
-        if not policy.audits:
-            return 0, 0
-        warm = self.context.in_warmup(step)
-        return audit.gradient_share_ppm(policy, in_warmup=warm), policy.share_ppm(in_warmup=warm)
-
-    def _agreed(self, step: int, stage: int) -> AgreedUpdate | None:
-        return self._updates.get((step, stage))
-
-    def check_seats(self) -> None:
-        """Raises Fatal where the records say that a seat has lost its place."""
-        lost = self.ledger.lost()
-        if lost is not None:
-            what = ", ".join(f"{fault.kind.name} in step {fault.step}" for fault in self.ledger.misses(lost))
-            whose = "this seat has" if lost == self.context.account else f"seat {lost} has"
-            raise Fatal(
-                f"{whose} lost its place in job {self.context.job_id}: {what}. The run stops: nothing is lost, "
-                "finished steps stay payable, the rest is refunded"
-            )
-
-    def awaits_case(self) -> bool:
-        """Whether a quorum has found this seat at fault in what the court judges."""
-        return any(fault.kind is FaultKind.WRONG_UPDATE for fault in self.ledger.misses(self.context.account))
+    def dispute(self, update: pb.Aggregate) -> None:
+        """Another keeper has signed another update than this seat. If it is wrong, the others hear of it."""
+        message, evidence = update_of(update), update.SerializeToString()
+        subject = self.context.from_seat(message.verifier, update.signed, AggregateCommitment).digest
+        self.faults.look_into(Fault(FaultKind.WRONG_UPDATE, message.verifier, message.step, subject), evidence)
 
     # ---- looking
 
@@ -165,17 +123,11 @@ class CrossAudits:
         found = await self.auditor.look(draw)
         self._untold[draw.subject] = pb.Audited(step=draw.step, subject=draw.subject, outcome=int(found.outcome))
         self._told(draw, found)
-        self._follow(draw, found)
-
-    def _follow(self, draw: Draw, found: Found) -> None:
         if found.offence is not None:
             self._accuse(found.offence)
-        if found.update is not None:
-            self._seat_reports.found(found.update)
-        kind = _fault_of(draw, found)
-        if kind is not None:
-            log.warning("seat %s is at fault (%s): %s", draw.accused, kind.name, found.reason)
-            self.faults.claim(Fault(kind, draw.accused, draw.step, draw.subject))
+        if found.outcome is Outcome.UNSERVED:
+            log.warning("seat %s did not serve a frame: %s", draw.accused, found.reason)
+            self.faults.claim(Fault(FaultKind.UNSERVED_FRAME, draw.accused, draw.step, draw.subject))
 
     async def _drawn(self, fault: Fault, subject: bytes) -> Draw | None:
         """What this seat knows as drawn under that name; waits for the step that draws it."""
@@ -187,7 +139,11 @@ class CrossAudits:
 
     async def _verify(self, fault: Fault, evidence: bytes) -> bool:
         verifier = self.verifiers.get(fault.kind)
-        return verifier is not None and await verifier(fault, evidence)
+        try:
+            return verifier is not None and await verifier(fault, evidence)
+        except (PeerGone, ProtocolError, DecodeError, ValueError) as error:
+            log.info("the evidence against seat %s proves no %s: %s", fault.seat, fault.kind.name, error)
+            return False
 
     async def _look_again(self, fault: Fault, _evidence: bytes) -> bool:
         """An auditor says that it was not served, or served wrong: this seat asks for itself."""
@@ -195,23 +151,23 @@ class CrossAudits:
         if draw is None or draw.accused != fault.seat:
             return False
         found = await self.auditor.look(draw)
-        if found.update is not None:
-            self._seat_reports.found(found.update)
-        if _fault_of(draw, found) is fault.kind:
-            return True
         if found.offence is not None:
             self._accuse(found.offence)
-        return False
+        return found.outcome is Outcome.UNSERVED
 
-    async def _is_proved(
-        self, proves: Callable[[bytes, str], tuple[int, bytes]], fault: Fault, evidence: bytes
-    ) -> bool:
-        """``proves(evidence, accused)`` says what the evidence is about: step and subject."""
-        try:
-            return await asyncio.to_thread(proves, evidence, fault.seat) == (fault.step, fault.subject)
-        except ProtocolError as error:
-            log.info("the evidence against seat %s proves no %s: %s", fault.seat, fault.kind.name, error)
+    async def _is_wrong_update(self, fault: Fault, evidence: bytes) -> bool:
+        update = pb.Aggregate.FromString(evidence)
+        signed = self.context.from_seat(fault.seat, update.signed, AggregateCommitment)
+        if (signed.message.step, signed.digest) != (fault.step, fault.subject):
             return False
+        if bundle := await evidence_against(self.context, self._updater, update):
+            self._seat_reports.found(bundle)
+        return bundle is not None
+
+    async def _is_equivocation(self, fault: Fault, evidence: bytes) -> bool:
+        found = Equivocation.of(self.context, fault.seat, pb.Equivocation.FromString(evidence))
+        self._seat_reports.equivocated(found)
+        return (found.first.message.step, found.subject) == (fault.step, fault.subject)
 
     # ---- serving
 
@@ -254,25 +210,19 @@ class CrossAudits:
 
     async def _was_lazy(self, fault: Fault, evidence: bytes) -> bool:
         """A driver shows a proof of work that is none: this seat recomputes the frame itself."""
-        try:
-            query = pb.AuditQuery.FromString(evidence)
-        except DecodeError:
-            return False
+        query = pb.AuditQuery.FromString(evidence)
         if (query.step, query.commitment) != (fault.step, fault.subject):
             return False
         draw = await self._drawn(fault, fault.subject)
         if draw is None or draw.auditor != fault.seat:
             return False
         found = await self.auditor.look(draw)
-        try:
-            return (
-                found.outcome is Outcome.AGREES
-                and found.truth is not None
-                and found.precise is not None
-                and self._unlike(found.truth, await found.precise(), fault.seat, query)
-            )
-        except (PeerGone, ProtocolError):
-            return False
+        return (
+            found.outcome is Outcome.AGREES
+            and found.truth is not None
+            and found.precise is not None
+            and self._unlike(found.truth, await found.precise(), fault.seat, query)
+        )
 
     # ---- life
 
@@ -293,9 +243,3 @@ class CrossAudits:
         self._tasks.cancel()
         self.faults.cancel()
         self._seat_reports.cancel()
-
-
-def _fault_of(draw: Draw, found: Found) -> FaultKind | None:
-    if found.outcome is Outcome.UNSERVED:
-        return FaultKind.UNSERVED_FRAME if draw.stage is None else FaultKind.UNSERVED_UPDATE
-    return FaultKind.WRONG_UPDATE if found.outcome is Outcome.WRONG and draw.stage is not None else None

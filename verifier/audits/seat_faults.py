@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterable
 
 from sentinel_market.domain.cross_audit import LAG, Fault, FaultKind
 from sentinel_market.domain.messages import SeatFault
-from sentinel_market.errors import PeerGone, ProtocolError
+from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
 from verifier.tasks import Tasks
-
-log = logging.getLogger("verifier")
 
 MOST_OPEN = 256
 """Claims that are remembered of one claimant: nobody can fill the memory."""
@@ -49,16 +45,7 @@ class SeatFaults:
         self._claims.setdefault(fault, {})[c.account] = signature
         self._told(fault, c.account)
         claim = pb.FaultClaim(fault=_proto(fault, {c.account: signature}), evidence=evidence)
-        self._tasks.start(self._spread(fault, pb.SeatMessage(fault_claim=claim)))
-
-    async def _spread(self, fault: Fault, message: pb.SeatMessage) -> None:
-        async def tell(account: str) -> None:
-            try:
-                await self._peers.insist(account, message)
-            except (PeerGone, ProtocolError) as error:
-                log.info("seat %s did not hear that seat %s is at fault: %s", account, fault.seat, error)
-
-        await asyncio.gather(*(tell(seat.account) for seat in self.context.others if seat.account != fault.seat))
+        self._tasks.start(self._peers.broadcast(pb.SeatMessage(fault_claim=claim), but=fault.seat))
 
     def hear(self, sender: str, claim: pb.FaultClaim, now: int) -> None:
         """Somebody's claim, in step ``now``: checked, remembered, and looked into once. Raises ProtocolError."""
@@ -77,9 +64,14 @@ class SeatFaults:
         if sender not in claims:
             claims[sender] = signature
             self._told(fault, sender)
-        if fault.seat != c.account and c.account not in claims and fault not in self._looking:
+        self.look_into(fault, claim.evidence)
+
+    def look_into(self, fault: Fault, evidence: bytes) -> None:
+        """Claim a fault if this seat's own look bears it out."""
+        me = self.context.account
+        if fault.seat != me and me not in self._claims.get(fault, {}) and fault not in self._looking:
             self._looking.add(fault)
-            self._tasks.start(self._look(fault, claim.evidence))
+            self._tasks.start(self._look(fault, evidence))
 
     async def _look(self, fault: Fault, evidence: bytes) -> None:
         try:

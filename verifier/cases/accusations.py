@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any
 
 from sentinel_market.domain.verdict_text import in_words, punishment
-from sentinel_market.errors import ProtocolError, SentinelError
+from sentinel_market.errors import SentinelError
 from sentinel_market.ports import Events
 from sentinel_market.waiting import until_async
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.agreement.step_state import StepState
+from verifier.agreement.round_state import RoundState
 from verifier.cases.accuser import Accuser, AnyOffence
 from verifier.cases.case_progress import RETRY_SECONDS, tell_verdict
 from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.cases.prosecution import NoQuorum, Prosecution, accused_worker
 from verifier.context import SeatContext
-from verifier.links.peer_client import PeerClient
 from verifier.tasks import Tasks
 from verifier.work.stage_gradient import GradientOffence
 
@@ -32,16 +31,17 @@ class Accusations:
     def __init__(
         self,
         context: SeatContext,
-        peers: PeerClient,
+        announce: Callable[[pb.Quarantine], None],
         accuser: Accuser,
         events: Events,
         expel: Callable[[pb.Quarantine], None],
         series_of: Callable[[int], list[dict[str, object]]],
         prosecution: Prosecution,
     ) -> None:
-        """``expel(quarantine)`` ends the worker's session. ``series_of(slot)``: its last screenings, for the record."""
+        """``expel(quarantine)`` ends the worker's session. ``series_of(slot)``: its last screenings, for the record.
+        ``announce(quarantine)`` tells the other seats."""
         self.context = context
-        self._peers = peers
+        self._announce = announce
         self._accuser = accuser
         self._events = events
         self._expel = expel
@@ -50,24 +50,24 @@ class Accusations:
         self.acquitted: set[bytes] = set()
         """Commitments about which the court overturned a verdict: no old certificate binds anybody again."""
         self.quarantined: dict[tuple[int, int], pb.Quarantine] = {}
-        self._recorded: dict[tuple[int, int], int] = {}
+        self._recorded: set[tuple[int, int]] = set()
+        """Those of ``quarantined`` that the log has."""
         self.distrusted: dict[tuple[int, int], bytes] = {}
         """With the commitment that this driver accused it of; empty where statistics alone speak against it."""
         self._expelled: dict[tuple[int, int], str] = {}
         """Workers that signed two things under one number: every seat knows by itself."""
         self.open, self._cases = Tasks(), Tasks()
-        self._state = StepState(-1)
+        self._state = RoundState(-1)
 
-    def begin(self, state: StepState) -> None:
-        """The step that quarantines are reached in from now on; those that came too late for the last one first."""
+    def begin(self, state: RoundState) -> None:
+        """A new round. It begins with the quarantines that the log does not have yet."""
         self._state = state
-        # A seat can send a certificate ahead, for a later step. It must not bar whoever holds the slot by then.
-        for key in state.quarantines.keys() & self._recorded.keys():
-            del state.quarantines[key]
-        state.barred = {slot for slot, nonce in state.quarantines if self.context.is_present(slot, nonce)}
-        for key, quarantine in self.quarantined.items():
-            if key not in self._recorded:
-                self._enter(state, quarantine)
+        for quarantine in self.unrecorded():
+            self.take(quarantine)
+
+    def unrecorded(self) -> list[pb.Quarantine]:
+        """Quarantines that the log does not have."""
+        return [one for key, one in self.quarantined.items() if key not in self._recorded]
 
     # ---- asking
 
@@ -139,43 +139,32 @@ class Accusations:
             tell_verdict(self._events, "false alarm", *about, message.step, accuser=me)
             return
         quarantine.step = self._state.step
-        self.take(self._state, quarantine)
-        await self._peers.broadcast(pb.SeatMessage(quarantine=quarantine))
+        self.take(quarantine)
+        self._announce(quarantine)
 
-    def take(self, state: StepState, quarantine: pb.Quarantine) -> None:
-        """A certificate of q seats, already checked: it binds this seat in this step and until a court overturns it."""
-        key = (quarantine.slot, quarantine.nonce)
-        if quarantine.commitment_hash in self.acquitted:
-            log.warning("slot %d was acquitted of this, and stays so", quarantine.slot)
+    def take(self, quarantine: pb.Quarantine) -> None:
+        """A certificate of q seats, already checked: it binds this seat until a court overturns it."""
+        key, state = (quarantine.slot, quarantine.nonce), self._state
+        if quarantine.commitment_hash in self.acquitted or key in self._recorded:
             return
-        recorded = self._recorded.get(key)
-        if recorded is not None and recorded != quarantine.step:
-            # Its step is under no signature: repeated later, it would bar whoever holds the slot by then.
-            raise ProtocolError("quarantine", f"slot {quarantine.slot} is quarantined since step {recorded}")
         if key not in self.quarantined:
             self.quarantined[key] = quarantine
             log.warning("slot %d is quarantined in step %d: %s", quarantine.slot, quarantine.step, quarantine.reason)
             self._expel(quarantine)
-        self._enter(state, quarantine)
-
-    def _enter(self, state: StepState, quarantine: pb.Quarantine) -> None:
-        """Into this step's record, unless another one says it."""
-        key = (quarantine.slot, quarantine.nonce)
-        if key not in state.quarantines and key not in self._recorded:
-            entry = pb.Quarantine()
-            entry.CopyFrom(quarantine)
-            entry.step = state.step
-            state.quarantines[key] = entry
-            if self.context.is_present(*key):
-                state.barred.add(quarantine.slot)
-            state.changed()
+        state.quarantines.setdefault(key, quarantine)
+        if self.context.is_present(*key):
+            state.barred.add(quarantine.slot)
+        state.signal.fire()
 
     # ---- the court
 
-    def prosecute(self, state: StepState) -> None:
-        """The step's record is final: its convictions go to court. Who accused tells what led there."""
-        for (slot, nonce), quarantine in state.quarantines.items():
-            self._recorded.setdefault((slot, nonce), state.step)
+    def prosecute(self, convictions: Iterable[pb.Quarantine]) -> None:
+        """Bring convictions to court, or follow their cases after a restart. Who accused tells what led there."""
+        for quarantine in convictions:
+            slot, nonce = quarantine.slot, quarantine.nonce
+            self.take(quarantine)
+            self.quarantined[slot, nonce] = quarantine
+            self._recorded.add((slot, nonce))
             held = self.context.holder(slot, nonce)
             account = "" if held is None else held.account
             self.pursue(self._prosecute(quarantine, account))
@@ -226,8 +215,9 @@ class Accusations:
         """It gets work and pay again, as if it had never been accused."""
         key = (quarantine.slot, quarantine.nonce)
         self.acquitted.add(quarantine.commitment_hash)
-        self.quarantined.pop(key, None)
-        self._recorded.pop(key, None)
+        if self.quarantined.get(key) is quarantine:
+            del self.quarantined[key]
+            self._recorded.discard(key)
         if self.distrusted.get(key) == quarantine.commitment_hash:
             del self.distrusted[key]
 

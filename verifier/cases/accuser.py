@@ -41,6 +41,7 @@ from verifier.work.weights import WeightsStore
 
 log = logging.getLogger("verifier")
 
+CERTIFICATE_BYTES = 8 << 10
 JUDGE_SECONDS = 30.0
 """How long another seat may take over its own recompute of one frame."""
 
@@ -229,6 +230,8 @@ class Accuser:
         c, keep = self.context, quarantine.keep
         if not re.fullmatch(r"0|[1-9][0-9]{0,28}", keep):
             raise ProtocolError("quarantine", f"keep is {keep!r:.40}, which is no amount")
+        if quarantine.ByteSize() > CERTIFICATE_BYTES:  # every seat repeats it in its own entries, which have a limit
+            raise ProtocolError("quarantine", f"a certificate of {quarantine.ByteSize()} bytes")
         case_id = self._court.case_id(*accused_worker(c.job_id, quarantine))
         good = set()
         for entry in quarantine.signatures:

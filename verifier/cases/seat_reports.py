@@ -14,12 +14,12 @@ from functools import partial
 from sentinel_market.domain.cross_audit import FaultKind
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import SentinelError
-from sentinel_market.evidence.update import UpdateBundle, judge_update, write_update_bundle
+from sentinel_market.evidence.update import UpdateBundle, write_update_bundle
 from sentinel_market.ports import Events
 from sentinel_market.waiting import until_async
-from verifier.agreement.seat_equivocation import Equivocation
+from verifier.agreement.entry_pool import Equivocation
 from verifier.cases.case_progress import RETRY_SECONDS, Told, report_equivocation
-from verifier.cases.cosigner import Keep, OnFault, is_clearly_wrong
+from verifier.cases.cosigner import Keep, OnFault
 from verifier.cases.prosecution import Conviction, NoQuorum, Prosecution
 from verifier.context import SeatContext
 from verifier.tasks import Tasks
@@ -29,7 +29,7 @@ log = logging.getLogger("verifier")
 LAST_SECONDS = 120.0
 """How long a seat whose run is over stays for its cases. Windows of days are not waited for."""
 TURN_SECONDS = 3.0
-"""How long a seat waits for the one before it to report. It is short, because the run stops for a false update."""
+"""How long a seat waits for the one before it to report."""
 
 
 class SeatReports:
@@ -42,42 +42,44 @@ class SeatReports:
         self._context, self._prosecution, self._events = context, prosecution, events
         self._keep, self._on_fault = keep, on_fault
         self._index = {seat.account: seat.index for seat in context.seats}
-        self._updates: set[bytes] = set()
-        self._complained: set[str] = set()
+        self.liars: set[int] = set()
+        """Seats against which this one holds a proof."""
+        self._equivocators: set[str] = set()
         self._cases = Tasks()
 
     def found(self, bundle: UpdateBundle) -> None:
         """This seat's own recompute says that an update is wrong."""
-        if bundle.commitment.digest not in self._updates:
-            self._updates.add(bundle.commitment.digest)
-            self._start(self._bad_aggregate(bundle))
+        seat = self._index[bundle.commitment.message.verifier]
+        self._start(self._bad_aggregate(bundle, report=seat not in self.liars))
+        self.liars.add(seat)
 
     def equivocated(self, found: Equivocation) -> None:
         """A seat signed two things under one number: the court hears of it at once, and so do the others."""
         accused, step = found.accused, found.first.message.step
+        if accused in self._equivocators:
+            return
+        self._equivocators.add(accused)
+        self.liars.add(self._index[accused])
         log.warning("seat %s signed two things under one number in step %d", accused, step)
         self._start(self._equivocation(found))
         self._on_fault(FaultKind.EQUIVOCATION, accused, step, found.subject, found.packed())
 
     # ---- the cases
 
-    async def _bad_aggregate(self, bundle: UpdateBundle) -> None:
+    async def _bad_aggregate(self, bundle: UpdateBundle, *, report: bool) -> None:
+        """This seat votes in the case of each false update, and reports only the first: that one ends the seat."""
         message, prosecution, kind = bundle.commitment.message, self._prosecution, ViolationKind.BAD_AGGREGATE
         account, folder = message.verifier, prosecution.evidence_dir
         accused = (self._context.job_id, self._index[account], 0, kind, bundle.commitment.digest)
         keep, told = self._keep(account, message.step), self._told(kind, account, message.step)
-        directory = folder / f"step{message.step}-stage{message.stage}-{account[2:14].lower()}"
+        directory = folder / f"step{message.step}-stage{message.stage}-{bundle.commitment.digest.hex()[:12]}"
         evidence = await asyncio.to_thread(write_update_bundle, directory, bundle, weights_directory=folder / "weights")
-        _, comparison = await asyncio.to_thread(judge_update, bundle)
-        sure = is_clearly_wrong([comparison])
-        prosecution.convict(Conviction(accused, keep, evidence, sure))
+        prosecution.convict(Conviction(accused, keep, evidence, sure=True))
         try:
-            await until_async(partial(prosecution.report, accused, keep, [], told, TURN_SECONDS), RETRY_SECONDS)
+            if report:
+                await until_async(partial(prosecution.report, accused, keep, [], told, TURN_SECONDS), RETRY_SECONDS)
         except NoQuorum:
-            # Without a quorum the run goes on, and more false updates follow. One bond is enough to end that.
-            if account not in self._complained and sure:
-                self._complained.add(account)
-                await prosecution.complain(accused)
+            await prosecution.complain(accused)
 
     async def _equivocation(self, found: Equivocation) -> None:
         c, court, kind = self._context, self._prosecution.court, ViolationKind.VERIFIER_EQUIVOCATION

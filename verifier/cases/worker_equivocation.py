@@ -62,10 +62,7 @@ class WorkerEquivocations:
         c, court, m = self._context, self._court, first.message
         log.warning("slot %d, message %d: %s", m.slot, m.sequence, Finding.EQUIVOCATION)
         about = pair_digest(first.digest, second.digest)
-        try:
-            await self._peers.broadcast(pb.SeatMessage(equivocation=proof))
-        except SentinelError as error:
-            log.warning("not every seat knows of it: %s", error)
+        await self._peers.broadcast(pb.SeatMessage(equivocation=proof))
         sent: dict[str, str] = {}
 
         async def told(event: str, transaction: str) -> None:

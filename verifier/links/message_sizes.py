@@ -7,9 +7,7 @@ from verifier.context import SeatContext
 
 SEAT_MESSAGE_BYTES = 512 << 20
 """No message between seats is larger: evidence holds at most 480 MiB of tensors."""
-ANSWER_BYTES = 4 << 20
-"""The tensors of an update travel together up to this size. Larger ones travel one by one, to save memory."""
-WITH_TENSORS = frozenset({"accuse", "weights_query", "update_query", "audit_query", "held_query"})
+WITH_TENSORS = frozenset({"accuse", "tensor_query", "audit_query", "held_query"})
 """Questions that bring tensors, or are answered with them."""
 
 
@@ -22,15 +20,24 @@ def control_bytes(context: SeatContext) -> int:
     return (256 << 10) + (8 << 10) * slots + (1 << 10) * backwards + (16 << 10) * len(context.seats)
 
 
+def work_bytes(context: SeatContext) -> int:
+    """Of all entries about one seat's work in one round."""
+    return 2 * control_bytes(context)
+
+
+def block_bytes(context: SeatContext) -> int:
+    """Of a proposal."""
+    return (len(context.seats) + 1) * work_bytes(context)
+
+
 def question_bytes(context: SeatContext, kind: str | None) -> int:
     """``kind``: which SeatMessage. Only an accusation brings large tensors; all others are asked for."""
-    return SEAT_MESSAGE_BYTES if kind == "accuse" else control_bytes(context)
+    return {"accuse": SEAT_MESSAGE_BYTES, "sync": 2 * block_bytes(context)}.get(kind or "", control_bytes(context))
 
 
 def answer_bytes(context: SeatContext, question: str | None) -> int:
-    """An answer has the weights of a stage, the tensors of one frame, or some tensors of an update."""
-    several = ANSWER_BYTES if question == "update_query" else 0
-    return control_bytes(context) + max(several, context.shapes.max_message_bytes)
+    """An answer has entries, the weights of a stage, or the tensors of one frame."""
+    return 2 * block_bytes(context) if question == "sync" else control_bytes(context) + context.shapes.max_message_bytes
 
 
 def kind_of(number: int) -> str | None:

@@ -27,10 +27,10 @@ log = logging.getLogger("verifier")
 
 UNKNOWN_BOOT = bytes(32)
 BUSY_SECONDS = 0.2
-GONE_SECONDS = 6.0
+GONE_SECONDS = 3.0
 """A seat where nobody listens for so long is dead."""
-SLOW_SECONDS = 60.0
-"""One that is there may be silent for longer: a busy machine or a bad line must not end a run of days."""
+SLOW_SECONDS = 15.0
+"""One that is there may be silent for longer: its machine may be busy, and going on without it repeats a step."""
 
 
 class Silence:
@@ -60,20 +60,23 @@ class PeerClient:
         """``endpoint_of(account)``: where a seat listens, or None."""
         self.context = context
         self._endpoint_of = endpoint_of
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels: dict[str, tuple[str, grpc.aio.Channel]] = {}
+        self.unreached = {seat.account for seat in context.others}
+        """Accounts that did not answer the gossip's last question."""
+        self.silent: set[str] = set()
+        """Those of them that have not answered for long. Only the gossip still asks them."""
         # Wall-clock start: a restarted seat goes on above everything that it sent before.
         self._sequence = time.time_ns()
         self._boots: dict[str, bytes] = {}
         """account -> the process of that seat that answered last"""
 
     def _channel(self, account: str) -> grpc.aio.Channel:
-        channel = self._channels.get(account)
-        if channel is None:
-            endpoint = self._endpoint_of(account)
-            if endpoint is None:
-                raise PeerGone(f"seat {account} has not announced where it listens")
-            channel = self._channels[account] = grpc.aio.insecure_channel(endpoint, options=CHANNEL_OPTIONS)
-        return channel
+        endpoint = self._endpoint_of(account)  # a seat that starts again may listen elsewhere
+        if endpoint is None:
+            raise PeerGone(f"seat {account} has not announced where it listens")
+        if self._channels.get(account, ("",))[0] != endpoint:
+            self._channels[account] = endpoint, grpc.aio.insecure_channel(endpoint, options=CHANNEL_OPTIONS)
+        return self._channels[account][1]
 
     async def ask(self, account: str, message: pb.SeatMessage, time_limit: float = 10.0) -> pb.SeatMessage:
         """One question, one answer. The time that tensors need to travel is added to ``time_limit``. Raises PeerGone,
@@ -83,6 +86,8 @@ class PeerClient:
         until = timeouts.now() + time_limit
         met = False
         while True:
+            if account in self.silent and not message.HasField("sync"):
+                raise PeerGone(f"seat {account} does not answer")
             boot = self._boots.get(account, UNKNOWN_BOOT)
             try:
                 answer = await self._call(account, message, boot, until - timeouts.now())
@@ -135,9 +140,16 @@ class PeerClient:
         envelope = SeatEnvelope(c.job_id, c.account, recipient, boot, self._sequence, kind, len(body), hashed)
         return to_wire(c.sign(envelope))
 
-    async def broadcast(self, message: pb.SeatMessage, patience: float | None = None) -> None:
-        """Tell every other seat, again and again. ``patience`` and errors as in ``insist``."""
-        await asyncio.gather(*(self.insist(seat.account, message, patience) for seat in self.context.others))
+    async def broadcast(self, message: pb.SeatMessage, but: str = "") -> None:
+        """Tell every other seat that can be reached, except the account ``but``."""
+
+        async def tell(account: str) -> None:
+            try:
+                await self.insist(account, message)
+            except (PeerGone, ProtocolError) as error:
+                log.info("seat %s did not hear a %s: %s", account, message.WhichOneof("kind"), error)
+
+        await asyncio.gather(*(tell(seat.account) for seat in self.context.others if seat.account != but))
 
     async def insist(self, account: str, message: pb.SeatMessage, patience: float | None = None) -> pb.SeatMessage:
         """Ask again and again for ``patience`` seconds; without it, for as long as the seat is not taken for dead.
@@ -147,10 +159,10 @@ class PeerClient:
             try:
                 return await self.ask(account, message)
             except PeerGone as error:
-                if silence.is_over(error):
+                if account in self.silent or silence.is_over(error):
                     raise
                 await asyncio.sleep(0.2)
 
     async def close(self) -> None:
-        for channel in self._channels.values():
+        for _, channel in self._channels.values():
             await channel.close()

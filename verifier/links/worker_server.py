@@ -20,14 +20,13 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from sentinel_market.chain.signing import check
-from sentinel_market.domain.messages import SessionHello, StageGradient
+from sentinel_market.domain.messages import SessionHello
 from sentinel_market.errors import PeerGone, ProtocolError, SentinelError
 from sentinel_market.machine import require_free_port
 from sentinel_market.ports import SlotInfo
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import SessionKey
 from sentinel_market.wire.parts import CHANNEL_OPTIONS, SERVICE, WIRE_VERSION, Assembler, split
-from sentinel_market.wire.signed import message_of
 from verifier.context import SeatContext
 from verifier.links import timeouts
 from verifier.links.connections import STREAMS, Connections, most_connections
@@ -54,6 +53,8 @@ class WorkerSession:
         self.stage = context.stage_of(slot.slot)
         self.ready: tuple[int, bytes] | None = None
         """(step, weights hash) as last announced; a worker that follows the weights stream need not repeat it."""
+        self.weights_sent = 0
+        """The newest step whose weights this seat has sent. A worker makes those of step 0 itself."""
         self.fresh: Callable[[int], bool] = lambda _step: True
         """Whether a worker that is ready for this step can still follow the run."""
         self.signed_twice: Callable[[Twice], None] = lambda _twice: None
@@ -71,7 +72,7 @@ class WorkerSession:
         self._outbox: asyncio.Queue[tuple[float, pb.ToWorker] | None] = asyncio.Queue()
         """With the time by which each has to be read."""
         self._waiting: dict[int, asyncio.Future[pb.Result]] = {}
-        self._sums: dict[tuple[int, int], asyncio.Future[pb.GradientSum]] = {}
+        self._sums: dict[int, asyncio.Future[pb.GradientSum]] = {}
 
     @property
     def id(self) -> tuple[int, int]:
@@ -134,7 +135,7 @@ class WorkerSession:
         request.sequence = self._next_sequence
         self._next_sequence += 1
         future: asyncio.Future[pb.GradientSum] = asyncio.get_running_loop().create_future()
-        key = (request.step, request.round)
+        key = request.dispatch = self.next_dispatch()
         self._sums[key] = future
         try:
             self.send(pb.ToWorker(sum=request))
@@ -155,8 +156,7 @@ class WorkerSession:
             self._resolve(self._waiting.get(message.result.dispatch), message.result)
         elif kind == "gradient":
             signed.append(message.gradient.signed)
-            step = message_of(message.gradient.signed, StageGradient).step
-            self._resolve(self._sums.get((step, message.gradient.round)), message.gradient)
+            self._resolve(self._sums.get(message.gradient.dispatch), message.gradient)
         elif kind == "refusal":
             self._refused(message.refusal)
         elif kind == "ready":
@@ -175,9 +175,7 @@ class WorkerSession:
             future.set_result(value)
 
     def _refused(self, refusal: pb.Refusal) -> None:
-        future: asyncio.Future[Any] | None = self._waiting.get(refusal.dispatch)
-        if refusal.dispatch == 0:
-            future = self._sums.get((refusal.step, refusal.round))
+        future: asyncio.Future[Any] | None = self._waiting.get(refusal.dispatch) or self._sums.get(refusal.dispatch)
         error = ProtocolError(refusal.code or "refused", refusal.message[:300])
         if future is not None and not future.done():
             future.set_exception(error)

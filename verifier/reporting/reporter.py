@@ -8,13 +8,13 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 
+from sentinel_market.agreement.entries import RoundWork, to_stage_sum
+from sentinel_market.agreement.state import JobState
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.domain.cross_audit import AuditRecord, Draw, Fault, Outcome, Standing
 from sentinel_market.domain.verdict_text import in_words, with_numbers
 from sentinel_market.ports import Events
-from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.dto import MAX_FAULTS
-from verifier.agreement.step_state import StepState, to_stage_sum
 from verifier.audits.auditor import Found
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerSession
@@ -34,15 +34,15 @@ class Reporter:
         self._events = events
         self._series: dict[int, list[dict[str, object]]] = {}
         self._began = time.monotonic()
-        self._tokens = 0
+        self._first_step = 0
         self._recorded_step = -RECORD_STEPS
         self._num_faults = 0
         self.worker_costs: dict[tuple[int, int], tuple[int, int]] = {}
         """(slot, session) -> CPU microseconds of the worker's process, and of its hashing and signing for this seat"""
 
-    def begin(self) -> None:
-        """The first step starts now: what tokens a second are counted from."""
-        self._began = time.monotonic()
+    def begin(self, step: int) -> None:
+        """The first step of this process starts now: what tokens a second are counted from."""
+        self._began, self._first_step = time.monotonic(), step
 
     def series_of(self, slot: int) -> list[dict[str, object]]:
         """The last screenings of a worker's frames."""
@@ -96,7 +96,6 @@ class Reporter:
                 "seat": draw.accused,
                 "auditor": draw.auditor,
                 "subject": draw.subject.hex(),
-                "stage": draw.stage,
                 "outcome": found.outcome.name,
                 "reason": found.reason,
             }
@@ -120,7 +119,8 @@ class Reporter:
             return
         self._recorded_step, self._num_faults = ledger.step, len(ledger.faults)
         c = self.context
-        seats = [_standing(ledger.standing(seat.account, c.share_of(seat.index))) for seat in c.seats]
+        shares = [len(c.microbatches(seat.index, range(len(c.seats)))) for seat in c.seats]
+        seats = [_standing(ledger.standing(seat.account, shares[seat.index])) for seat in c.seats]
         self._events.seat({"kind": "record", "step": ledger.step, "seats": seats})
 
     def costs(self, sessions: Iterable[WorkerSession]) -> None:
@@ -128,27 +128,28 @@ class Reporter:
         for session in sessions:
             self.worker_costs[session.id] = (session.process_micros, session.overhead_micros)
 
-    def step(self, state: StepState, dones: dict[str, pb.Done], quarantines: int) -> None:
-        """A finished step; the first seat tells it for all."""
-        if self.context.me != self.context.live[0]:
+    def step(self, work: RoundWork, after: JobState, quarantines: int, excluded: int) -> None:
+        """A step that trained. Two seats tell it for all, because one may vanish."""
+        if self.context.me not in work.team[:2]:
             return
-        training = self.context.spec.training
-        self._tokens += self.context.spec.step_tokens
+        training, tokens, dones = self.context.spec.training, self.context.spec.step_tokens, work.newest_dones()
+        dones = {seat: dones[seat] for seat in work.team}
         seconds = time.monotonic() - self._began
         self._events.step(
             {
-                "step": state.step,
+                "step": work.step,
                 "loss": sum(done.loss_sum_e6 for done in dones.values()) / 1e6 / training.microbatches,
-                "tokens": self._tokens,
-                "tokens_per_second": self._tokens / seconds if seconds > 0 else 0.0,
+                "tokens": tokens * after.step,
+                "tokens_per_second": tokens * (after.step - self._first_step) / seconds if seconds > 0 else 0.0,
                 "suspects": sum(done.suspects for done in dones.values()),
                 "confirmations": sum(done.confirmations for done in dones.values()),
                 "audits": sum(done.audits for done in dones.values()),
                 "quarantines": quarantines,
-                "excluded": len(state.excluded),
+                "excluded": excluded,
+                "team": list(work.team),
+                "away": [{"seat": seat, "since": one.since} for seat, one in after.absences.items()],
                 "multisets": [
-                    [[s.slot, list(s.microbatches)] for s in map(to_stage_sum, state.aggregates[stage].sums)]
-                    for stage in range(self.context.num_stages)
+                    [[s.slot, list(s.microbatches)] for s in map(to_stage_sum, one.sums)] for one in work.aggregates()
                 ],
             }
         )

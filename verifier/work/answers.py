@@ -25,7 +25,7 @@ from sentinel_market.models.packing import IGNORED, embedding_rows, target_rows,
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
 from sentinel_market.wire.signed import from_wire
-from sentinel_market.wire.tensors import decode, encode, encoded_hash, tensor_hash
+from sentinel_market.wire.tensors import all_finite, decode, encode, encoded_hash, tensor_hash
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerSession
 from verifier.work.recompute import Recomputed
@@ -129,6 +129,11 @@ class Answer:
     def digest(self) -> bytes:
         """Of its first commitment: the draws go by it."""
         return self.commitments[0].digest
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether it holds neither NaN nor Inf."""
+        return all(one is None or all_finite(one) for one in (self.output, self.gradient, self.sketch))
 
     @property
     def directions(self) -> tuple[int, ...]:

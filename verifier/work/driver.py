@@ -25,8 +25,8 @@ from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence.screening import snapshot
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import all_finite, encode
-from verifier.agreement.step_state import SlotSession, StepState
+from sentinel_market.wire.tensors import encode
+from verifier.agreement.round_state import RoundState, SlotSession, TrainingStops
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerServer, WorkerSession
 from verifier.work.answers import (
@@ -50,7 +50,7 @@ log = logging.getLogger("verifier")
 
 
 class Driver:
-    """Lives for the whole run; ``begin`` starts a step."""
+    """Lives for the whole run; ``begin`` starts a round."""
 
     def __init__(
         self,
@@ -71,6 +71,7 @@ class Driver:
         self.context = context
         self._worker_server = worker_server
         self._weights = weights
+        self._recomputer = recomputer
         self._meter = meter
         self._batches = batches
         self._mean_targets = 1.0
@@ -80,12 +81,13 @@ class Driver:
         self._on_ban = on_ban
         self.engine = engine = Engine(context.policy, context.num_stages, context.spec.seed)
         self.secret = b""
+        self._rounds = 0
         self._rules: Rules
         self.choice = ReplicaChoice(
             context, worker_server, barred, engine.overloaded, engine.new_holder, self.time_limit
         )
         self.confirmer = Confirmer(context, self.choice, recomputer, self._work, self._accident)
-        self._state = StepState(-1)
+        self._state = RoundState(-1)
         self._embedding = torch.empty(0)
         self._head: torch.Tensor | None = None
         self.held: list[Held] = []
@@ -95,12 +97,13 @@ class Driver:
 
     # ---- one step
 
-    async def begin(self, state: StepState, secret: bytes) -> None:
+    async def begin(self, state: RoundState, secret: bytes) -> None:
         """Forget the step before and fetch what this one is screened against."""
         self._state, self.secret = state, secret
+        self._rounds += 1
         self.engine.begin_step(state.step)
         policy, in_warmup = self.context.policy, self.context.in_warmup(state.step)
-        frames = 2 * self.context.num_stages * len(self.context.my_microbatches())
+        frames = 2 * self.context.num_stages * len(self.context.microbatches(self.context.me, state.team))
         self._rules = Rules(
             engine=self.engine,
             tolerance=self.context.tolerance,
@@ -115,13 +118,13 @@ class Driver:
         self._mean_targets = self._batches.mean_targets(state.step)
         if policy.screens and self.context.num_stages > 1:
             self._embedding, self._head = await asyncio.gather(
-                self._weights.embedding(state.step), self._weights.head(state.step)
+                self._weights.table(state.step, 0), self._weights.table(state.step, self.context.num_stages - 1)
             )
 
     async def drive(self) -> None:
         """All my microbatches, forward and backward, each frame judged; then whatever was dropped meanwhile."""
         async with asyncio.TaskGroup() as group:
-            for microbatch in self.context.my_microbatches():
+            for microbatch in self.context.microbatches(self.context.me, self._state.team):
                 group.create_task(self._microbatch(microbatch))
         await self.repair()
 
@@ -169,7 +172,7 @@ class Driver:
 
     async def _until_accepted(self, stage: int, held: Held, operation: int, forward: Answer | None = None) -> Answer:
         """One unit of work by whichever replica does it well. ``forward``: for a backward, the answer whose worker
-        kept the graph; it is asked first. Raises Fatal when the stage stays without workers."""
+        kept the graph; it is asked first. Raises TrainingStops."""
         avoid: set[SlotSession] = set()
         flagged = 0
         while True:
@@ -188,6 +191,9 @@ class Driver:
             final = await self._judge(held, answer, refused_twice=flagged > 1)
             if final is not None:
                 return final
+            if not answer.is_finite and await self._recomputer.diverges(self._state.step, held.tokens, held.targets):
+                stop = pb.Stop(reason=pb.Stop.DIVERGED, microbatch=held.microbatch)
+                raise TrainingStops(stop, f"microbatch {held.microbatch} gives NaN or Inf")
             flagged += 1
             avoid.add(session.id)
 
@@ -201,10 +207,10 @@ class Driver:
     # ---- asking
 
     def time_limit(self) -> float:
-        """Seconds for one task: far above what workers have needed. In the first step nothing is measured yet, and a
+        """Seconds for one task: far above what workers have needed. In its first round nothing is measured yet, and a
         task may wait behind all others."""
         pace = self.context.pace
-        work = pace.microbatch if self._state.step > 0 else pace.step
+        work = pace.microbatch if self._rounds > 1 else pace.step
         return max(15.0 + pace.transfer + work, 50 * self._worker_server.usual_seconds)
 
     async def _work(
@@ -284,8 +290,7 @@ class Driver:
         flagged, too, honest values have changed: its frame is accepted, and the baseline learns the change from it. A
         frame with NaN or Inf is never passed on."""
         assert judge.suspect is not None
-        tensors = [t for t in (answer.output, answer.gradient, answer.sketch) if t is not None]
-        if not all(all_finite(t) for t in tensors):
+        if not answer.is_finite:
             self._accident(answer.session, ProtocolError("nonfinite", judge.suspect.verdict.reason))
             return None
         if not (refused_twice and self.context.policy.screens):

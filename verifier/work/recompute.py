@@ -13,6 +13,7 @@ import torch
 from sentinel_market.evidence.gradient import RunningSum
 from sentinel_market.evidence.recompute import Recomputed, recompute
 from sentinel_market.heap import trimmed
+from sentinel_market.models.packing import with_marks
 from sentinel_market.models.stage import Stage
 from verifier.context import SeatContext
 from verifier.work.cpu_meter import CpuMeter
@@ -61,6 +62,20 @@ class Recomputer:
     ) -> None:
         """Recompute one microbatch's parameter gradient and add it to ``total``. Arguments as of ``run``."""
         await self._on(step, stage, None, lambda module: total.add(module, x, incoming, precise=precise))
+
+    async def diverges(self, step: int, tokens: torch.Tensor, targets: torch.Tensor) -> bool:
+        """Whether the whole model gives NaN or Inf for a microbatch [B, T]. No worker has a part in the answer."""
+        inputs = [tokens]
+        for stage in range(self.context.num_stages - 1):
+            output = (await self.run(step, stage, inputs[-1], None)).output
+            inputs.append(with_marks(output, tokens) if self.context.shapes.packed else output)
+        incoming: torch.Tensor | None = targets
+        for stage in reversed(range(self.context.num_stages)):
+            found = await self.run(step, stage, inputs[stage], incoming)
+            if found.at_edge():
+                return True
+            incoming = found.gradient
+        return False
 
     async def _on(self, step: int, stage: int, flat: torch.Tensor | None, work: Callable[[Stage], T]) -> T:
         """``work`` with the stage, when it is its turn."""

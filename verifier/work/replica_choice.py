@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Iterable
 
 from sentinel_market.domain import assignment
-from sentinel_market.errors import Fatal
-from verifier.agreement.step_state import SlotSession, StepState
+from sentinel_market.wire import relay_pb2 as pb
+from verifier.agreement.round_state import RoundState, SlotSession, TrainingStops
 from verifier.context import SeatContext
 from verifier.links import timeouts
 from verifier.links.worker_server import WorkerServer, WorkerSession
@@ -49,9 +49,9 @@ class ReplicaChoice:
         self._new_holder = new_holder
         self._holders: dict[int, int] = {}
         self._rng = random.Random()
-        self._state = StepState(-1)
+        self._state = RoundState(-1)
 
-    def begin(self, state: StepState) -> None:
+    def begin(self, state: RoundState) -> None:
         """A new step."""
         self._state = state
         self._rng.seed(assignment.draw_seed(self._context.spec.seed, state.step, self._context.me))
@@ -71,7 +71,7 @@ class ReplicaChoice:
         return self._first([s for s in self._worker_server.sessions.values() if s.stage == stage and self.usable(s)])
 
     async def pick(self, stage: int, avoid: Iterable[SlotSession]) -> WorkerSession:
-        """Who does a piece of work next. ``avoid``: who failed at it. Raises Fatal when the stage stays empty."""
+        """Who does a piece of work next. ``avoid``: who failed at it. TrainingStops when the stage stays empty."""
         avoided, began = set(avoid), timeouts.now()
         while True:
             found = [s for s in self._worker_server.sessions.values() if s.stage == stage and self._present(s)]
@@ -84,10 +84,8 @@ class ReplicaChoice:
             if choice:
                 return self.draw(self._first(choice))
             if waited > PATIENCE_SECONDS + self._context.pace.start:
-                raise Fatal(
-                    f"stage {stage} has no live worker left ({self._whereabouts(stage)}); "
-                    "start one with `sentinel worker start`"
-                )
+                stop = pb.Stop(reason=pb.Stop.NO_WORKERS, stage=stage)
+                raise TrainingStops(stop, f"stage {stage} has no live worker left ({self._whereabouts(stage)})")
             await asyncio.sleep(0.05)
 
     def draw(self, sessions: list[WorkerSession]) -> WorkerSession:

@@ -1,183 +1,134 @@
-"""Canonical weights: those of my own stages, and those of others on demand, checked against the final record."""
+"""Tensors by their hash: from this seat's disk, or else from any seat that has them."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections import OrderedDict
-from collections.abc import MutableMapping
-from typing import Any
+import logging
+from collections.abc import Callable, Sequence
+from weakref import WeakValueDictionary
 
 import torch
 
+from sentinel_market.agreement.state import JobState
 from sentinel_market.check.compiled import COMPILED
-from sentinel_market.data.job_start import first_weights
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.models.base import base_weight
 from sentinel_market.models.layout import ParamSpec, flat_size, spec_of, table_names
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.spill import spilled
-from sentinel_market.wire.tensors import HEADER_BYTES, Data, decode, encode, encoded_hash
+from sentinel_market.wire.tensors import HEADER_BYTES, Data, decode, encoded_hash
 from verifier.context import SeatContext
 from verifier.links.peer_client import PeerClient
+from verifier.work.tensor_store import TensorStore
 from verifier.work.weight_excerpt import CHUNK_BYTES, chunks_of, hash_of_whole, way_up
 
+log = logging.getLogger("verifier")
+
 KEPT_STEPS = 4
-AHEAD_SECONDS = 5.0
 
 
 class WeightsStore:
-    """``hashes[step][stage]`` is what step ``step`` starts from, as the final record of the step before says."""
+    """``hashes[step][stage]`` is what a step starts from. What asks other seats raises PeerGone if none serves it."""
 
-    def __init__(self, context: SeatContext, peers: PeerClient) -> None:
-        self.context = context
+    def __init__(self, context: SeatContext, peers: PeerClient, tensors: TensorStore) -> None:
+        self.context, self.tensors = context, tensors
         self._peers = peers
-        self.hashes: dict[int, list[bytes]] = {}
-        self._payloads: OrderedDict[tuple[int, int], Data] = OrderedDict()
-        self._locks: dict[tuple[int, int], asyncio.Lock] = {}
-        self._flats: OrderedDict[tuple[int, int], torch.Tensor] = OrderedDict()
-        self._matrices: dict[tuple[int, int], torch.Tensor] = {}
-        """(step, stage) -> the embedding or the head, where the rest was not needed"""
-        self._ways: dict[tuple[int, int], bytes] = {}
+        self.hashes: dict[int, tuple[bytes, ...]] = {}
+        self._team: tuple[int, ...] = ()
+        self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._ways: dict[tuple[bytes, int], bytes] = {}
 
-    def genesis(self) -> None:
-        """Weights of step 0, which everybody makes or fetches alike."""
-        c = self.context
-        hashes = []
-        for stage in range(c.num_stages):
-            payload = encode(first_weights(c.spec, stage, c.start))
-            hashes.append(encoded_hash(payload))
-            self._payloads[0, stage] = spilled(payload)
-        self.hashes[0] = hashes
+    def advance(self, state: JobState) -> None:
+        """A step is decided. What belongs to old steps is dropped."""
+        last = state.trained - KEPT_STEPS
+        self.hashes = {step: one for step, one in self.hashes.items() if step > last} | {state.trained: state.weights}
+        self._team, self._ways = state.last_team, {}
+        self.tensors.forget(last)
 
-    def advance(self, step: int, hashes: list[bytes]) -> None:
-        """The record before ``step`` is final. Old steps are dropped, also by a seat that holds no stage."""
-        self.hashes[step] = hashes
-        self._forget(step - KEPT_STEPS)
+    def keepers(self, stage: int) -> tuple[int, ...]:
+        """The seats that have the newest weights and moments of a stage."""
+        return self.context.keepers(stage, self._team) if self._team else ()
 
-    def put(self, step: int, stage: int, payload: bytes) -> None:
-        """Keep the weights that ``step`` starts from; old steps are dropped."""
-        self._payloads[step, stage] = spilled(payload)
-        self._forget(step - KEPT_STEPS)
-
-    def _forget(self, last: int) -> None:
-        tables: tuple[MutableMapping[tuple[int, int], Any], ...] = (
-            self._payloads,
-            self._flats,
-            self._locks,
-            self._matrices,
-            self._ways,
-        )
-        for table in tables:
-            for key in [key for key in table if key[0] <= last]:
-                del table[key]
-        for old in [old for old in self.hashes if old <= last]:
-            del self.hashes[old]
-
-    def payload(self, step: int, stage: int) -> bytes | None:
-        found = self._payloads.get((step, stage))
-        return None if found is None else bytes(found)
-
-    async def fetch(self, step: int, stage: int) -> Data:
-        """The payload, from here or from the stage's primary; its hash is that of the record. Raises PeerGone."""
-        async with self._lock(step, stage):
-            found = self._payloads.get((step, stage))
-            if found is not None:
+    async def fetch(self, digest: bytes, step: int, first: Sequence[int]) -> Data:
+        """Any tensor, encoded. It is kept for ``step``. ``first``: the seats to ask first."""
+        lock = self._locks.setdefault(digest, asyncio.Lock())
+        async with lock:
+            if (found := self.tensors.get(digest)) is not None:
                 return found
-            answer, expected = await self._ask(step, stage)
-            payload = answer.payload
-            if encoded_hash(payload) != expected:
-                raise self._other_weights(stage)
-            self.put(step, stage, payload)
-            return self._payloads[step, stage]
+            query = pb.TensorQuery(digest=digest)
+            payload = await self._ask(query, first, lambda payload, _way: encoded_hash(payload))
+            await asyncio.to_thread(self.tensors.put, payload, step, digest)
+            return self.tensors.get(digest) or payload
 
-    def _lock(self, step: int, stage: int) -> asyncio.Lock:
-        return self._locks.setdefault((step, stage), asyncio.Lock())
-
-    async def _ask(self, step: int, stage: int, name: str = "") -> tuple[pb.WeightsAnswer, bytes]:
-        """What the stage's primary serves, and the hash that the record has of all of it. Raises PeerGone."""
-        expected = self.hashes.get(step, [])
-        if stage >= len(expected):
-            raise PeerGone(f"the weights of stage {stage} for step {step} are not known here")
-        query = pb.WeightsQuery(stage=stage, step=step, parameter=name)
-        answer = await self._peers.insist(self.context.primary(stage).account, pb.SeatMessage(weights_query=query))
-        return answer.weights_answer, expected[stage]
-
-    def _other_weights(self, stage: int) -> ProtocolError:
-        primary = self.context.primary(stage).account
-        return ProtocolError("weights", f"seat {primary} served other weights than the record names")
-
-    async def serve(self, query: pb.WeightsQuery, ahead: int) -> pb.WeightsAnswer:
-        """For another seat. ``ahead``: the step after this seat's; a faster seat may have finished the step whose
-        signatures this one is still collecting, so for that one it waits, and then lets it come again. Raises
-        ProtocolError: busy, weights."""
-        until = time.monotonic() + AHEAD_SECONDS
-        while (payload := self.payload(query.step, query.stage)) is None and query.step == ahead:
-            if time.monotonic() > until:
-                raise ProtocolError("busy", f"step {query.step - 1} is not finished here")
-            await asyncio.sleep(0.005)
-        if payload is None:
-            raise ProtocolError("weights", f"weights of stage {query.stage} for step {query.step} are not kept here")
-        if not query.parameter:
-            return pb.WeightsAnswer(payload=payload)
-        spec = self._spec(query.stage, query.parameter)
-        if spec is None or query.parameter != self._matrix_of(query.stage):
-            raise ProtocolError("weights", f"{query.parameter[:80]!r} of stage {query.stage} is not served by itself")
-        first, end = _chunks(spec)
-        key = (query.step, query.stage)
-        async with self._lock(*key):
-            if key not in self._ways:
-                self._ways[key] = await asyncio.to_thread(way_up, payload, first, end)
-        return pb.WeightsAnswer(payload=payload[first * CHUNK_BYTES : end * CHUNK_BYTES], way=self._ways[key])
+    async def payload(self, step: int, stage: int) -> Data:
+        """The weights that a step starts from, encoded."""
+        return await self.fetch(self._hash(step, stage), step, self.keepers(stage))
 
     async def flat(self, step: int, stage: int) -> torch.Tensor:
-        """fp32 [N]; shared, do not write."""
-        key = (step, stage)
-        found = self._flats.get(key)
-        if found is None:
-            size = flat_size(self.context.config, stage, self.context.num_stages)
-            found = decode(await self.fetch(step, stage), shape=(size,), dtype=torch.float32, shared=True)
-            self._flats[key] = found
-        return found
+        """The same as fp32 [N]; do not write."""
+        return self.as_flat(stage, await self.payload(step, stage))
 
-    async def embedding(self, step: int) -> torch.Tensor:
-        """[V, D] of stage 0: its rows are what a screen treats as stage 0's input."""
-        return await self._matrix(step, 0, table_names(self.context.config)[0])
+    def as_flat(self, stage: int, data: Data) -> torch.Tensor:
+        """fp32 [N]; do not write. ProtocolError for another shape than the stage's."""
+        size = flat_size(self.context.config, stage, self.context.num_stages)
+        return decode(data, shape=(size,), dtype=torch.float32, shared=True)
 
-    async def head(self, step: int) -> torch.Tensor:
-        """[V, D] of the last stage."""
-        return await self._matrix(step, self.context.num_stages - 1, table_names(self.context.config)[1])
-
-    async def _matrix(self, step: int, stage: int, name: str) -> torch.Tensor:
-        """One parameter. Every seat needs these two in every step, and of their stages nothing else: so it asks for
-        them alone, and checks them against the hash of the whole."""
-        key, spec = (step, stage), self._spec(stage, name)
+    async def table(self, step: int, stage: int) -> torch.Tensor:
+        """[V, D]: the embedding of the first stage, or the head of the last. Every driver needs both in every step.
+        So it asks for them alone, and checks them against the hash of the whole stage."""
+        c, digest, spec = self.context, self._hash(step, stage), self._table_spec(stage)
         if spec is None:
-            return base_weight(self.context.config, name)
-        if key in self._payloads or not COMPILED or name != self._matrix_of(stage):
+            return base_weight(c.config, table_names(c.config)[stage > 0])
+        if self.tensors.get(digest) is not None or not COMPILED:
             return spec.of(await self.flat(step, stage))
-        async with self._lock(step, stage):
-            if key not in self._matrices:
-                answer, expected = await self._ask(step, stage, name)
-                part, (first, end) = answer.payload, _chunks(spec)
-                whole = HEADER_BYTES + 4 * flat_size(self.context.config, stage, self.context.num_stages)
-                if len(part) != min(end * CHUNK_BYTES, whole) - first * CHUNK_BYTES:
-                    raise self._other_weights(stage)
-                if await asyncio.to_thread(hash_of_whole, part, first, whole, answer.way) != expected:
-                    raise self._other_weights(stage)
-                offset = HEADER_BYTES + 4 * spec.offset - first * CHUNK_BYTES
-                flat = torch.frombuffer(bytearray(part), dtype=torch.float32, count=spec.size, offset=offset)
-                self._matrices[key] = flat.view(spec.shape)
-                self._forget(step - KEPT_STEPS)
-            return self._matrices[key]
+        (first, end), whole = _chunks(spec), HEADER_BYTES + 4 * flat_size(c.config, stage, c.num_stages)
 
-    def _matrix_of(self, stage: int) -> str:
-        """The parameter of this stage that is served by itself; "" for none."""
-        embedding, head = table_names(self.context.config)
-        return embedding if stage == 0 else head if stage == self.context.num_stages - 1 else ""
+        def hash_of(part: bytes, way: bytes) -> bytes | None:
+            fits = len(part) == min(end * CHUNK_BYTES, whole) - first * CHUNK_BYTES
+            return hash_of_whole(part, first, whole, way) if fits else None
 
-    def _spec(self, stage: int, name: str) -> ParamSpec | None:
-        return spec_of(self.context.config, stage, self.context.num_stages, name)
+        part = await self._ask(pb.TensorQuery(digest=digest, table_of_stage=stage), self.keepers(stage), hash_of)
+        offset = HEADER_BYTES + 4 * spec.offset - first * CHUNK_BYTES
+        return torch.frombuffer(bytearray(part), dtype=torch.float32, count=spec.size, offset=offset).view(spec.shape)
+
+    async def serve(self, query: pb.TensorQuery) -> pb.TensorAnswer:
+        """For another seat. Raises ProtocolError."""
+        data, stage = self.tensors.get(query.digest), query.table_of_stage
+        if data is None:
+            raise ProtocolError("weights", f"the tensor {query.digest.hex()[:16]} is not kept here")
+        if not query.HasField("table_of_stage"):
+            return pb.TensorAnswer(payload=bytes(data))
+        if stage not in (0, self.context.num_stages - 1) or (spec := self._table_spec(stage)) is None:
+            raise ProtocolError("weights", f"stage {stage} trains neither embedding nor head")
+        self.as_flat(stage, data)
+        (first, end), key = _chunks(spec), (query.digest, stage)
+        if (way := self._ways.get(key)) is None:
+            self._ways[key] = way = await asyncio.to_thread(way_up, bytes(data), first, end)
+        return pb.TensorAnswer(payload=bytes(data[first * CHUNK_BYTES : end * CHUNK_BYTES]), way=way)
+
+    async def _ask(
+        self, query: pb.TensorQuery, first: Sequence[int], hash_of: Callable[[bytes, bytes], bytes | None]
+    ) -> bytes:
+        for seat in sorted(self.context.others, key=lambda one: one.index not in first):
+            try:
+                answer = (await self._peers.ask(seat.account, pb.SeatMessage(tensor_query=query))).tensor_answer
+            except (PeerGone, ProtocolError) as error:
+                log.info("seat %d does not serve a tensor: %s", seat.index, error)
+                continue
+            payload = answer.payload  # each access is a copy
+            if await asyncio.to_thread(hash_of, payload, answer.way) == query.digest and payload:
+                return payload
+            log.warning("seat %d served another tensor than it was asked for", seat.index)
+        raise PeerGone(f"no seat serves the tensor {query.digest.hex()[:16]}")
+
+    def _hash(self, step: int, stage: int) -> bytes:
+        if step not in self.hashes:
+            raise PeerGone(f"the weights of step {step} are not known here")
+        return self.hashes[step][stage]
+
+    def _table_spec(self, stage: int) -> ParamSpec | None:
+        """None where the table is frozen."""
+        c = self.context
+        return spec_of(c.config, stage, c.num_stages, table_names(c.config)[stage > 0])
 
 
 def _chunks(spec: ParamSpec) -> tuple[int, int]:

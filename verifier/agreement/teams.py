@@ -1,0 +1,45 @@
+"""Whom a proposer leaves out after a round has failed. A wrong guess costs one more round, and harms no record."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Set as AbstractSet
+
+from sentinel_market.agreement.entries import update_of
+from verifier.agreement.consensus import Consensus
+from verifier.context import SeatContext
+
+
+def team_of(consensus: Consensus, round_: int) -> tuple[int, ...]:
+    """The team of a round of this step. Empty while its proposer has not named one."""
+    if round_ == 0:
+        return consensus.state.team
+    named = consensus.pool.find("team", round_, consensus.rounds.proposer(round_))
+    return tuple(named[0].body.team.seats) if named else ()
+
+
+def choose_team(context: SeatContext, consensus: Consensus, round_: int, unfit: AbstractSet[int]) -> list[int]:
+    """All seats against which nothing speaks, filled up to a quorum. ``unfit``: those that are missing or have lied."""
+    seats, away = random.sample(range(len(context.seats)), len(context.seats)), consensus.state.away
+    if round_ > len(seats):  # liars can mislead every guess, but not a draw
+        return sorted(sorted(seats, key=unfit.__contains__)[: context.quorum])
+    suspected = {seat: failed + 1 for failed in range(round_) for seat in _suspects(context, consensus, failed, unfit)}
+    against = {seat: (seat in unfit, suspected.get(seat, 0), seat in away) for seat in seats}
+    size = max(context.quorum, sum(not any(reasons) for reasons in against.values()))
+    return sorted(sorted(seats, key=against.__getitem__)[:size])
+
+
+def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: AbstractSet[int]) -> set[int]:
+    """Who may have made that round fail."""
+    pool, team = consensus.pool, team_of(consensus, failed)
+    if not team or not unfit.isdisjoint(team):
+        return set()
+    if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
+        # Either of the two may be the liar. They take turns, so the honest one does not miss three steps in a row.
+        return {one.seat if (consensus.state.step + failed) % 2 else one.body.give_up for one in gave_up}
+    if late := set(team) - {one.seat for one in pool.find("done", failed)}:
+        return late
+    updated = {(update_of(one.body.update).stage, one.seat) for one in pool.find("update", failed)}
+    for stage in range(context.num_stages if consensus.state.training else 0):
+        late.update([seat for seat in context.keepers(stage, team) if (stage, seat) not in updated][:1])
+    return late or {consensus.rounds.proposer(failed)}
