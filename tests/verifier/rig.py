@@ -23,7 +23,7 @@ from sentinel_market.wire.signed import message_of
 from sentinel_market.wire.tensors import encode, encoded_hash
 from tests.support.mesh import CONTRACTS, JOB_ID, Mesh, job_toml
 from tests.support.signed import signed_anew
-from verifier.agreement.step_state import StepState
+from verifier.agreement.round_state import RoundState
 from verifier.links.worker_server import WorkerSession, listen
 from verifier.seat import Seat
 from verifier.work.answers import Answer, Held
@@ -200,7 +200,7 @@ class OneSeat:
         server, self.port = listen("127.0.0.1", 0)
         await seat.start(server, self.port)
         self.mesh.endpoints[seat.context.account] = f"127.0.0.1:{self.port}"
-        await seat.driver.begin(StepState(0), secrets.token_bytes(32))
+        await seat.driver.begin(RoundState(0), secrets.token_bytes(32))
         return self
 
     async def __aexit__(self, *_: object) -> None:

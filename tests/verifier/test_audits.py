@@ -24,7 +24,7 @@ from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import tensor_hash
 from tests.support.mesh import JOB_ID, Mesh, job_toml
 from tests.verifier.rig import prefers
-from verifier.agreement.step_state import StepState
+from verifier.agreement.round_state import RoundState
 from verifier.audits import work_proof
 from verifier.audits.update_check import AgreedUpdate
 from verifier.seat import Seat
@@ -211,7 +211,7 @@ def test_who_has_left_its_slot_answers_for_what_it_did_there_and_its_successor_d
         only_slot_1(m, seat)
         finish = seat._finish
 
-        async def finishing(state: StepState, updates: Any) -> None:
+        async def finishing(state: RoundState, updates: Any) -> None:
             await finish(state, updates)
             if state.step == 3:
                 cheated.append(seat.payroll.keep(m.holders[1].account, 3))

@@ -19,7 +19,7 @@ from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import to_wire
 from tests.support.mesh import JOB_ID, MARKET, key
 from tests.verifier.rig import small_mesh
-from verifier.agreement.step_state import StepState, to_stage_sum
+from verifier.agreement.round_state import RoundState, to_stage_sum
 from verifier.cheques import TURN_SECONDS
 from verifier.work.reducer import check_aggregate
 
@@ -90,7 +90,7 @@ def test_a_holder_that_came_and_left_unseen_is_paid_and_a_stranger_is_not(
 
 def test_a_primary_cannot_give_the_work_of_a_slot_to_its_former_holder(tmp_path: Path) -> None:
     primary = small_mesh(tmp_path).seat(0).context
-    state = StepState(0, {account: {0: pb.Done()} for account in primary.hot_keys})
+    state = RoundState(0, {account: {0: pb.Done()} for account in primary.hot_keys})
     state.dones[primary.account][0].sets.add(slot=0, nonce=2, session=9, commitments=[NONE], microbatches=[0])
 
     def aggregate(nonce: int) -> pb.Aggregate:

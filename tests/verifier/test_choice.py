@@ -13,7 +13,7 @@ from sentinel_market.check.liveness import InconclusiveRates
 from sentinel_market.domain.pace import Pace
 from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.agreement.step_state import StepState
+from verifier.agreement.round_state import RoundState
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerServer, WorkerSession
 from verifier.work.driver import Driver
@@ -49,13 +49,13 @@ def test_a_worker_that_answers_late_each_time_does_not_stretch_the_time_of_all()
     worker_server.sessions = {slot: cast(WorkerSession, Session(slot)) for slot in range(3)}
     worker_server.sessions[0].service_seconds = 100.0
     context = SimpleNamespace(pace=Pace(microbatch=0, step=0, transfer=0, validation=0))
-    driver = cast(Driver, SimpleNamespace(_worker_server=worker_server, context=context, _state=StepState(0)))
+    driver = cast(Driver, SimpleNamespace(_worker_server=worker_server, context=context, _state=RoundState(0)))
     assert Driver.time_limit(driver) == 15.0
     worker_server.sessions[1].service_seconds = 2.0  # most of them are slow: so is the job
     assert Driver.time_limit(driver) == 100.0
     context.pace = Pace(microbatch=100, step=600, transfer=40, validation=0)
     assert Driver.time_limit(driver) == 655.0, "a large model's first tasks may wait behind a whole step"
-    driver._state = StepState(1)
+    driver._state = RoundState(1)
     assert Driver.time_limit(driver) == 155.0
 
 
@@ -69,7 +69,7 @@ class Stage:
         self.worker_server = cast(WorkerServer, SimpleNamespace(sessions={s.slot.slot: s for s in self.sessions}))
         self.barred: set[int] = set()
         self.rates = InconclusiveRates()
-        self.state = StepState(0)
+        self.state = RoundState(0)
         spec = SimpleNamespace(seed=7)
         context = SimpleNamespace(
             spec=spec, me=0, pace=Pace(0, 0, 0, 0), num_stages=1, num_replicas=3, stage_of=lambda _: 0
@@ -126,7 +126,7 @@ def test_who_lost_a_sum_in_this_step_comes_after_the_others(stage: Stage) -> Non
     assert stage.picked() == {0}
     stage.sessions[0].closed = True
     assert stage.picked() == {1, 2}
-    stage.choice.begin(StepState(1))
+    stage.choice.begin(RoundState(1))
     assert stage.picked() == {1, 2}
 
 

@@ -33,7 +33,7 @@ from tests.support.signed import unsigned
 from tests.verifier.rig import DOMAIN, Tamper, prefers, resign_sum, small_mesh, step_of
 from tests.verifier.test_accuse import Bench, put
 from tests.verifier.test_seats import Council, council
-from verifier.agreement.step_state import to_stage_sum, update_of
+from verifier.agreement.round_state import to_stage_sum, update_of
 from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.work.answers import Held
 from worker.session import SeatLink

@@ -15,7 +15,7 @@ from sentinel_market.wire import relay_pb2 as pb
 from tests.verifier.rig import OneSeat
 from tests.verifier.table import LAST, Material, Table
 from verifier.agreement.step_records import _convictions
-from verifier.agreement.step_state import StepState
+from verifier.agreement.round_state import RoundState
 from verifier.cases import case_progress, prosecution
 from verifier.cases.cosigner import BAD_COMPUTE
 
@@ -44,7 +44,7 @@ def to_court(table: Table, certificate: pb.Quarantine, seats: Iterable[int]) -> 
     async def story() -> None:
         dockets = [table.seats[index].accusations for index in seats]
         for accusations in dockets:
-            state = StepState(0)
+            state = RoundState(0)
             accusations.take(state, certificate)
             accusations.prosecute(state)
         for accusations in dockets:
@@ -116,7 +116,7 @@ def test_a_cosigner_serves_the_evidence_of_a_vote_that_it_never_hears_of_again(t
 def test_a_certificate_that_was_sent_ahead_bars_nobody_in_the_later_step(
     table: Table, certificate: pb.Quarantine
 ) -> None:
-    accusations, later = table.seats[1].accusations, StepState(2)
+    accusations, later = table.seats[1].accusations, RoundState(2)
     accusations.take(later, certificate)
     to_court(table, certificate, [1])
     accusations.begin(later)

@@ -31,7 +31,7 @@ from tests.support.mesh import CONTRACTS, JOB_ID, key
 from tests.support.signed import changed
 from tests.support.signed import unsigned as unsigned_bytes
 from tests.verifier.rig import DOMAIN, small_mesh
-from verifier.agreement.step_state import sets_of
+from verifier.agreement.round_state import sets_of
 from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.links.message_sizes import number_of
 from verifier.links.worker_server import listen

@@ -19,7 +19,7 @@ from tests.support.mesh import JOB_ID, Mesh
 from tests.support.signed import signed_anew
 from tests.verifier.test_audits import HOSTILE, faults, mesh, train
 from verifier.agreement.seat_equivocation import Equivocation, SignedNumbers
-from verifier.agreement.step_state import record_of
+from verifier.agreement.round_state import record_of
 from verifier.seat import Seat
 
 CONVICTED = [(ViolationKind.VERIFIER_EQUIVOCATION, HOSTILE)]
