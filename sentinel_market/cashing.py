@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import logging
 from collections.abc import Callable
@@ -26,6 +27,8 @@ from sentinel_market.wire.signed import record_from_json, record_to_json
 log = logging.getLogger(__name__)
 
 _LOOKS_A_WINDOW: Final = 10
+_LOOKS_A_DRAW: Final = 5
+"""While the job runs, the other looks only ask whether it has ended."""
 _LONGEST_PAUSE: Final = 300.0
 
 
@@ -82,6 +85,7 @@ class Cashier:
         self._tail = params.evidence_tail
         self.pause = min(_LONGEST_PAUSE, max(1.0, min(self._tail, params.objection_window) / _LOOKS_A_WINDOW))
         """Seconds between two looks, so that no deadline is missed."""
+        self._looks = itertools.count()
         self._history = EventHistory(client, client.block_at(job.posted_at))
 
     def look(self) -> bool:
@@ -89,6 +93,8 @@ class Cashier:
         escrow, job_id = self._client.escrow, self._job_id
         job = self._client.market.job(job_id)
         if job.state in ("open", "active"):
+            if next(self._looks) % _LOOKS_A_DRAW:
+                return False
             if self._client.now() >= job.claim_deadline:
                 settle_job(self._client, job_id)  # closes it when that is due: all its verifiers may be gone
             # Each claim costs gas. But a false record can take what is undrawn, so that must stay small.

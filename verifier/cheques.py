@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
 from pathlib import Path
@@ -17,6 +18,8 @@ from verifier.context import SeatContext
 log = logging.getLogger("verifier")
 
 LOOK_SECONDS = 1.0
+IDLE_LOOKS = 3
+"""While the seat waits for nothing on the chain, it makes one of so many looks."""
 TURN_SECONDS = 15.0
 """How long each seat has to post a record before the next one does. When it is urgent, it has ``LOOK_SECONDS``."""
 LAST_POST_SECONDS = 60.0
@@ -31,6 +34,7 @@ class Cheques:
         self._newest = load_cheque(path)  # of a run that was killed
         self._due: Cheque | None = None
         self._waiting_since: float | None = None
+        self._wanted = 0
 
     @property
     def job_closed(self) -> bool:
@@ -46,17 +50,27 @@ class Cheques:
 
     async def may_promise(self, total: int) -> bool:
         """Wait until the pace cap admits ``total`` base units. False when the job is closed."""
+        self._wanted = total
         while not self.job_closed and total > self._money.allowance:
             await asyncio.sleep(0.05)
         return not self.job_closed
 
     async def watch(self) -> None:
         """Call ``look`` until cancelled, also after errors of the chain."""
+        looks = itertools.count()
 
         async def look() -> None:
-            await self.look()
+            if next(looks) % IDLE_LOOKS == 0 or self._waits():
+                await self.look()
 
         await until_async(look, LOOK_SECONDS, trouble=(SentinelError, OSError))
+
+    def _waits(self) -> bool:
+        """For the pace cap, for a record to be posted, or for the job's end."""
+        money, due = self._money, self._due
+        if self._wanted > money.allowance or money.closes_at or money.closed:
+            return True
+        return due is not None and due.record.step >= min(money.steps_posted, self._context.spec.training.steps - 1)
 
     async def post_newest(self) -> None:
         """Post the newest cheque when the run is over. If that fails, the cheque is still on disk."""

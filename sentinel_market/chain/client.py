@@ -19,10 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from eth_abi.exceptions import DecodingError
-from eth_account.typed_transactions.typed_transaction import TypedTransaction
-from hexbytes import HexBytes
-from web3 import Web3
-from web3.exceptions import TransactionNotFound
+from eth_utils.address import to_checksum_address
 
 from sentinel_market.chain.abis import function as function_codec
 from sentinel_market.chain.committee_arbitrator import CommitteeArbitrator
@@ -84,10 +81,9 @@ class ChainClient:
         self.journal = journal or Journal()
         self.plan = plan
         self.provider = provider or FallbackProvider(network.rpc)
-        self.w3 = Web3(self.provider, middleware=[])
         self._sleep = sleep
         self._receipt_timeout = receipt_timeout
-        self._addresses = {name: Web3.to_checksum_address(where) for name, where in network.contracts.items()}
+        self._addresses = {name: to_checksum_address(where) for name, where in network.contracts.items()}
         access = network.manifest.contracts.get("MarketAccess")
         self._logs = LogReader(self.provider, self._addresses, witness=access.block if access else 0)
         self._history = EventHistory(self, network.deployed_block)
@@ -163,7 +159,7 @@ class ChainClient:
 
     def head_time(self) -> int:
         """Time of the newest block in seconds."""
-        return int(self._header("latest")["timestamp"], 16)
+        return int(self._header(self.block_number())["timestamp"], 16)
 
     def block_at(self, seconds: int) -> int:
         """The first block of the deployment's life that is not older than a time."""
@@ -284,8 +280,8 @@ class ChainClient:
         block = self.provider.head() if block == "latest" else block
         return block if isinstance(block, str) else hex(block)
 
-    def _header(self, block: Block) -> Any:
-        return self.provider.patiently(lambda: self.provider.ask("eth_getBlockByNumber", self._at(block), False))
+    def _header(self, number: int) -> Any:
+        return self.provider.patiently(lambda: self.provider.header(number))
 
     def _number(self, method: str, address: str, block: Block) -> int:
         return int(self.provider.patiently(lambda: self.provider.ask(method, address, self._at(block))), 16)
@@ -358,7 +354,8 @@ class ChainClient:
 
     def _fees(self) -> tuple[int, int]:
         """The base fee and the usual tip, in wei a unit of gas."""
-        return int(self._header("latest")["baseFeePerGas"] or "0", 16), int(self._ask("eth_maxPriorityFeePerGas"), 16)
+        base = self._header(self.block_number())["baseFeePerGas"]
+        return int(base or "0", 16), int(self._ask("eth_maxPriorityFeePerGas"), 16)
 
     def _nonce(self, block: Block) -> int:
         return self._number("eth_getTransactionCount", self.address, block)
@@ -392,6 +389,9 @@ class ChainClient:
 
     def _repriced(self, entry: Entry) -> Entry:
         """The transaction with a higher fee, if it offers less than the chain asks now."""
+        from eth_account.typed_transactions.typed_transaction import TypedTransaction  # heavy, and readers need none
+        from hexbytes import HexBytes
+
         old, (base, tip) = TypedTransaction.from_bytes(HexBytes(entry.raw)).as_dict(), self._fees()
         if old["maxFeePerGas"] >= base + tip and old["maxPriorityFeePerGas"] >= tip:
             return entry
@@ -426,11 +426,13 @@ class ChainClient:
     def _find_receipt(self, entry: Entry) -> Any | None:
         """The receipt of the version that is in a block of the present chain."""
         for tx_hash in self.journal.versions(entry.hash):
-            with suppress(TransactionNotFound):
-                found = self.provider.patiently(partial(self.w3.eth.get_transaction_receipt, HexBytes(tx_hash)))
-                block = found["blockNumber"]
-                if block <= self.block_number() and found["blockHash"] == HexBytes(self.block_hash(block)):
-                    return {**found, "transactionHash": tx_hash}
+            if found := self._ask("eth_getTransactionReceipt", tx_hash):
+                block = int(found["blockNumber"], 16)
+                if block > self.block_number():
+                    continue
+                # Not a header that was kept: the newest block can be replaced while the height stays.
+                if found["blockHash"] == self._ask("eth_getBlockByNumber", hex(block), False)["hash"]:
+                    return {**found, "blockNumber": block, "transactionHash": tx_hash}
         return None
 
     def _await(self, entry: Entry) -> Receipt:
@@ -452,7 +454,7 @@ class ChainClient:
             waited, pause = waited + pause, min(0.25, pause * 1.5)
 
     def _finish(self, entry: Entry, found: Any, *, check: bool = False) -> Receipt:
-        block, good = int(found["blockNumber"]), found["status"] == 1
+        block, good = found["blockNumber"], int(found["status"], 16) == 1
         self.journal.finish(entry.hash, "mined" if good else "reverted", block)
         if not good and check:
             log.error("transaction %s (%s) was mined and failed", entry.hash, entry.intent)
@@ -460,9 +462,9 @@ class ChainClient:
         return Receipt(
             hash=found["transactionHash"],
             block=block,
-            gas_used=int(found["gasUsed"]),
+            gas_used=int(found["gasUsed"], 16),
             events=tuple(self._logs.decode(found["logs"])),
-            created=found.get("contractAddress"),
+            created=found["contractAddress"] and to_checksum_address(found["contractAddress"]),
         )
 
     def _why(self, entry: Entry, block: int) -> Rejected:

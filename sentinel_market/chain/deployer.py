@@ -13,8 +13,6 @@ from importlib import resources
 from pathlib import Path
 from typing import Any, Final
 
-from web3.types import RPCEndpoint
-
 from sentinel_market.chain.abis import artifact, canonical_type, deployment_plan, encoded, function
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.manifest import Deployed, Manifest
@@ -63,8 +61,8 @@ def token_decimals(provider: FallbackProvider, token: str) -> int:
     decimals = function("Token", "decimals", 0)
     request = {"to": token, "data": "0x" + decimals.encode([]).hex()}
     try:
-        answer = provider.make_request(RPCEndpoint("eth_call"), [request, "latest"])
-        return int(decimals.decode(bytes.fromhex(str(answer["result"])[2:])))
+        answer = provider.ask("eth_call", request, "latest")
+        return int(decimals.decode(bytes.fromhex(str(answer)[2:])))
     except Exception as exc:
         if isinstance(exc, ChainUnavailable) and not isinstance(exc, RpcError):
             raise  # it answers nothing
@@ -144,7 +142,7 @@ class Deployer:
         """Refuse, before anything is spent, a chain or parameters that the contracts cannot live with."""
         provider = self._client.provider
         try:
-            provider.make_request(RPCEndpoint("eth_call"), [{"data": _CANCUN}, "latest"])
+            provider.ask("eth_call", {"data": _CANCUN}, "latest")
         except (RpcError, RevertError) as exc:
             raise ChainMismatch(
                 f"chain {self._client.network.chain_id} does not know all instructions that the contracts need "
@@ -154,9 +152,9 @@ class Deployer:
         made, add = steps["MarketParams", ""], steps["MarketParams", "add"]
         data = "0x" + function("MarketParams", "requireBounds", 1).encode(add.args).hex()
         try:
-            code = provider.make_request(RPCEndpoint("eth_call"), [{"data": "0x" + made.data.hex()}, "latest"])
-            override = {_ANYWHERE: {"code": code["result"]}}
-            provider.make_request(RPCEndpoint("eth_call"), [{"to": _ANYWHERE, "data": data}, "latest", override])
+            code = provider.ask("eth_call", {"data": "0x" + made.data.hex()}, "latest")
+            override = {_ANYWHERE: {"code": code}}
+            provider.ask("eth_call", {"to": _ANYWHERE, "data": data}, "latest", override)
         except RevertError as exc:
             raise rejected(exc.data, intent="the parameters", fallback=str(exc)) from None
         except RpcError:

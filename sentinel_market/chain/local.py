@@ -162,7 +162,8 @@ def when_ready(child: Child, ready: Callable[[], bool], what: str) -> Child:
 def _answers(port: int) -> bool:
     provider = FallbackProvider([f"http://{HOST}:{port}"], timeout=2, pauses=())
     try:
-        return provider.ask("eth_chainId") is not None
+        # Hardhat would trace and print each request.
+        return provider.ask("hardhat_setLoggingEnabled", False) is not None
     except ChainUnavailable:
         return False
 

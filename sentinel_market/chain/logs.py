@@ -7,13 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from hexbytes import HexBytes
-from web3 import Web3
-from web3._utils.events import get_event_data
+from eth_abi.abi import decode
 
-from sentinel_market.chain.abis import artifact, signature
+from sentinel_market.chain.abis import artifact, canonical_type, signature
 from sentinel_market.chain.eip712 import keccak256
 from sentinel_market.chain.rpc import POOL_LAG, FallbackProvider, RpcError
+from sentinel_market.chain.signing import checksum_address
 from sentinel_market.errors import ChainUnavailable
 
 if TYPE_CHECKING:
@@ -46,8 +45,8 @@ class LogReader:
 
     def __init__(self, provider: FallbackProvider, addresses: Mapping[str, str], witness: int) -> None:
         """``witness``: a block that has events. It shows whether a node still has the oldest logs."""
-        self._provider, self._w3, self._witness = provider, Web3(provider, middleware=[]), witness
-        self._names = {address: name for name, address in addresses.items() if name != "Token"}
+        self._provider, self._witness = provider, witness
+        self._names = {address.lower(): name for name, address in addresses.items() if name != "Token"}
         self._blooms = [_bloom_of(address) for address in self._names]
         self._events: dict[tuple[str, bytes], dict[str, Any]] = {}
         for name in self._names.values():
@@ -81,7 +80,7 @@ class LogReader:
         found = self._fetch(blockHash=header["hash"])
         if not found:  # the filter can match by chance, but then the block has logs of others
             with suppress(RpcError):  # some endpoints insist on an address
-                logs = self._w3.eth.get_logs({"blockHash": header["hash"]})
+                logs = self._provider.ask("eth_getLogs", {"blockHash": header["hash"]})
                 if not logs:
                     raise self._provider.wrong(f"it leaves out the events of block {int(header['number'], 16)}")
                 return self.decode(logs)
@@ -92,7 +91,7 @@ class LogReader:
         while start <= last:
             end = min(last, start + width - 1)
             try:
-                found += self._fetch(fromBlock=start, toBlock=end)
+                found += self._fetch(fromBlock=hex(start), toBlock=hex(end))
             except RpcError:
                 if start == end:
                     raise
@@ -101,31 +100,31 @@ class LogReader:
                 start = end + 1
         return found
 
-    def _fetch(self, **blocks: Any) -> list[ChainEvent]:
-        return self.decode(self._w3.eth.get_logs({"address": list(self._names), **blocks}))  # type: ignore[typeddict-item]
+    def _fetch(self, **blocks: str) -> list[ChainEvent]:
+        return self.decode(self._provider.ask("eth_getLogs", {"address": list(self._names), **blocks}))
 
     def decode(self, logs: Iterable[Any]) -> list[ChainEvent]:
         """Decode raw logs, each by itself."""
         found = []
         for entry in logs:
             name = self._names.get(entry["address"])
-            topics = entry["topics"]
-            item = self._events.get((name, bytes(topics[0]))) if name and topics else None
+            topics = [bytes.fromhex(topic[2:]) for topic in entry["topics"]]
+            item = self._events.get((name, topics[0])) if name and topics else None
             if name is None or item is None:
                 continue
             try:
-                event, args = item["name"], get_event_data(self._w3.codec, item, entry)["args"]
+                event, args = item["name"], _arguments(item["inputs"], topics[1:], bytes.fromhex(entry["data"][2:]))
             except Exception:  # noqa: BLE001  # whatever is wrong with it is wrong with it alone
                 event, args = UNREADABLE, {"event": item["name"]}
             found.append(
                 ChainEvent(
                     name=event,
                     contract=name,
-                    block=int(entry["blockNumber"]),
-                    log_index=int(entry["logIndex"]),
-                    tx_hash="0x" + bytes(entry["transactionHash"]).hex(),
-                    args={key: _plain(value) for key, value in args.items()},
-                    block_hash="0x" + bytes(entry["blockHash"]).hex(),
+                    block=int(entry["blockNumber"], 16),
+                    log_index=int(entry["logIndex"], 16),
+                    tx_hash=entry["transactionHash"],
+                    args=args,
+                    block_hash=entry["blockHash"],
                 )
             )
         return found
@@ -137,14 +136,25 @@ def _bloom_of(address: str) -> int:
     return sum({1 << int.from_bytes(digest[at : at + 2], "big") % 2048 for at in (0, 2, 4)})
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, (HexBytes, bytes)):
-        return bytes(value)
-    if isinstance(value, Mapping):
-        return {key: _plain(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
-    return value
+def _arguments(inputs: list[dict[str, Any]], topics: list[bytes], data: bytes) -> dict[str, Any]:
+    found = {}
+    for indexed, encoded in ((True, b"".join(topics)), (False, data)):
+        parts = [part for part in inputs if part["indexed"] == indexed]
+        found |= _named(parts, decode([canonical_type(part) for part in parts], encoded))
+    return found
+
+
+def _named(parts: list[dict[str, Any]], values: Iterable[Any]) -> dict[str, Any]:
+    return {part["name"]: _plain(part, value) for part, value in zip(parts, values, strict=True)}
+
+
+def _plain(part: dict[str, Any], value: Any) -> Any:
+    kind = part["type"]
+    if kind.endswith("]"):
+        return [_plain({**part, "type": kind.rpartition("[")[0]}, one) for one in value]
+    if kind == "tuple":
+        return _named(part["components"], value)
+    return checksum_address(bytes.fromhex(value[2:])) if kind == "address" else value
 
 
 class Reorganised(ChainUnavailable):
@@ -205,12 +215,14 @@ class EventCursor:
         self._max_blocks = max_blocks
         self._parent: str | None = None
 
-    def poll(self) -> list[ChainEvent]:
+    def poll(self, confirmed: int | None = None) -> list[ChainEvent]:
         """The next events; empty when there is no deep enough block yet. Advances ``next_block``.
 
+        ``confirmed``: the newest such block, if the caller has just asked for it.
         After Reorganised, forget all events and begin with a new cursor.
         """
-        target = min(self._client.confirmed_block(), self.next_block + self._max_blocks - 1)
+        confirmed = self._client.confirmed_block() if confirmed is None else confirmed
+        target = min(confirmed, self.next_block + self._max_blocks - 1)
         found, start, parent = list[ChainEvent](), self.next_block, self._parent
         while start <= target:
             events, end, parent = read_next(self._client, start, parent, target, self._max_blocks)

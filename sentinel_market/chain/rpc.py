@@ -1,7 +1,8 @@
-"""JSON-RPC with fallback: several endpoints of one chain, tried in turn; web3's provider interface outside."""
+"""JSON-RPC with fallback: several endpoints of one chain, tried in turn."""
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import threading
@@ -9,10 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-import requests
-from web3.providers.base import JSONBaseProvider
-from web3.types import RPCEndpoint, RPCResponse
-
+from sentinel_market.chain.connection import FAILURES, Connection
 from sentinel_market.config import host_of
 from sentinel_market.errors import ChainUnavailable
 
@@ -38,7 +36,6 @@ _LOG: Final = {
     "blockNumber": _NUMBER,
     "blockHash": _HASH,
     "transactionHash": _HASH,
-    "transactionIndex": _NUMBER,
     "logIndex": _NUMBER,
 }
 _RESULTS: Final[dict[str, Any]] = {
@@ -50,6 +47,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "eth_getBlockByNumber": {
         "number": _NUMBER,
         "hash": _HASH,
+        "parentHash": (_HASH,),
         "timestamp": _NUMBER,
         "baseFeePerGas": (_NUMBER,),
         "logsBloom": (_BYTES,),
@@ -65,7 +63,7 @@ _RESULTS: Final[dict[str, Any]] = {
     },
 }
 """What is read of an answer: a pattern for text, a list of one kind, an object by its fields, a tuple for what may be
-missing. web3 trips over odd values in other fields, so they are left out."""
+missing. Other fields are left out."""
 _RUN_CODE: Final = ("eth_call", "eth_estimateGas", "eth_sendRawTransaction", "eth_sendTransaction")
 """Nothing else can revert, whatever a node says."""
 
@@ -90,7 +88,7 @@ class _OddAnswer(ValueError):  # noqa: N818
     """What came is no answer to the request. The text may be shown."""
 
 
-class FallbackProvider(JSONBaseProvider):
+class FallbackProvider:
     """Sends each request to the endpoint that answered last, else to the next one.
 
     Repeating a request is safe: reads have no effect, and a signed transaction is the same transaction
@@ -106,7 +104,6 @@ class FallbackProvider(JSONBaseProvider):
         pauses: Sequence[float] = _PAUSES,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        super().__init__()
         if not urls:
             raise ValueError("no RPC endpoint given")
         self.urls = tuple(urls)
@@ -117,6 +114,8 @@ class FallbackProvider(JSONBaseProvider):
         self.highest = 0
         """The highest block that is known to exist."""
         self._genesis = ""
+        self._newest: dict[int, Any] = {}
+        """Headers up to the highest block, each the parent of the next. They need not be asked for again."""
         self._head_lock = threading.Lock()
         self._listening = False
         """Whether a node seems to be there. Nobody should wait for a wrong address, or for a node that was stopped."""
@@ -144,20 +143,37 @@ class FallbackProvider(JSONBaseProvider):
             self._sleep(pause)
             pause = min(1.0, 2 * pause)
 
-    def ask(self, method: str, *params: Any) -> Any:
-        """The result of one request. Raises as ``make_request`` does."""
-        return self.make_request(RPCEndpoint(method), list(params))["result"]
-
     def header(self, number: int) -> Any:
         """The fields of a block, in hex."""
-        return self.ask("eth_getBlockByNumber", hex(number), False)
+        return self._newest.get(number) or self.ask("eth_getBlockByNumber", hex(number), False)
 
     def head(self) -> int:
         """Height of the chain. It never falls. ChainUnavailable for a node that is far behind or of another chain."""
         known, number = self.highest, int(self.ask("eth_blockNumber"), 16)
         if number == known:
             return number
-        source = self._local.answered
+        if number < known:
+            self._require_same_chain()
+            if number < known - POOL_LAG:
+                raise self.wrong(f"its node is behind: it is at block {number}, and block {known} exists")
+            self.next_endpoint()
+            return self.highest
+        source, before = self._local.answered, self._newest
+        try:  # one invented height would make every honest node seem behind
+            header = self.header(number)
+        except ChainUnavailable:
+            self._current = source + 1
+            raise
+        if number - 1 not in before or before[number - 1]["hash"] != header["parentHash"]:
+            self._require_same_chain()
+            before = {}
+        with self._head_lock:
+            if number > self.highest:
+                self._newest = {at: one for at, one in before.items() if at > number - POOL_LAG} | {number: header}
+                self.highest = number
+            return self.highest
+
+    def _require_same_chain(self) -> None:
         genesis = self.header(0)["hash"]
         if genesis != (self._genesis or genesis):
             raise self.wrong(
@@ -165,32 +181,19 @@ class FallbackProvider(JSONBaseProvider):
                 "again too; else set SENTINEL_RPC"
             )
         self._genesis = genesis
-        if number < known - POOL_LAG:
-            raise self.wrong(f"its node is behind: it is at block {number}, and block {known} exists")
-        if number < known:
-            self.next_endpoint()
-        else:
-            try:  # one invented height would make every honest node seem behind
-                self.header(number)
-            except ChainUnavailable:
-                self._current = source + 1
-                raise
-        with self._head_lock:
-            self.highest = max(self.highest, number)
-            return self.highest
 
     def next_endpoint(self) -> None:
-        """Leave the endpoint that gave this thread its last answer."""
-        self._current = self._local.answered + 1
+        """Leave the endpoint that gave this thread its last answer, and forget its headers."""
+        self._current, self._newest = self._local.answered + 1, {}
 
     def wrong(self, why: str) -> ChainUnavailable:
         """The error for this thread's last answer, with the host that gave it. The next request goes elsewhere."""
         self.next_endpoint()
         return ChainUnavailable(f"{host_of(self.urls[self._local.answered])}: {why}")
 
-    def make_request(self, method: RPCEndpoint, params: Any) -> RPCResponse:
+    def ask(self, method: str, *params: Any) -> Any:
         """One request; RevertError, RpcError: the node refuses; ChainUnavailable when none answers as it should."""
-        body = self.encode_rpc_request(method, params)
+        body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}).encode()
         failures: dict[str, str] = {}
         for pause in (*self._pauses, None):
             first = self._current
@@ -201,15 +204,15 @@ class FallbackProvider(JSONBaseProvider):
                     answer = self._post(url, body)
                     refusal = _refusal(method, answer.get("error"), url)
                     result = None if refusal else _checked(method, params, answer.get("result"))
-                except (requests.RequestException, ValueError, RecursionError) as exc:
+                except (*FAILURES, RecursionError) as exc:
                     failures[host_of(url)] = _short(exc)
-                    self._listening |= isinstance(exc, requests.ReadTimeout)
+                    self._listening |= isinstance(exc, TimeoutError)
                     continue
                 self._local.answered = index
                 if offset:
                     self._current = index
                 if refusal is None:
-                    return {"jsonrpc": "2.0", "id": 0, "result": result}
+                    return result
                 if isinstance(refusal, RpcError) and method != "eth_sendRawTransaction":
                     self.next_endpoint()  # after a transaction, the same node is asked what became of it
                 raise refusal
@@ -221,21 +224,20 @@ class FallbackProvider(JSONBaseProvider):
         raise ChainUnavailable(f"no RPC endpoint answers ({shown})")
 
     def _post(self, url: str, body: bytes) -> dict[str, Any]:
-        session = getattr(self._local, "session", None)
-        if session is None:
-            session = self._local.session = requests.Session()
-            session.trust_env = False  # a proxy must not see, or break, the way to a local node
-        answer = session.post(url, data=body, headers={"Content-Type": "application/json"}, timeout=self._timeout)
-        if answer.status_code >= 500 or answer.status_code == 429:
+        connections = vars(self._local).setdefault("connections", {})
+        if url not in connections:
+            connections[url] = Connection(url)
+        status, content = connections[url].post(body, self._timeout)
+        if status >= 500 or status == 429:
             self._listening = True
-            raise _OddAnswer(f"HTTP status {answer.status_code}")
+            raise _OddAnswer(f"HTTP status {status}")
         try:
-            found = answer.json()
+            found = json.loads(content)
         except ValueError:
             found = None
         if not isinstance(found, dict) or not found.keys() & {"result", "error"}:
-            raise _OddAnswer(f"HTTP status {answer.status_code}, but no JSON-RPC answer")
-        self._listening |= answer.ok
+            raise _OddAnswer(f"HTTP status {status}, but no JSON-RPC answer")
+        self._listening |= status < 400
         return found
 
 
@@ -266,7 +268,7 @@ def _read(value: Any, kind: Any) -> Any:
     if isinstance(kind, tuple):
         return None if value is None else _read(value, kind[0])
     if isinstance(kind, re.Pattern) and isinstance(value, str) and kind.fullmatch(value):
-        return value
+        return value.lower()
     if isinstance(kind, list) and isinstance(value, list):
         return [_read(one, kind[0]) for one in value]
     if isinstance(kind, dict) and isinstance(value, dict):
@@ -276,7 +278,7 @@ def _read(value: Any, kind: Any) -> Any:
 
 def _was_asked_for(entry: dict[str, str], asked: dict[str, str]) -> bool:
     if "blockHash" in asked:
-        return entry["blockHash"].lower() == asked["blockHash"]
+        return entry["blockHash"] == asked["blockHash"]
     return int(asked["fromBlock"], 16) <= int(entry["blockNumber"], 16) <= int(asked["toBlock"], 16)
 
 

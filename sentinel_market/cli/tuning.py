@@ -206,7 +206,7 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
 def follow(app: App, client: Client, job_id: int, crew: Crew | None = None) -> None:
     """Print progress until the last checkpoint is there. Raises Fatal."""
     step, saved, printed_at, told = 0, 0, time.monotonic(), tuple[str, ...]()
-    for now in client.follow(job_id, interval=1.0):
+    for now in client.follow(job_id, interval=2.0):
         due = now.step >= min(now.steps, step + now.steps / _PROGRESS_LINES)
         if now.step > step and (due or not step or time.monotonic() - printed_at > _QUIET_SECONDS):
             step, printed_at = now.step, time.monotonic()

@@ -30,7 +30,7 @@ class CoordinatorSettings:
     """The block of the deployment: nothing of interest is before it."""
     confirmations: int = 0
     """Blocks that must lie above one before it is indexed."""
-    poll_seconds: float = 0.5
+    poll_seconds: float = 1.0
     max_blob_bytes: int = MAX_BLOB_BYTES
     max_total_blob_bytes: int = 16 * 1024 * 1024 * 1024
     max_unsigned_blob_bytes: int = 1024 * 1024 * 1024

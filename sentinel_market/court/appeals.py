@@ -19,11 +19,11 @@ from sentinel_market.ports import SlotInfo
 from sentinel_market.waiting import until
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 
-POLL_SECONDS = 0.5
+POLL_SECONDS = 1.0
 REPORTED_SECONDS = 600.0
 """Whom seats send away without bringing a case waits so long for one."""
 LATE_SECONDS = 3.0
-"""Seats hear of an acquittal up to a second after the worker. Whom they send away again before goes back after this
+"""Seats hear of an acquittal up to two seconds after the worker. Whom they send away again before goes back after this
 time, unless there is a new case."""
 
 

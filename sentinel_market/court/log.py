@@ -47,16 +47,14 @@ class CourtLog:
 
     def poll(self) -> None:
         """Read all that happened since the last time. After a reorganisation, everything is read again."""
-        read = -1
-        while read < self._cursor.next_block:
-            read = self._cursor.next_block
+        last = self._client.confirmed_block()
+        while self._cursor.next_block <= last:
             try:
-                for event in self._cursor.poll():
+                for event in self._cursor.poll(last):
                     self._take(event)
             except Reorganised:
                 self._client.reconcile()  # an appeal or a ruling of ours may be undone
                 self._start_over()
-                read = -1
 
     def against(self, accused: tuple[int, int, int]) -> list[bytes]:
         """Cases against the holder of (job, slot, nonce). Complaints are left out: they send no worker away."""

@@ -76,7 +76,7 @@ def test_retries_then_gives_up() -> None:
     slept: list[float] = []
     provider = FallbackProvider([f"http://{HOST}:{free_port()}"], pauses=(0.1, 0.2), sleep=slept.append)
     with pytest.raises(ChainUnavailable, match="connection refused"):
-        provider.make_request("eth_chainId", [])  # type: ignore[arg-type]
+        provider.ask("eth_chainId")
     assert slept == [0.1, 0.2]
 
 
@@ -198,7 +198,7 @@ def test_journal_records_what_was_sent(net: LocalNet, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("moment", ["before sending", "after sending"])
 def test_a_crash_neither_loses_nor_repeats_a_transaction(net: LocalNet, tmp_path: Path, moment: str) -> None:
-    client, key, again = make(net, tmp_path, 211 + (moment == "after sending"))
+    client, _, again = make(net, tmp_path, 211 + (moment == "after sending"))
     target = "0x" + "33" * 19 + ("01" if moment == "before sending" else "02")
 
     def die(entry: Entry) -> None:
@@ -215,7 +215,7 @@ def test_a_crash_neither_loses_nor_repeats_a_transaction(net: LocalNet, tmp_path
     assert restarted.token.balance_of(target) == 7 * TOKEN
     done = restarted.wait(entry.hash)
     assert restarted.gas_balance() < 10 * 10**18
-    assert int(restarted.w3.eth.get_transaction_count(key.address)) == 1
+    assert restarted.transaction_count() == 1
     restarted.reconcile()
     assert [e.state for e in restarted.journal.entries()] == ["mined"]
     assert done.block > 0
@@ -224,7 +224,7 @@ def test_a_crash_neither_loses_nor_repeats_a_transaction(net: LocalNet, tmp_path
 
 
 def test_a_call_that_ended_in_trouble_may_be_repeated(net: LocalNet, tmp_path: Path) -> None:
-    client, key, _ = make(net, tmp_path, 214)
+    client, _, _ = make(net, tmp_path, 214)
     target = "0x" + "44" * 20
     real = client._broadcast
 
@@ -237,13 +237,13 @@ def test_a_call_that_ended_in_trouble_may_be_repeated(net: LocalNet, tmp_path: P
     client._broadcast = real  # type: ignore[method-assign]
     client.token.transfer(target, TOKEN)  # the same intent is carried on with, not signed anew
     assert client.token.balance_of(target) == TOKEN
-    assert int(client.w3.eth.get_transaction_count(key.address)) == 1
+    assert client.transaction_count() == 1
 
 
 @pytest.mark.parametrize("process", ["the same", "the next"])
 def test_a_call_that_was_mined_late_is_not_paid_twice(net: LocalNet, tmp_path: Path, process: str) -> None:
     """Whoever is told that a transaction was not mined in time gives the same command again."""
-    client, key, again = make(net, tmp_path, 218 + (process == "the next"))
+    client, _, again = make(net, tmp_path, 218 + (process == "the next"))
     target = "0x" + "45" * 19 + ("01" if process == "the next" else "02")
     net.chain.rpc("evm_setAutomine", False)
     net.chain.rpc("evm_setIntervalMining", 0)
@@ -259,7 +259,7 @@ def test_a_call_that_was_mined_late_is_not_paid_twice(net: LocalNet, tmp_path: P
     client = client if process == "the same" else again()
     client.token.transfer(target, TOKEN)
     assert client.token.balance_of(target) == TOKEN
-    assert int(client.w3.eth.get_transaction_count(key.address)) == 1
+    assert client.transaction_count() == 1
     client.token.transfer(target, TOKEN)  # and this one is meant
     assert client.token.balance_of(target) == 2 * TOKEN
 
@@ -298,7 +298,7 @@ def test_what_is_signed_anew_each_time_is_known_by_its_intent(net: LocalNet, tmp
         for _ in range(2):
             with pytest.raises(ChainUnavailable, match="not sent twice"):
                 client.vault.register_signer(hot)
-        assert int(client.w3.eth.get_transaction_count(key.address, "pending")) == 1
+        assert client._nonce("pending") == 1
     finally:
         net.chain.rpc("evm_setAutomine", True)
         net.chain.rpc("evm_setIntervalMining", 1000)
@@ -309,7 +309,7 @@ def test_what_is_signed_anew_each_time_is_known_by_its_intent(net: LocalNet, tmp
 
 
 def test_a_later_transaction_does_not_wait_behind_a_lost_one(net: LocalNet, tmp_path: Path) -> None:
-    client, key, _ = make(net, tmp_path, 217)
+    client, _, _ = make(net, tmp_path, 217)
     real = client._broadcast
 
     def unreachable(entry: Entry) -> None:
@@ -321,7 +321,7 @@ def test_a_later_transaction_does_not_wait_behind_a_lost_one(net: LocalNet, tmp_
     client._broadcast = real  # type: ignore[method-assign]
     client.token.approve(client.vault.address, 1)
     assert client.token.balance_of("0x" + "66" * 20) == TOKEN
-    assert int(client.w3.eth.get_transaction_count(key.address)) == 2
+    assert client.transaction_count() == 2
     client.reconcile()
     assert client.journal.unfinished() == []
 
@@ -330,7 +330,7 @@ def test_trouble_of_the_node_is_recoverable(net: LocalNet) -> None:
     client = net.client()
     client.stop_waiting()
     with pytest.raises(ChainUnavailable):
-        client.provider.make_request("eth_noSuchMethod", [])  # type: ignore[arg-type]
+        client.provider.ask("eth_noSuchMethod")
     with pytest.raises(ChainUnavailable):
         client.token.balance_of("0x" + "66" * 20, block=10**9)
 
@@ -371,7 +371,7 @@ def test_threads_share_one_key(net: LocalNet, tmp_path: Path) -> None:
         thread.join(30)
     assert failures == []
     assert client.token.balance_of(key.address) == 94 * TOKEN
-    assert int(client.w3.eth.get_transaction_count(key.address)) == 6
+    assert client.transaction_count() == 6
 
 
 def test_journals_of_two_chains_are_apart(tmp_path: Path) -> None:

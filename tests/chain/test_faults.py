@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from fastapi.testclient import TestClient
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.logs import EventCursor
+from sentinel_market.chain.logs import EventCursor, Reorganised
 from sentinel_market.chain.rpc import POOL_LAG
 from sentinel_market.cli.main import cli
 from sentinel_market.court.log import CourtLog
@@ -115,6 +115,26 @@ def test_a_command_that_starts_during_a_fault_waits(rig: Rig) -> None:
         cli, ["job", "list"], env={"SENTINEL_HOME": str(rig.folder), "SENTINEL_RPC": rig.node.url}
     )
     assert done.exit_code == 0, done.output
+
+
+def test_following_a_block_takes_three_requests(rig: Rig) -> None:
+    log = CourtLog(rig.client(), rig.actor.cold.block_number())
+    log.poll()
+    rig.mine(1)
+    rig.node.asked = []
+    log.poll()
+    assert rig.node.asked == ["eth_blockNumber", "eth_getBlockByNumber", "eth_getLogs"]
+
+
+def test_a_follower_notices_that_only_the_newest_block_was_replaced(rig: Rig) -> None:
+    cursor = EventCursor(rig.client(), rig.actor.cold.block_number())
+    snapshot = rig.net.chain.rpc("evm_snapshot")
+    rig.pay(rig.actor.cold)
+    cursor.poll()
+    rig.net.chain.rpc("evm_revert", snapshot)
+    rig.mine(2)
+    with pytest.raises(Reorganised):
+        cursor.poll()
 
 
 def test_waiting_can_be_ended(rig: Rig) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
 from typing import Any
 
 import pytest
-from web3 import Web3
 
 from sentinel_market.chain.identity import chain_id_of
 from sentinel_market.chain.manifest import Manifest
@@ -23,7 +25,6 @@ LOG = {
     "blockNumber": "0x5",
     "blockHash": "0x" + "33" * 32,
     "transactionHash": "0x" + "44" * 32,
-    "transactionIndex": "0x0",
     "logIndex": "0x0",
 }
 BLOCK = {"number": "0x5", "hash": "0x" + "33" * 32, "timestamp": "0x9"}
@@ -67,14 +68,14 @@ def provider(*nodes: FaultyNode) -> FallbackProvider:
 def test_an_odd_answer_is_none(node: FaultyNode, method: Any, answer: Any) -> None:
     node.fault = lambda _: answer
     with pytest.raises(ChainUnavailable) as caught:
-        provider(node).make_request(method, [ASKED])
+        provider(node).ask(method, ASKED)
     assert not isinstance(caught.value, RpcError)
     assert len(node.asked) == 2  # it was tried again
     assert f"127.0.0.1:{node.port}: " in str(caught.value) and KEY not in str(caught.value)
     with faulty_node() as good:
         good.fault = lambda _: result({"eth_getLogs": [LOG]}.get(method, "0x10"))
         if method in ("eth_getLogs", "eth_blockNumber"):
-            assert provider(node, good).make_request(method, [ASKED])["result"] in ("0x10", [LOG])
+            assert provider(node, good).ask(method, ASKED) in ("0x10", [LOG])
 
 
 def test_a_refusal_is_told_and_the_next_endpoint_is_asked_afterwards(node: FaultyNode) -> None:
@@ -83,16 +84,16 @@ def test_a_refusal_is_told_and_the_next_endpoint_is_asked_afterwards(node: Fault
         other.fault = lambda _: result("0x10")
         both = provider(node, other)
         with pytest.raises(RpcError, match="has used up its day") as caught:
-            both.make_request("eth_blockNumber", [])  # type: ignore[arg-type]
+            both.ask("eth_blockNumber")
         assert KEY not in str(caught.value)
-        assert both.make_request("eth_blockNumber", [])["result"] == "0x10"  # type: ignore[arg-type]
+        assert both.ask("eth_blockNumber") == "0x10"
 
 
 @pytest.mark.parametrize(("data", "found"), [("0x0102", b"\x01\x02"), ("0x123", b""), ({"data": "0x05"}, b"\x05")])
 def test_reverts(node: FaultyNode, data: Any, found: bytes) -> None:
     node.fault = lambda _: error(3, "execution reverted", data=data)
     with pytest.raises(RevertError) as caught:
-        provider(node).make_request("eth_call", [{}])  # type: ignore[arg-type]
+        provider(node).ask("eth_call", {})
     assert caught.value.data == found
 
 
@@ -102,17 +103,34 @@ def test_what_nobody_reads_may_be_odd(node: FaultyNode) -> None:
     receipt["blockHash"] = BLOCK["hash"]
     more = {"miner": "", "logsBloom": None, "type": "0xzz", "transactionHash": None, "withdrawals": 1}
     node.fault = lambda asked: result({**(BLOCK if asked["method"] == "eth_getBlockByNumber" else receipt), **more})
-    w3 = Web3(provider(node), middleware=[])
-    assert w3.eth.get_block("latest")["timestamp"] == 9
-    found = w3.eth.get_transaction_receipt("0x" + "44" * 32)  # type: ignore[arg-type]
-    assert found["status"] == 1 and len(found["logs"]) == 1
+    assert provider(node).header(5)["timestamp"] == "0x9"
+    found = provider(node).ask("eth_getTransactionReceipt", "0x" + "44" * 32)
+    assert found["status"] == "0x1" and len(found["logs"]) == 1
+
+
+def test_an_endpoint_with_a_password_that_compresses_and_closes_idle_connections() -> None:
+    seen, content = [], gzip.compress(b'{"result": "0x1"}')
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            seen.append((self.path, self.headers["Authorization"]))
+            head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n" % len(content)
+            self.wfile.write(head + content)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        one_try = FallbackProvider([f"http://a:%40@127.0.0.1:{server.server_port}/v2?key=1"], pauses=())
+        for _ in range(2):
+            Thread(target=server.handle_request, daemon=True).start()
+            assert one_try.ask("eth_chainId") == "0x1"
+    assert seen == [("/v2?key=1", "Basic YTpA")] * 2
 
 
 def test_what_runs_no_code_cannot_revert(node: FaultyNode) -> None:
     """Nobody who reads a block is prepared for that."""
     node.fault = lambda _: error(3, "execution reverted", data="0x0102")
     with pytest.raises(RpcError, match="execution reverted"):
-        provider(node).make_request("eth_blockNumber", [])  # type: ignore[arg-type]
+        provider(node).ask("eth_blockNumber")
 
 
 def test_keys_of_endpoints_are_in_no_message(node: FaultyNode) -> None:

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any
 
-import requests
+from sentinel_market.chain.connection import Connection
 
 KEY = "s3cret-key-0123456789"
 Request = dict[str, Any]
@@ -36,9 +36,7 @@ class FaultyNode:
         """What the real node says."""
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
         assert self.upstream is not None
-        with requests.Session() as session:
-            session.trust_env = False
-            return session.post(self.upstream, json=body, timeout=30).json()
+        return json.loads(Connection(self.upstream).post(json.dumps(body).encode(), 30)[1])
 
     def answer(self, request: Request) -> Any:
         self.asked.append(request["method"])

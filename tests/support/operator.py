@@ -39,7 +39,7 @@ class Operator:
         return self(*words, "--confirmations", 1, *more, code=code)
 
     def sent(self) -> int:
-        return int(self.net.client().w3.eth.get_transaction_count(self.account))  # type: ignore[arg-type]
+        return int(self.net.client().provider.ask("eth_getTransactionCount", self.account, "latest"), 16)
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ _T = TypeVar("_T")
 MOST_SECONDS = 24 * 3600
 """Chain seconds after its deadline in which a case must end."""
 POLL_SECONDS = 0.5
+NEAR_SECONDS = 5
+"""Until its deadline is so near, a case is looked at a quarter as often."""
 RETRY_SECONDS = 2.0
 REPORT_SECONDS = 3600
 """Chain seconds that a signed report stays valid."""
@@ -80,7 +82,9 @@ async def see_through(
             state, due = case.state, max(now, case.deadline) + patience
         if now >= due + MOST_SECONDS:
             raise Fatal(f"case {case_id.hex()} did not end within a day of its deadline")
-        if now >= due:
+        if now < due - NEAR_SECONDS:
+            await asyncio.sleep(3 * POLL_SECONDS)
+        elif now >= due:
             try:
                 transaction = await asyncio.to_thread(court.execute, case_id)
             except Rejected as error:

@@ -17,7 +17,7 @@ log = logging.getLogger("verifier")
 
 OWN_CASE = "own case"
 """What the program said of one, in the log of events."""
-LOOK_SECONDS = 1.0
+LOOK_SECONDS = 2.0
 CASE_SECONDS = 120.0
 """Whom a quorum has found at fault waits so long for its case."""
 
