@@ -78,6 +78,8 @@ $(VENDOR)/uPlot.iife.min.js: node_modules/.installed
 	@cp node_modules/uplot/{LICENSE,dist/uPlot.min.css,dist/uPlot.iife.min.js} $(VENDOR)
 
 setup: $(VENV)/.package $(VENDOR)/uPlot.iife.min.js artifacts/.compiled ## virtual environment, Node, npm packages, compiled contracts
+# Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
+	@$(BIN)/python -m compileall -q sentinel_market worker verifier lab
 
 setup-dev: setup $(VENV)/.dev ## the same and the test tools
 

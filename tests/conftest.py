@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -14,6 +15,9 @@ from hypothesis import HealthCheck, settings
 # with the same examples each time, so that a run fails only for what changed.
 settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("steady")
+
+# The tests share the cores. torch's threads would spin while they wait for each other.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 # A shell that starts a job in the background lets it ignore Ctrl-C, and so would all processes that the tests start:
 # then nothing that is tested with Ctrl-C would ever stop.
@@ -30,6 +34,11 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.delenv("SENTINEL_HOME", raising=False)
         patch.delenv("SENTINEL_NETWORK", raising=False)
         yield
+
+
+def pytest_collection_finish() -> None:
+    """All libraries are imported by now. The garbage collector need not walk through them again and again."""
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups

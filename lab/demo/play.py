@@ -101,7 +101,7 @@ def job_of(settings: JobSettings) -> tuple[JobSpec, bytes]:
         parallelism__replicas=settings.replicas,
         verification__audit_ppm=settings.audit_ppm,
         verification__warmup_audit_ppm=max(settings.audit_ppm, 100_000),
-        market__planned_seconds=10,
+        market__planned_seconds=settings.planned_seconds,
     )
     spec = with_data(replace(parse_job(text), model=model), corpus)
     budget = quote(spec, local_params()).minimum * 6 // 5

@@ -27,11 +27,15 @@ class JobSettings:
     stages: int = 2
     replicas: int = 3
     audit_ppm: int = 10_000
+    planned_seconds: int = 10
+    """Sets the pace cap, which keeps a fast machine from ending the job before the story."""
 
 
 SMALL = JobSettings()
 """Two stages of three replicas, tiny steps: a scenario takes about a minute."""
-POLL_SECONDS = 0.3
+SHORT = JobSettings(steps=16, epoch_steps=8)
+"""For a story that needs no step after its case."""
+POLL_SECONDS = 1.0
 
 T = TypeVar("T")
 

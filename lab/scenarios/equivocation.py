@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from lab.demo.scenario import Scenario, Scene
+from lab.demo.scenario import SHORT, Scenario, Scene
 from sentinel_market.demo.claim import Claim
 from sentinel_market.domain.violations import ViolationKind
 
@@ -26,6 +26,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
 SCENARIO = Scenario(
     name="equivocation",
     summary="a worker signs two different things under one number: one report convicts it at once",
+    settings=SHORT,
     workers={CHEAT: ("--attack", "equivocate", "--attack-onset", "3")},
     claims=claims,
 )

@@ -67,7 +67,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
 SCENARIO = Scenario(
     name="framed",
     summary="three verifiers and a replica frame a worker; it appeals and wins; later it cheats, appeals and loses",
-    settings=replace(SMALL, steps=250, epoch_steps=50),
+    settings=replace(SMALL, steps=100, epoch_steps=50, planned_seconds=120),
     params={"appeal": 60, "arbitration": 60},
     panel=3,
     workers={VICTIM: (), ACCOMPLICE: ("--attack", "collude")},

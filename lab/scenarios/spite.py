@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from lab.demo.scenario import Scenario, Scene
+from lab.demo.scenario import SHORT, Scenario, Scene
 from sentinel_market.demo.claim import Claim
 from sentinel_market.domain.violations import ViolationKind
 
@@ -32,6 +32,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
 SCENARIO = Scenario(
     name="spite",
     summary="a worker complains about a true record; arbitrators check it: it stands, and the bond is lost",
+    settings=SHORT,
     params={"objectionWindow": 20, "arbitration": 60},
     panel=3,
     workers={SPITEFUL: ()},

@@ -137,7 +137,7 @@ def _bloom_of(address: str) -> int:
 
 
 def _arguments(inputs: list[dict[str, Any]], topics: list[bytes], data: bytes) -> dict[str, Any]:
-    found = {}
+    found: dict[str, Any] = {}
     for indexed, encoded in ((True, b"".join(topics)), (False, data)):
         parts = [part for part in inputs if part["indexed"] == indexed]
         found |= _named(parts, decode([canonical_type(part) for part in parts], encoded))

@@ -90,7 +90,7 @@ def test_help_is_quick_and_imports_nothing_heavy() -> None:
         "import sys; from sentinel_market.cli.main import cli\n"
         "try: cli.main(['--help'])\n"
         "except SystemExit: pass\n"
-        "bad = [m for m in ('torch', 'web3', 'grpc', 'sqlalchemy', 'fastapi', 'eth_account') if m in sys.modules]\n"
+        "bad = [m for m in ('torch', 'eth_abi', 'grpc', 'sqlalchemy', 'fastapi', 'eth_account') if m in sys.modules]\n"
         "sys.exit(str(bad) if bad else 0)"
     )
     before = os.times()
@@ -442,7 +442,12 @@ class Mempool:
 
 
 def started(up: Cli, *args: object) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "sentinel_market.cli.main", *map(str, args)]
+    """A command that waits for its transactions as long as the test holds them back."""
+    code = (
+        "from sentinel_market.chain.client import ChainClient; from sentinel_market.cli.main import main\n"
+        "ChainClient.__init__.__kwdefaults__['receipt_timeout'] = float('inf'); main()"
+    )
+    command = [sys.executable, "-c", code, *map(str, args)]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, env=clean_env(up.home), stdout=pipe, stderr=pipe, text=True)
 
@@ -521,7 +526,7 @@ def test_the_same_command_beside_one_that_still_waits_tells_the_same_job(up: Cli
             assert second.stderr is not None
             assert "sent before" in second.stderr.readline()
             mempool.mine()
-            told = [json.loads(running.communicate(timeout=60)[0])["job_id"] for running in (first, second)]
+            told = [json.loads(running.communicate()[0])["job_id"] for running in (first, second)]
     assert told == [job_count(up)] * 2
 
 

@@ -13,18 +13,22 @@ def _load() -> None:
     gc.disable()
     import torch
 
-    from sentinel_market.check.frame_screen import warm
+    from sentinel_market.check import frame_screen
+    from verifier.work import weight_excerpt
 
     for name in (
         "torch.fx.experimental.symbolic_shapes",  # the first backward would; a process that ran one cannot fork
         "transformers.models.llama.modeling_llama",
         "peft",
+        "eth_account",
+        "sentinel_market.cli.main",
         "verifier.agent",
         "worker.agent",
     ):
         import_module(name)
     torch.set_num_threads(1)
-    warm()
+    frame_screen.warm()
+    weight_excerpt.warm()
     gc.freeze()  # or the collector of each child would copy the pages that they share
     gc.enable()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 import torch
@@ -34,6 +35,7 @@ TINY = RunSettings(
 """Attacked from step 2 on, with one of two drivers in the plot."""
 
 
+@cache
 def ran(**changes: object) -> RunResult:
     return run_cell(replace(SMALL, **changes))  # type: ignore[arg-type]
 
@@ -59,7 +61,7 @@ def test_a_clean_run_is_the_plain_loop() -> None:
 
 
 def test_the_same_settings_give_the_same_run() -> None:
-    first, second = ran(attack="sign_flip", steps=24), ran(attack="sign_flip", steps=24)
+    first, second = ran(attack="sign_flip", steps=24), ran.__wrapped__(attack="sign_flip", steps=24)
     assert (first.losses, first.val_loss, first.bans_at) == (second.losses, second.val_loss, second.bans_at)
     assert (first.confirmations, first.recomputes, first.audits) == (
         second.confirmations,
