@@ -11,7 +11,7 @@ DEEP = """
 import json, sys
 before = sys.getrecursionlimit()
 import {module}
-import eth_keyfile, eth_account
+import eth_keyfile, eth_account, web3
 assert sys.getrecursionlimit() == before, sys.getrecursionlimit()
 for bracket in "[", '{{"a":':
     try:

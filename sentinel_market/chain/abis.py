@@ -94,7 +94,11 @@ def canonical_type(part: dict[str, Any]) -> str:
 
 @dataclass(frozen=True)
 class FunctionCodec:
-    """Calldata and answers of one function. Structs come out as named tuples, addresses checksummed."""
+    """Calldata and answers of one function. Structs come out as named tuples, addresses checksummed.
+
+    web3's own contract objects walk the ABI at every call, which costs a millisecond a value; a dozen agents
+    that look at their slots several times a second would spend a core on that.
+    """
 
     selector: bytes
     inputs: tuple[str, ...]

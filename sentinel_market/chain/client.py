@@ -19,7 +19,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from eth_abi.exceptions import DecodingError
-from eth_utils.address import to_checksum_address
+from eth_account.typed_transactions.typed_transaction import TypedTransaction
+from hexbytes import HexBytes
+from web3 import Web3
 
 from sentinel_market.chain.abis import function as function_codec
 from sentinel_market.chain.committee_arbitrator import CommitteeArbitrator
@@ -81,9 +83,10 @@ class ChainClient:
         self.journal = journal or Journal()
         self.plan = plan
         self.provider = provider or FallbackProvider(network.rpc)
+        self.w3 = Web3(self.provider, middleware=[])
         self._sleep = sleep
         self._receipt_timeout = receipt_timeout
-        self._addresses = {name: to_checksum_address(where) for name, where in network.contracts.items()}
+        self._addresses = {name: Web3.to_checksum_address(where) for name, where in network.contracts.items()}
         access = network.manifest.contracts.get("MarketAccess")
         self._logs = LogReader(self.provider, self._addresses, witness=access.block if access else 0)
         self._history = EventHistory(self, network.deployed_block)
@@ -355,7 +358,7 @@ class ChainClient:
     def _fees(self) -> tuple[int, int]:
         """The base fee and the usual tip, in wei a unit of gas."""
         base = self._header(self.block_number())["baseFeePerGas"]
-        return int(base or "0", 16), int(self._ask("eth_maxPriorityFeePerGas"), 16)
+        return int(base or "0", 16), self.provider.patiently(lambda: self.w3.eth.max_priority_fee)
 
     def _nonce(self, block: Block) -> int:
         return self._number("eth_getTransactionCount", self.address, block)
@@ -389,9 +392,6 @@ class ChainClient:
 
     def _repriced(self, entry: Entry) -> Entry:
         """The transaction with a higher fee, if it offers less than the chain asks now."""
-        from eth_account.typed_transactions.typed_transaction import TypedTransaction  # heavy, and readers need none
-        from hexbytes import HexBytes
-
         old, (base, tip) = TypedTransaction.from_bytes(HexBytes(entry.raw)).as_dict(), self._fees()
         if old["maxFeePerGas"] >= base + tip and old["maxPriorityFeePerGas"] >= tip:
             return entry
@@ -414,7 +414,7 @@ class ChainClient:
     def _broadcast(self, entry: Entry) -> None:
         """Raises only for a transaction that is invalid. In all other cases the receipt tells what became of it."""
         try:
-            self.provider.ask("eth_sendRawTransaction", "0x" + entry.raw.hex())
+            self.w3.eth.send_raw_transaction(entry.raw)
         except (RevertError, ChainUnavailable) as exc:
             if isinstance(exc, RpcError) and _says(exc, _INVALID) and self._is_unknown(entry):
                 if self.journal.next_nonce(0) == entry.nonce + 1:  # else later ones need this nonce to be used
@@ -464,7 +464,7 @@ class ChainClient:
             block=block,
             gas_used=int(found["gasUsed"], 16),
             events=tuple(self._logs.decode(found["logs"])),
-            created=found["contractAddress"] and to_checksum_address(found["contractAddress"]),
+            created=found["contractAddress"] and Web3.to_checksum_address(found["contractAddress"]),
         )
 
     def _why(self, entry: Entry, block: int) -> Rejected:

@@ -1,4 +1,4 @@
-"""JSON-RPC with fallback: several endpoints of one chain, tried in turn."""
+"""JSON-RPC with fallback: several endpoints of one chain, tried in turn; web3's provider interface outside."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
+
+from web3.providers.base import JSONBaseProvider
+from web3.types import RPCEndpoint, RPCResponse
 
 from sentinel_market.chain.connection import FAILURES, Connection
 from sentinel_market.config import host_of
@@ -88,7 +91,7 @@ class _OddAnswer(ValueError):  # noqa: N818
     """What came is no answer to the request. The text may be shown."""
 
 
-class FallbackProvider:
+class FallbackProvider(JSONBaseProvider):
     """Sends each request to the endpoint that answered last, else to the next one.
 
     Repeating a request is safe: reads have no effect, and a signed transaction is the same transaction
@@ -104,6 +107,7 @@ class FallbackProvider:
         pauses: Sequence[float] = _PAUSES,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
+        super().__init__()
         if not urls:
             raise ValueError("no RPC endpoint given")
         self.urls = tuple(urls)
@@ -190,6 +194,10 @@ class FallbackProvider:
         """The error for this thread's last answer, with the host that gave it. The next request goes elsewhere."""
         self.next_endpoint()
         return ChainUnavailable(f"{host_of(self.urls[self._local.answered])}: {why}")
+
+    def make_request(self, method: RPCEndpoint, params: Any) -> RPCResponse:
+        """For web3. What is polled uses ``ask`` directly, because web3's formatters cost more than the request."""
+        return {"jsonrpc": "2.0", "id": 0, "result": self.ask(method, *params)}
 
     def ask(self, method: str, *params: Any) -> Any:
         """One request; RevertError, RpcError: the node refuses; ChainUnavailable when none answers as it should."""
