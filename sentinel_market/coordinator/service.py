@@ -246,7 +246,7 @@ class Service:
         with self.store.write() as unit:
             spec = self.spec_of(unit, self.job_row(unit, job_id))
             # Rounds of findings follow the last step.
-            if spec is not None and record.step >= spec.training.steps + LAG:
+            if spec is not None and record.step > spec.training.steps + LAG:
                 raise Refusal(400, "bad-step", f"step {record.step} of a job of {spec.training.steps} steps")
             holders = {one.account.lower() for one in self.members(unit, job_id).seats.values()}
             problem = _problem(record, holders)

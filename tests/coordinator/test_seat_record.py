@@ -129,7 +129,7 @@ def test_records_that_no_ledger_gives(http: TestClient, record: dto.SeatsRecord,
 
 def test_records_of_steps_that_the_job_does_not_have(http: TestClient) -> None:
     http.post("/specs", content=SPEC.canonical_json())
-    last = SPEC.training.steps + LAG - 1
+    last = SPEC.training.steps + LAG
     assert code(post(http, PATH, seats_record(last + 1))) == (400, "bad-step")
     assert code(post(http, PATH, seats_record(issued=int(NOW * 1000) + 10**7))) == (400, "clock")
     tell(http, 0, seats_record(last))
