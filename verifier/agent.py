@@ -23,7 +23,7 @@ import torch
 from sentinel_market.cashing import Cashier, cheque_path
 from sentinel_market.chain.announcements import signed_endpoints
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.duties import attempt, release_seat, settle_job
+from sentinel_market.chain.duties import JOB_OVER, attempt, release_seat, settle_job
 from sentinel_market.chain.job_ports import ChainRoster, key_in_use
 from sentinel_market.chain.network import Network, network_in_use
 from sentinel_market.chain.signing import HotKey
@@ -61,7 +61,7 @@ from verifier.tasks import Tasks
 log = logging.getLogger("verifier")
 
 _T = TypeVar("_T")
-POLL_SECONDS = 0.3
+POLL_SECONDS = 0.5
 ENDPOINT_SECONDS = 1.0
 JOB_SECONDS = 2.0
 """Between two looks for a job with a free seat."""
@@ -188,7 +188,7 @@ class _Agent:
             try:
                 return await self._take_place(client, roster, coordinator, job_id)
             except Recoverable as error:
-                if not waits:
+                if not waits and await asyncio.to_thread(roster.held_seat, job_id) is None:
                     raise
                 log.warning("%s; trying again", error)
                 await asyncio.sleep(JOB_SECONDS)
@@ -348,7 +348,7 @@ class _Agent:
         self.say(f"job {job_id} is {'trained' if trained else 'closed'}; waiting for its settlement on chain")
         await self._settle(client, job_id, mine.index, paid)
         if state.stop is not None and state.stop.reason != pb.Stop.CLOSED:
-            raise Fatal(stop_reason(state))
+            raise Fatal(f"training stopped after {state.trained} steps: {stop_reason(state)}")
         return 0
 
     async def _before_first_step(self, place: _Place, seat: Seat) -> None:
@@ -439,16 +439,19 @@ def _stages_covered(roster: ChainRoster, job_id: int, replicas: int) -> int:
 
 
 def _newest_job(client: ChainClient, passed: Container[int]) -> int | None:
-    """The newest running job in which this key has a seat, or else the newest with a seat that can still be taken."""
-    now, free = client.now(), []
+    """The newest running job in which this key has a seat. Else the newest with a seat that can still be taken. Else
+    one that ended while this verifier was away, and is not settled yet."""
+    now, free, ended = client.now(), [], []
     for job_id in range(client.market.job_count(), 0, -1):
-        if job_id in passed or (job := client.market.job(job_id)).state not in {"open", "active"}:
+        if job_id in passed or (job := client.market.job(job_id)).state in JOB_OVER:
             continue
         if any(seat.hot_key == client.address for seat in client.seats.of_job(job_id)):
-            return job_id
-        if now < job.claim_deadline and job.seats_taken < job.num_seats:
+            if job.state != "closing":
+                return job_id
+            ended.append(job_id)
+        elif job.state != "closing" and now < job.claim_deadline and job.seats_taken < job.num_seats:
             free.append(job_id)
-    return max(free, default=None)
+    return max(free or ended, default=None)
 
 
 def check_dialable(options: VerifierOptions, network: Network) -> None:

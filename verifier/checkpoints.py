@@ -51,7 +51,7 @@ class Checkpoints:
         # The last one matters most, so it is measured twice: one of the two may vanish.
         turn = (state.step - 1) // c.spec.training.epoch_steps
         if (team.index(c.me) - turn) % len(team) < (1 if state.training else 2):
-            self.pending.start(self._validate(state))
+            self.pending.start(self._measure_loss(state))
 
     async def _upload(self, number: int, state: JobState, record: pb.SignedRecord, blobs: list[Data]) -> None:
         store, events = self._seat.outside.blobs, self._seat.outside.events
@@ -72,7 +72,7 @@ class Checkpoints:
 
         await until_async(partial(asyncio.to_thread, attempt), RETRY_SECONDS, trouble=(SentinelError,))
 
-    async def _validate(self, state: JobState) -> None:
+    async def _measure_loss(self, state: JobState) -> None:
         seat = self._seat
         try:
             flats = [await seat.weights.flat(state.trained, stage) for stage in range(seat.context.num_stages)]

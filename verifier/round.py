@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from sentinel_market.agreement.entries import Entry, RoundWork, update_of
@@ -19,6 +18,7 @@ from verifier.agreement.teams import choose_team, team_of
 from verifier.links import timeouts
 from verifier.tasks import first_of
 from verifier.work.accepted_work import accepted_work
+from verifier.work.updates import Update
 
 if TYPE_CHECKING:
     from verifier.seat import Seat
@@ -106,12 +106,14 @@ class Round:
     async def run(self) -> None:
         """Until it is cancelled."""
         self.seat.accusations.begin(self.state)
+        self.seat.driver.choice.begin(self.state)
         await self.consensus.signal.until(lambda: not self.consensus.abstains)
         async with asyncio.TaskGroup() as group:
             if self.proposer == self.context.me:
                 group.create_task(self._guarded(self._propose(), self.context.me))
             group.create_task(self._guarded(self._work(), self.context.me))
-            group.create_task(self._confirm_divergence())
+            for other in self.context.others:
+                group.create_task(self._guarded(self._confirm_stop(other.index), self.context.me))
 
     async def _guarded(self, work: Awaitable[None], responsible: int) -> None:
         """Tell the others why ``work`` cannot be finished."""
@@ -129,7 +131,9 @@ class Round:
         c, seat, state = self.context, self.seat, self.state
         if self.consensus.pool.find("done", state.round, c.me):
             self.began = timeouts.now()
-            raise PeerGone("its process was started again, and the work of this round is lost")
+            log.warning("step %d: the work of round %d was lost in the restart", state.step, state.round)
+            self.say(pb.EntryBody(give_up=c.me))
+            return
         try:
             await seat.ready_for_step()
         finally:
@@ -158,13 +162,17 @@ class Round:
             return len(state.excluded) + len(state.quarantines)
 
         await seat.driver.drive()
+        said = None
         while len(state.aggregates()) < self.context.num_stages:
             await seat.accusations.settled()
             await seat.driver.repair()
             if not seat.accusations.open:
                 known = dropped()
-                seat.audits.material.keep(state.step, seat.driver.leaves)
-                self._say_done(accepted_work(seat.driver))
+                now = [one.digest for one in seat.driver.valid()], len(state.quarantines)
+                if now != said:
+                    said = now
+                    seat.audits.material.keep(state.step, seat.driver.leaves)
+                    self._say_done(accepted_work(seat.driver))
                 await state.signal.until(lambda: dropped() > known)  # noqa: B023
 
     def _say_done(self, done: pb.Done) -> None:
@@ -175,9 +183,19 @@ class Round:
 
     async def _reduce(self, stage: int) -> None:
         update = await self.seat.reducer_type(self, stage).reduce()
-        self.say(pb.EntryBody(update=update.aggregate))
-        if not update.finite:
-            self.say(pb.EntryBody(stop=pb.Stop(reason=pb.Stop.DIVERGED)))
+        if update.overflow != "moments":  # the other keepers must see for themselves that the weights overflow
+            self.say(pb.EntryBody(update=update.aggregate))
+        await self._require_finite(update)
+
+    async def _require_finite(self, update: Update) -> None:
+        """AdamW's step is bounded, so only the job's settings make the weights overflow. But a liar can make the
+        moments overflow with a huge gradient. So that counts as divergence only if the job's own data cause it."""
+        if update.overflow == "weights":
+            raise TrainingStops(pb.Stop(reason=pb.Stop.DIVERGED), "the update gives NaN or Inf")
+        if update.overflow:
+            for microbatch in range(self.context.spec.training.microbatches):
+                await self.seat.driver.require_finite(self.state.step, microbatch)
+            raise ProtocolError("aggregate", "the sums are far larger than the job's data give")
 
     def exclude(self, key: SlotSession, reason: str) -> None:
         """As a primary, drop a worker's sum for all seats."""
@@ -194,22 +212,18 @@ class Round:
         for one in given.sums:
             await self.seat.holders.account_of(state.step, one)
         update = await self.seat.updater.update(self.job, stage, given.sums, given.revisions, primary)
-        if not update.finite:
-            raise TrainingStops(pb.Stop(reason=pb.Stop.DIVERGED), f"the update of stage {stage} gives NaN or Inf")
+        await self._require_finite(update)
         self.say(pb.EntryBody(update=update.aggregate))
 
-    async def _confirm_divergence(self) -> None:
-        """Only one driver may see NaN. The others compute its microbatch themselves."""
-        stops, checked = self.state.stops, set[int]()
-        while True:
-            await self.state.signal.until(lambda: len(stops) > len(checked))
-            seat = min(stops.keys() - checked)
-            checked.add(seat)
-            if stops[seat].reason == pb.Stop.DIVERGED and self.context.me not in stops:
-                batch = self.seat.batches.batch(self.state.step, stops[seat].microbatch)
-                with suppress(PeerGone):
-                    if await self.seat.recomputer.diverges(self.state.step, *batch):
-                        self.say(pb.EntryBody(stop=stops[seat]))
+    async def _confirm_stop(self, claimant: int) -> None:
+        """Only one driver may come upon a reason to stop. The others then look for themselves."""
+        state, driver = self.state, self.seat.driver
+        await state.signal.until(lambda: claimant in state.stops)
+        stop = state.stops[claimant]
+        if stop.reason == pb.Stop.DIVERGED and self.context.me not in state.stops:
+            await driver.require_finite(state.step, stop.microbatch)
+        elif stop.reason == pb.Stop.NO_WORKERS:
+            await driver.choice.pick(stop.stage, ())
 
     # ---- proposing
 
@@ -228,10 +242,13 @@ class Round:
     def _complete_work(self) -> RoundWork | None:
         """The entries of a valid block, if there are any yet."""
         c, state = self.context, self.state
-        stops = state.agreed_stop(assignment.copies(len(c.seats))) is not None
+        stops = state.agreed_stop(c.spec.seats) is not None
         work = RoundWork(state.step, state.round, state.team)
+        # Of each driver, only the revisions that the updates follow. Without updates, its first.
+        needed = {pair for one in state.aggregates() for pair in zip(state.team, one.revisions, strict=False)}
+        needed |= {(seat, min(known)) for seat, known in state.dones.items() if not (needed and seat in state.team)}
         for entry in state.entries:
-            if (entry.kind == "stop") == stops:
+            if (entry.kind == "stop") == stops and (entry.kind != "done" or (entry.seat, entry.head.index) in needed):
                 work.add(entry)
         try:
             blocks.check_work(c, self.job, work)

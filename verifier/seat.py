@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,6 +64,8 @@ from verifier.work.weights import KEPT_STEPS, WeightsStore
 log = logging.getLogger("verifier")
 
 LOOK_SECONDS = 0.25
+AUDIT_SECONDS = 30.0
+"""How long a step without work waits for this seat's cross-audits."""
 ROUND_TASKS = 3
 ROUND_STEPS = 3
 """Round 0 may take so many time limits of a task, plus so many times as long as the step before."""
@@ -275,8 +278,8 @@ class Seat:
         if consensus.last is not None:
             self.cheques.store(consensus.cheque_of(consensus.last))
         self.accusations.prosecute(state.convictions)
-        if consensus.checkpoint is not None and consensus.checkpoint[0].trained > state.trained - KEPT_STEPS:
-            self.checkpoints.publish(*consensus.checkpoint)
+        if (found := consensus.checkpoint_at_start) and found[0].trained > state.trained - KEPT_STEPS:
+            self.checkpoints.publish(*found)
 
     # ---- one step
 
@@ -307,10 +310,13 @@ class Seat:
         return limit if self.consensus.state.training else limit + pace.validation
 
     async def ready_for_step(self) -> None:
-        """Wait for all that this seat needs before it works in a step. Raises TrainingStops when the job is closed."""
+        """Wait for all that this seat needs before it works in a step. The round's time limit begins after this.
+
+        Raises TrainingStops when the job is closed."""
         state, cheques, checkpoints = self.consensus.state, self.cheques, self.checkpoints
         if not state.training:
-            await self.audits.settled()
+            with suppress(TimeoutError):  # a liar can keep this seat busy with claims
+                await asyncio.wait_for(self.audits.settled(), AUDIT_SECONDS + self.context.pace.step)
             await self.accusations.settled()
             # The last record completes the seats' pay. So the submitter must have the result by then.
             while state.step == state.final_step and checkpoints.pending and not cheques.job_closed:
@@ -383,7 +389,7 @@ def stop_reason(state: JobState) -> str:
         return ""
     why = {
         pb.Stop.CLOSED: "the job was closed",
-        pb.Stop.DIVERGED: "it diverged: the model gives NaN or Inf. Try a lower learning rate",
+        pb.Stop.DIVERGED: "the model has diverged and gives NaN or Inf; try a lower learning rate",
         pb.Stop.NO_WORKERS: f"stage {state.stop.stage} has no live worker left",
     }
-    return f"Training ended after {state.trained} steps, because {why[state.stop.reason]}."
+    return why[state.stop.reason]

@@ -15,6 +15,6 @@ ONSET = 4
 class SwappingUpdater(Updater):
     """Walks uphill: it negates the sums, and shows the true ones to the other keepers."""
 
-    def _step(self, step: int, stage: int, inputs: Inputs) -> tuple[torch.Tensor, bool, tuple[bytes, bytes]]:
+    def _step(self, step: int, stage: int, inputs: Inputs) -> tuple[torch.Tensor, str, tuple[bytes, bytes]]:
         negated = replace(inputs, sums=tuple(-one for one in inputs.sums))
         return super()._step(step, stage, inputs if step < ONSET else negated)

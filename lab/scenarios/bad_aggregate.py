@@ -1,14 +1,13 @@
-"""A primary makes its updates from other sums than it signs for. Another verifier makes one of them again, then the
-others; all three report it. The liar's program finds it guilty and does nothing; its owner appeals. The arbitrators
-make the update once more, and the court takes half of the liar's stake. Nobody takes over its stages yet, so the run
-stops there and its submitter closes the job."""
+"""A verifier makes an update from other sums than it signs for. The stage's other keeper gets another result. Then all
+three others compute the update, report the liar, and finish the run without it. The liar's program finds it guilty and
+does nothing; its owner appeals. The arbitrators compute the update too, and the court takes half of its stake."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
 
-from lab.demo.scenario import SMALL, Scenario, Scene
+from lab.demo.scenario import SHORT, Scenario, Scene
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.demo.claim import Claim
 from sentinel_market.domain.violations import ViolationKind
@@ -67,12 +66,11 @@ def claims(scene: Scene) -> Iterable[Claim]:
 
 SCENARIO = Scenario(
     name="bad-aggregate",
-    summary="a verifier swaps an update; the others find it, arbitrators uphold them; it is slashed, the run stops",
+    summary="a verifier swaps an update; the others find it, arbitrators uphold them; it is slashed, the run goes on",
     params={"appeal": 60, "arbitration": 60},
     panel=3,
     meanwhile=appeal,
-    settings=replace(SMALL, stages=4, replicas=1, audit_ppm=400_000),
+    settings=replace(SHORT, replicas=1),
     verifiers={LIAR: ("--attack", "bad-aggregate")},
-    stopped=Scene.close_job,
     claims=claims,
 )

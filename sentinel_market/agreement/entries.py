@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from sentinel_market.domain import assignment, step_record
 from sentinel_market.domain.cross_audit import Fault, FaultKind, Said
+from sentinel_market.domain.job_settings import SeatsSection
 from sentinel_market.domain.messages import AggregateCommitment, RoundMessage, StageGradient
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import message_of
@@ -83,10 +84,15 @@ class RoundWork:
         """The workers' sums in those updates."""
         return [one for aggregate in self.aggregates() for one in aggregate.sums]
 
-    def agreed_stop(self, copies: int) -> pb.Stop | None:
-        """The reason to end the training that so many seats give."""
+    def agreed_stop(self, seats: SeatsSection) -> pb.Stop | None:
+        """The reason to end the training that enough seats give. One honest seat knows that the job is closed or has
+        diverged, so f + 1 are enough. But it may be the only one that reaches no worker, so that takes a quorum."""
         stops = [stop for _, stop in sorted(self.stops.items())]
-        return next((one for one in stops if sum(one.reason == other.reason for other in stops) >= copies), None)
+        for one in stops:
+            needed = seats.quorum if one.reason == pb.Stop.NO_WORKERS else assignment.copies(seats.num)
+            if sum(one.reason == other.reason for other in stops) >= needed:
+                return one
+        return None
 
 
 def update_of(aggregate: pb.Aggregate) -> AggregateCommitment:

@@ -11,7 +11,6 @@ from blake3 import blake3
 
 from sentinel_market.agreement.entries import RoundWork, convictions_in, said_of, to_stage_sum, update_of
 from sentinel_market.chain.eip712 import Domain, digest
-from sentinel_market.domain import assignment
 from sentinel_market.domain.cross_audit import AuditRecord
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import StepRecord
@@ -21,7 +20,7 @@ from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.records import make_record
 
 MISSES_TO_LEAVE: Final = 3
-"""A seat that misses so many steps in a row is away: it gets no work and no pay."""
+"""A seat that misses so many steps in a row is away: it gets no microbatches, and no pay for them."""
 STEPS_TO_RETURN: Final = 10
 """It is back when it has been present in so many steps."""
 CROSS_AUDIT_DIVISOR: Final = 4
@@ -77,7 +76,7 @@ class JobState:
 
     @property
     def away(self) -> frozenset[int]:
-        """Seats that get no work and no pay in this step: for their absence, or for their faults."""
+        """Seats that get no microbatches in this step: for their absence, or for their faults."""
         absent = {seat for seat, one in self.absences.items() if self.step - one.since >= MISSES_TO_LEAVE}
         return frozenset(absent | {seat for seat, one in enumerate(self.accounts) if self.audits.is_barred(one)})
 
@@ -114,7 +113,7 @@ def apply(state: JobState, block_bytes: bytes) -> JobState:
     after = replace(state, step=state.step + 1, audits=audits, convictions=(*state.convictions, *convicted))
 
     checkpoint = False
-    if stop := work.agreed_stop(assignment.copies(spec.seats.num)):
+    if stop := work.agreed_stop(spec.seats):
         after = replace(after, stop=stop)
         checkpoint = state.trained > 0 and state.body.checkpoint == NONE
     else:

@@ -6,7 +6,7 @@ from typing import Final
 
 import torch
 
-from sentinel_market.domain.assignment import microbatches_of, primary_of
+from sentinel_market.domain.assignment import keepers_of, microbatches_of
 from sentinel_market.domain.cross_audit import LAG
 from sentinel_market.domain.job_settings import ModelSection
 from sentinel_market.domain.job_spec import JobSpec
@@ -114,9 +114,10 @@ def _seat_own(spec: JobSpec) -> int:
 
 
 def _updated_bytes(spec: JobSpec) -> int:
-    """The most trained weights that one seat is the primary of."""
-    seats, sizes = range(spec.seats.num), _stage_bytes(spec)
-    return max(sum(size for stage, size in enumerate(sizes) if primary_of(stage, seats) == seat) for seat in seats)
+    """The most trained weights that one seat keeps, in the smallest team."""
+    team, sizes = range(spec.seats.quorum), _stage_bytes(spec)
+    keepers = [keepers_of(stage, team, spec.seats.num) for stage in range(len(sizes))]
+    return max(sum(size for size, seats in zip(sizes, keepers, strict=True) if seat in seats) for seat in team)
 
 
 def worker_bytes(spec: JobSpec) -> tuple[int, int]:

@@ -21,9 +21,11 @@ from sentinel_market.wire.tensors import all_finite, decode
 from tests.support.outages import STEPS, Outages
 from verifier.agreement import gossip
 from verifier.agreement.entry_pool import sign_entry
+from verifier.audits.cross_audits import CrossAudits
 from verifier.links import peer_client
 from verifier.round import Round
 from verifier.seat import Seat, stop_reason
+from verifier.work.updates import Inputs, Updater
 
 NO_AUDITS: dict[str, Any] = {"policy": "screen+confirm"}
 """Cross-audits are drawn, and paid. Without them the seats' pay is the same in every run."""
@@ -88,7 +90,7 @@ def test_a_seat_that_starts_again_at_once_signs_nothing_twice(
 
 
 def test_a_seat_that_was_cut_off_catches_up_and_gets_work_again(tmp_path: Path) -> None:
-    mesh = Outages(tmp_path, steps=30, **NO_AUDITS)
+    mesh = Outages(tmp_path, steps=22, **NO_AUDITS)
     mesh.escrow.allowance = most_pay(mesh.spec, 6)
 
     async def story() -> None:
@@ -105,7 +107,7 @@ def test_a_seat_that_was_cut_off_catches_up_and_gets_work_again(tmp_path: Path) 
     assert without[0] == [{"seat": 2, "since": 1}] and len(without) >= 5 + STEPS_TO_RETURN
     assert mesh.state.last_team == (0, 1, 2, 3)
     price = mesh.spec.market.relay_price
-    assert seat_pay(mesh, 0, 2) == [30 * price, (30 - len(without) + MISSES_TO_LEAVE) * price]
+    assert seat_pay(mesh, 0, 2) == [22 * price, (22 - len(without) + MISSES_TO_LEAVE) * price]
 
 
 def test_a_seat_that_lost_its_log_is_silent_in_every_step_that_it_can_have_signed_in(tmp_path: Path) -> None:
@@ -256,6 +258,52 @@ def test_a_seat_that_answers_but_does_not_work_is_left_out(
     mesh.play()
     same_training(mesh, undisturbed)
     assert mesh.state.away == {1}
+
+
+class InventingRound(Round):
+    """Lists work of a session that does not exist, so that the primary of stage 1 cannot finish."""
+
+    def _say_done(self, done: pb.Done) -> None:
+        for one in done.sets:
+            if self.context.stage_of(one.slot) == 1 and 1 in self.state.team:
+                one.session = 2
+        super()._say_done(done)
+
+
+def test_a_liar_cannot_make_an_honest_primary_lose_its_pay(
+    tmp_path: Path, undisturbed: Outages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Seat, "round_seconds", lambda seat: 0.0 if seat.round and seat.round.state.excluded else 600.0)
+    mesh = Outages(tmp_path, **NO_AUDITS)
+    mesh.seat_types[0] = type("InventingSeat", (Seat,), {"round_type": InventingRound})
+    mesh.play()
+    same_training(mesh, undisturbed)
+    assert seat_pay(mesh, 1, 2, 3) == seat_pay(undisturbed, 1, 2, 3)
+
+
+def test_a_huge_gradient_of_a_liar_does_not_count_as_divergence(
+    tmp_path: Path, undisturbed: Outages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh, inputs = Outages(tmp_path), Updater.inputs
+
+    async def poisoned(updater: Updater, step: int, *more: Any) -> Inputs:
+        """As if a driver had given a worker a huge gradient in one round."""
+        found = await inputs(updater, step, *more)
+        first = step == 2 and not any(one.head.round for one in mesh.said)
+        return replace(found, sums=tuple(1e28 * one for one in found.sums)) if first else found
+
+    monkeypatch.setattr(Updater, "inputs", poisoned)
+    mesh.play()
+    same_training(mesh, undisturbed)
+    assert any(one.kind == "give_up" for one in mesh.said)
+
+
+def test_endless_claims_do_not_hold_up_the_last_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CrossAudits, "settled", lambda _audits: asyncio.Event().wait())
+    monkeypatch.setattr("verifier.seat.AUDIT_SECONDS", 0.0)
+    mesh = Outages(tmp_path, steps=1)
+    mesh.play()
+    mesh.require_sound()
 
 
 # ---- the end of a run that cannot go on

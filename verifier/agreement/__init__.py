@@ -1,1 +1,1 @@
-"""What the verifiers of a job agree on in each step, and what each of them has signed."""
+"""A seat's part in the agreement: its log on disk, its votes, the gossip, and which blocks it takes as valid."""

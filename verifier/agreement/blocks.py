@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from sentinel_market.agreement.entries import Entry, RoundWork, to_stage_sum, update_of
 from sentinel_market.agreement.state import JobState
-from sentinel_market.domain import assignment, step_record
+from sentinel_market.domain import step_record
 from sentinel_market.domain.cross_audit import Outcome
 from sentinel_market.domain.messages import AggregateCommitment, StageGradient, StepRecord
 from sentinel_market.errors import ProtocolError
@@ -84,9 +85,10 @@ def check_done(context: SeatContext, seat: int, done: pb.Done) -> None:
     for one in done.sets:
         _require(len(one.commitments) == len(one.microbatches) > 0, f"slot {one.slot}: one commitment a microbatch")
         _require(leaves.issuperset(one.commitments), f"a backward of slot {one.slot} is hidden from the audits")
-    covered = {(context.stage_of(one.slot), microbatch) for one in done.sets for microbatch in one.microbatches}
+    covered = Counter((context.stage_of(one.slot), microbatch) for one in done.sets for microbatch in one.microbatches)
+    _require(max(covered.values(), default=0) <= 2, "a microbatch counts more often than with one replay")
     due = {(stage, one) for stage in range(context.num_stages) for one in context.microbatches(seat, list(done.team))}
-    _require(not covered or covered == due, f"seat {seat} lists other microbatches than its own")
+    _require(not covered or covered.keys() == due, f"seat {seat} lists other microbatches than its own")
 
 
 def check_update(context: SeatContext, account: str, step: int, aggregate: pb.Aggregate) -> None:
@@ -100,7 +102,7 @@ def check_update(context: SeatContext, account: str, step: int, aggregate: pb.Ag
 def check_work(context: SeatContext, state: JobState, work: RoundWork) -> None:
     """Whether these entries complete the step."""
     if work.stops:
-        agreed = work.agreed_stop(assignment.copies(len(context.seats))) is not None
+        agreed = work.agreed_stop(context.spec.seats) is not None
         _require(agreed and state.training and not work.dones and not work.updates, "too few seats say stop")
         return
     check_team(context, work.team)

@@ -9,7 +9,6 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 from google.protobuf.message import DecodeError
 
@@ -17,14 +16,14 @@ from sentinel_market.agreement.entries import Entry
 from sentinel_market.agreement.rounds import NIL, NO_ROUND, Message, Phase, Rounds
 from sentinel_market.agreement.state import JobState, apply, block_hash
 from sentinel_market.domain.cheque import Cheque
-from sentinel_market.domain.messages import RoundMessage, StepRecord
+from sentinel_market.domain.messages import RoundMessage, Signed, StepRecord
 from sentinel_market.domain.step_record import NONE
 from sentinel_market.errors import Fatal, ProtocolError, SentinelError
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.records import check_quorum, signed_record
+from sentinel_market.wire.records import body_of, check_quorum, signed_record
 from sentinel_market.wire.signed import SIGNATURE_BYTES, message_of, to_wire
 from verifier.agreement.blocks import Validator
-from verifier.agreement.entry_pool import ONCE_A_ROUND, EntryPool, Equivocation, name_of, open_entry, sign_entry
+from verifier.agreement.entry_pool import EntryPool, Equivocation, limits_of, name_of, open_entry, sign_entry
 from verifier.agreement.log import Log
 from verifier.context import SeatContext
 from verifier.links import timeouts
@@ -61,14 +60,14 @@ class Consensus:
         self.state = first_state
         self.last: pb.SignedRecord | None = None
         """The newest record, as a quorum signed it."""
-        self.checkpoint: tuple[JobState, pb.SignedRecord] | None = None
+        self.checkpoint_at_start: tuple[JobState, pb.SignedRecord] | None = None
         """The newest one in the log when this process started."""
         for decided in log_.decided():
             self.state, self.last = apply(self.state, block_of(decided)), decided.record
             if self.state.body.checkpoint != NONE:
-                self.checkpoint = self.state, decided.record
+                self.checkpoint_at_start = self.state, decided.record
         self.votes_from = log_.complete_from()
-        self._pools: dict[int, EntryPool] = defaultdict(partial(EntryPool, context))
+        self._pools: dict[int, EntryPool] = defaultdict(EntryPool)
         self._fetched: dict[int, pb.Decided] = {}
         """Steps that others have decided, and this seat not yet."""
         self._validations = Tasks()
@@ -105,7 +104,7 @@ class Consensus:
         """Sign an entry of this step, store it, and send it. Nothing else signs entries, so no number is used twice."""
         kind = body.WhichOneof("kind") or ""
         index = len(self.pool.find(kind, round_, self._context.me))
-        if self.abstains or (index and kind in ONCE_A_ROUND):
+        if self.abstains or index >= limits_of(self._context, kind)[0]:
             return
         entry = sign_entry(self._context, self.state.step, round_, index, body)
         # The others' entries are stored too: after a restart they prove why this seat is locked.
@@ -156,7 +155,10 @@ class Consensus:
             raise ProtocolError("record", f"this is not the block of step {step}")
         proposal = open_entry(c, decided.proposal).wire
         self.receive(proposal)  # its proposer may have sent another one here
-        self._fetched[step] = pb.Decided(proposal=proposal, record=record)
+        # Built anew from what was checked: whatever else came with it would go into the log, and to every worker.
+        signatures = [to_wire(Signed(cheque.record, b"", one, "")) for _, one in sorted(cheque.signatures.items())]
+        checked = signed_record(signatures, body_of(record), cheque.amounts)
+        self._fetched[step] = pb.Decided(proposal=proposal, record=checked)
         self.signal.fire()
 
     def cheque_of(self, record: pb.SignedRecord) -> Cheque:

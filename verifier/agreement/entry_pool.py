@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass
 
 from blake3 import blake3
@@ -15,12 +14,22 @@ from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import SIGNATURE_BYTES, to_wire
 from verifier.context import SeatContext
-from verifier.links.message_sizes import block_bytes, work_bytes
+from verifier.links.message_sizes import block_bytes, control_bytes
 
-ONCE_A_ROUND = frozenset({"proposal", "prevote", "precommit", "record", "team", "stop", "give_up"})
-"""Kinds whose index is always 0. So a second one in a round is an equivocation."""
-_SMALL_BYTES = 1 << 10
-"""The size limit of those kinds, except for a proposal."""
+_SMALL_BYTES = 2 << 10
+
+
+def limits_of(context: SeatContext, kind: str) -> tuple[int, int]:
+    """How many entries of a kind one seat may sign in a round, and the most bytes of each. Where that number is 1, a
+    second entry is an equivocation. The limits are fixed, so all seats keep the same entries."""
+    slots = context.num_stages * context.num_replicas
+    return {
+        "proposal": (1, block_bytes(context)),
+        "done": (16 + slots, control_bytes(context)),
+        "update": (context.num_stages, control_bytes(context)),
+        "exclude": (16 + 4 * slots, _SMALL_BYTES),
+        "quarantine": (slots, 8 * _SMALL_BYTES),
+    }.get(kind, (1, _SMALL_BYTES))
 
 
 def name_of(wire: pb.Entry) -> bytes:
@@ -46,8 +55,8 @@ def open_entry(context: SeatContext, wire: pb.Entry) -> Entry:
     head = entry.head
     if (head.job_id, head.kind, head.content) != (context.job_id, _kind_number(entry.body), blake3(wire.body).digest()):
         raise ProtocolError("entry", "its body is not the one that was signed for this job")
-    limit = block_bytes(context) if entry.kind == "proposal" else _SMALL_BYTES
-    if entry.kind in ONCE_A_ROUND and (head.index or len(wire.body) > limit):
+    most, size = limits_of(context, entry.kind)
+    if head.index >= most or len(wire.body) > size:
         raise ProtocolError("entry", f"a {entry.kind} of {len(wire.body)} bytes with index {head.index}")
     context.check_seat(context.seats[entry.seat].account, head, wire.signed[-SIGNATURE_BYTES:])
     return entry
@@ -58,30 +67,23 @@ def _kind_number(body: pb.EntryBody) -> int:
 
 
 class EntryPool:
-    """No seat can fill it: it keeps two entries under one number, and ``work_bytes`` of a seat's work in a round."""
+    """It keeps at most two entries under one number."""
 
-    def __init__(self, context: SeatContext) -> None:
+    def __init__(self) -> None:
         self.entries: list[Entry] = []
         """In the order in which they came."""
         self.by_name: dict[bytes, Entry] = {}
-        self._context = context
         self._by_number: dict[tuple[object, ...], list[Entry]] = {}
-        self._bytes: Counter[tuple[int, int]] = Counter()
 
     def add(self, entry: Entry) -> Entry | None:
-        """Keep a checked entry if it is new and within the limits. Returns an earlier one that it contradicts."""
-        key, share = (entry.seat, *number(entry.head)), (entry.seat, entry.head.round)
-        same_number = self._by_number.get(key, [])
+        """Keep a checked entry if it is new. Returns an earlier one that it contradicts."""
+        same_number = self._by_number.setdefault((entry.seat, *number(entry.head)), [])
         if len(same_number) > 1 or any(one.head == entry.head for one in same_number):
             return None
-        size = 0 if entry.kind in ONCE_A_ROUND else entry.wire.ByteSize()
-        # This seat's own entries are never left out: they say which numbers it has used.
-        if not size or entry.seat == self._context.me or self._bytes[share] + size <= work_bytes(self._context):
-            self._bytes[share] += size
-            self._by_number[key] = [*same_number, entry]
-            self.by_name[name_of(entry.wire)] = entry
-            self.entries.append(entry)
-        return next(iter(same_number), None)
+        same_number.append(entry)
+        self.by_name[name_of(entry.wire)] = entry
+        self.entries.append(entry)
+        return same_number[0] if len(same_number) > 1 else None
 
     def find(self, kind: str, round_: int, seat: int | None = None) -> list[Entry]:
         """Of one seat, or of all."""
@@ -103,7 +105,7 @@ class Equivocation:
         """Raises ProtocolError unless the proof holds."""
         first, second = (context.from_seat(accused, one, RoundMessage) for one in (proof.first, proof.second))
         same_number = number(first.message) == number(second.message) and first.message.job_id == context.job_id
-        if not same_number or first.message == second.message:
+        if not same_number or not first.message.kind or first.message == second.message:
             raise ProtocolError("fault", "these are not two messages of the accused under one number")
         return cls(accused, first, second)
 

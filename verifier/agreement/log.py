@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from blake3 import blake3
+
 from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
 
@@ -51,23 +53,24 @@ class Log:
         """In order, from step ``first`` on."""
         with self._errors():
             for (data,) in self._db.execute("SELECT data FROM decided WHERE step >= ? ORDER BY step", (first,)):
-                yield pb.Decided.FromString(data)
+                yield pb.Decided.FromString(_checked(data))
 
     def decide(self, step: int, decided: pb.Decided) -> None:
         """Durable when this returns. The step's entries are dropped."""
         with self._errors(), self._db:
-            self._db.execute("INSERT INTO decided VALUES (?, ?)", (step, decided.SerializeToString()))
+            self._db.execute("INSERT INTO decided VALUES (?, ?)", (step, _with_hash(decided)))
             self._db.execute("DELETE FROM entries WHERE step <= ?", (step,))
 
     def entries(self) -> list[pb.Entry]:
         """Of the open step, in the order in which they were added."""
         with self._errors():
-            return [pb.Entry.FromString(one) for (one,) in self._db.execute("SELECT data FROM entries ORDER BY rowid")]
+            rows = self._db.execute("SELECT data FROM entries ORDER BY rowid")
+            return [pb.Entry.FromString(_checked(one)) for (one,) in rows]
 
     def add(self, step: int, entries: list[pb.Entry]) -> None:
         """Durable when this returns."""
         with self._errors(), self._db:
-            rows = [(step, one.SerializeToString()) for one in entries]
+            rows = [(step, _with_hash(one)) for one in entries]
             self._db.executemany("INSERT INTO entries VALUES (?, ?)", rows)
 
     def close(self) -> None:
@@ -85,3 +88,15 @@ class Log:
                 f"{self.path} is damaged ({error}): delete {FILE_NAME}* there and start again; the other verifiers "
                 "have the run. Do not restore a backup, because this seat could then sign twice"
             ) from error
+
+
+def _with_hash(message: pb.Entry | pb.Decided) -> bytes:
+    """SQLite does not notice damage inside a row. A seat that misreads its own vote would vote again."""
+    data = message.SerializeToString()
+    return data + blake3(data).digest()
+
+
+def _checked(row: bytes) -> bytes:
+    if blake3(row[:-32]).digest() != row[-32:]:
+        raise sqlite3.DatabaseError("a row does not match its hash")
+    return row[:-32]

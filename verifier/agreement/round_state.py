@@ -41,7 +41,7 @@ class RoundState(RoundWork):
 
 
 class TrainingStops(Exception):  # noqa: N818
-    """This seat has found a reason to end the training. It ends when f + 1 seats give the same one."""
+    """This seat has found a reason to end the training. It ends when enough seats give the same one."""
 
     def __init__(self, stop: pb.Stop, detail: str = "") -> None:
         self.stop = stop

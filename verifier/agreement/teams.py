@@ -34,11 +34,17 @@ def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: Ab
     pool, team = consensus.pool, team_of(consensus, failed)
     if not team or not unfit.isdisjoint(team):
         return set()
+    # Where either of two may be the liar, they take turns. So the honest one does not miss three steps in a row.
+    turn = (consensus.state.step + failed) % 2
     if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
-        # Either of the two may be the liar. They take turns, so the honest one does not miss three steps in a row.
-        return {one.seat if (consensus.state.step + failed) % 2 else one.body.give_up for one in gave_up}
+        return {one.seat if turn else one.body.give_up for one in gave_up}
     if late := set(team) - {one.seat for one in pool.find("done", failed)}:
         return late
+    excluded = {(one.body.exclude.slot, one.body.exclude.session) for one in pool.find("exclude", failed)}
+    newest = {one.seat: one.body.done for one in sorted(pool.find("done", failed), key=lambda one: one.head.index)}
+    stale = {seat for seat, done in newest.items() if any((one.slot, one.session) in excluded for one in done.sets)}
+    if stale and turn:  # a driver counts on a sum that was dropped; or a primary drops sums without cause
+        return stale
     updated = {(update_of(one.body.update).stage, one.seat) for one in pool.find("update", failed)}
     for stage in range(context.num_stages if consensus.state.training else 0):
         late.update([seat for seat in context.keepers(stage, team) if (stage, seat) not in updated][:1])

@@ -20,14 +20,9 @@ def control_bytes(context: SeatContext) -> int:
     return (256 << 10) + (8 << 10) * slots + (1 << 10) * backwards + (16 << 10) * len(context.seats)
 
 
-def work_bytes(context: SeatContext) -> int:
-    """Of all entries about one seat's work in one round."""
-    return 2 * control_bytes(context)
-
-
 def block_bytes(context: SeatContext) -> int:
     """Of a proposal."""
-    return (len(context.seats) + 1) * work_bytes(context)
+    return 2 * (len(context.seats) + context.num_stages) * control_bytes(context)
 
 
 def question_bytes(context: SeatContext, kind: str | None) -> int:

@@ -129,8 +129,8 @@ class Reporter:
             self.worker_costs[session.id] = (session.process_micros, session.overhead_micros)
 
     def step(self, work: RoundWork, after: JobState, quarantines: int, excluded: int) -> None:
-        """A step that trained. Two seats tell it for all, because one may vanish."""
-        if self.context.me not in work.team[:2]:
+        """A step that trained. Its whole team tells it, because one seat may vanish or lie."""
+        if self.context.me not in work.team:
             return
         training, tokens, dones = self.context.spec.training, self.context.spec.step_tokens, work.newest_dones()
         dones = {seat: dones[seat] for seat in work.team}

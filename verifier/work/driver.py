@@ -81,7 +81,8 @@ class Driver:
         self._on_ban = on_ban
         self.engine = engine = Engine(context.policy, context.num_stages, context.spec.seed)
         self.secret = b""
-        self._rounds = 0
+        self._first_step = -1
+        """The first that this process has driven."""
         self._rules: Rules
         self.choice = ReplicaChoice(
             context, worker_server, barred, engine.overloaded, engine.new_holder, self.time_limit
@@ -100,9 +101,11 @@ class Driver:
     async def begin(self, state: RoundState, secret: bytes) -> None:
         """Forget the step before and fetch what this one is screened against."""
         self._state, self.secret = state, secret
-        self._rounds += 1
+        if self._first_step < 0:
+            self._first_step = state.step
         self.engine.begin_step(state.step)
-        policy, in_warmup = self.context.policy, self.context.in_warmup(state.step)
+        # After a restart the baselines are young again.
+        policy, in_warmup = self.context.policy, self.context.in_warmup(state.step - self._first_step)
         frames = 2 * self.context.num_stages * len(self.context.microbatches(self.context.me, state.team))
         self._rules = Rules(
             engine=self.engine,
@@ -191,11 +194,16 @@ class Driver:
             final = await self._judge(held, answer, refused_twice=flagged > 1)
             if final is not None:
                 return final
-            if not answer.is_finite and await self._recomputer.diverges(self._state.step, held.tokens, held.targets):
-                stop = pb.Stop(reason=pb.Stop.DIVERGED, microbatch=held.microbatch)
-                raise TrainingStops(stop, f"microbatch {held.microbatch} gives NaN or Inf")
+            if not answer.is_finite:
+                await self.require_finite(self._state.step, held.microbatch)
             flagged += 1
             avoid.add(session.id)
+
+    async def require_finite(self, step: int, microbatch: int) -> None:
+        """Compute a microbatch here, through all stages. Raises TrainingStops if the model has diverged."""
+        if await self._recomputer.diverges(step, *self._batches.batch(step, microbatch)):
+            stop = pb.Stop(reason=pb.Stop.DIVERGED, microbatch=microbatch)
+            raise TrainingStops(stop, f"microbatch {microbatch} gives NaN or Inf")
 
     def _accident(self, session: WorkerSession, error: Exception) -> None:
         """A failure, not a proven lie: it costs the unit of work, never stake. The worker rests for half a second."""
@@ -207,10 +215,10 @@ class Driver:
     # ---- asking
 
     def time_limit(self) -> float:
-        """Seconds for one task: far above what workers have needed. In its first round nothing is measured yet, and a
+        """Seconds for one task: far above what workers have needed. In its first step nothing is measured yet, and a
         task may wait behind all others."""
         pace = self.context.pace
-        work = pace.microbatch if self._rounds > 1 else pace.step
+        work = pace.microbatch if self._state.step > self._first_step else pace.step
         return max(15.0 + pace.transfer + work, 50 * self._worker_server.usual_seconds)
 
     async def _work(

@@ -22,6 +22,8 @@ from verifier.work.weights import WeightsStore
 __all__ = ["Recomputed", "Recomputer"]
 
 T = TypeVar("T")
+LARGEST_GRADIENT = 1e18
+"""AdamW squares the gradient, and fp32 ends at 3e38."""
 
 
 class Recomputer:
@@ -72,7 +74,7 @@ class Recomputer:
         incoming: torch.Tensor | None = targets
         for stage in reversed(range(self.context.num_stages)):
             found = await self.run(step, stage, inputs[stage], incoming)
-            if found.at_edge():
+            if found.at_edge() or (found.sketch is not None and found.sketch.abs().max() > LARGEST_GRADIENT):
                 return True
             incoming = found.gradient
         return False

@@ -42,18 +42,20 @@ class Inputs:
 
 @dataclass(frozen=True)
 class Update:
-    """``gradient``: [N], what the sums give. ``finite``: whether the new weights and moments are."""
+    """``gradient``: [N], what the sums give. ``overflow``: "moments" or "weights" if the new ones hold NaN or Inf."""
 
     aggregate: pb.Aggregate
     gradient: torch.Tensor
-    finite: bool
+    overflow: str
 
 
 def store_stage(tensors: TensorStore, step: int, *flats: torch.Tensor) -> tuple[bytes, bytes]:
-    """Store weights, m and v [N] durably. Returns the hashes of the weights and of the moments."""
-    weights, m, v = (tensors.put(encode(one), step) for one in flats)
-    moments = tensors.put(m + v, step)
-    tensors.make_durable(weights, m, v, moments)
+    """Store weights, m and v [N] durably. Returns the hashes of the weights and of the moments.
+
+    The hash of the moments is that of 64 bytes: the hash of m, then that of v."""
+    weights, hash_of_m, hash_of_v = (tensors.put(encode(one), step) for one in flats)
+    moments = tensors.put(hash_of_m + hash_of_v, step)
+    tensors.make_durable(weights, hash_of_m, hash_of_v, moments)
     return weights, moments
 
 
@@ -82,7 +84,7 @@ class Updater:
         """Compute, store and sign. A signature promises that the result is on this seat's disk."""
         c, step, weights, moments = self._context, state.step, state.weights[stage], state.moments[stage]
         inputs = await self.inputs(step, stage, weights, moments, sums, primary)
-        gradient, finite, (new_weights, new_moments) = await asyncio.to_thread(self._step, step, stage, inputs)
+        gradient, overflow, (new_weights, new_moments) = await asyncio.to_thread(self._step, step, stage, inputs)
         message = AggregateCommitment(
             job_id=c.job_id,
             stage=stage,
@@ -94,9 +96,9 @@ class Updater:
             old_state=moments,
             new_state=new_moments,
         )
-        return Update(pb.Aggregate(signed=to_wire(c.sign(message)), sums=sums, revisions=revisions), gradient, finite)
+        return Update(pb.Aggregate(signed=to_wire(c.sign(message)), sums=sums, revisions=revisions), gradient, overflow)
 
-    def _step(self, step: int, stage: int, inputs: Inputs) -> tuple[torch.Tensor, bool, tuple[bytes, bytes]]:
+    def _step(self, step: int, stage: int, inputs: Inputs) -> tuple[torch.Tensor, str, tuple[bytes, bytes]]:
         spec, counts = self._context.spec, [one.count for one in inputs.entries]
         with self._meter.section("reduce"), trimmed(inputs.weights.nbytes):
             try:
@@ -105,4 +107,5 @@ class Updater:
                 raise ProtocolError("aggregate", str(error)) from error
             weights, m, v = after = [one.clone() for one in (inputs.weights, inputs.m, inputs.v)]
             step_(weights, gradient, m, v, step, optimizer_config(spec), self._mask(stage))
-            return gradient, all(map(all_finite, after)), store_stage(self._weights.tensors, step + 1, *after)
+            overflow = "moments" if not all_finite(v) else "" if all_finite(weights) else "weights"
+            return gradient, overflow, store_stage(self._weights.tensors, step + 1, *after)

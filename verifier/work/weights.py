@@ -49,7 +49,7 @@ class WeightsStore:
         return self.context.keepers(stage, self._team) if self._team else ()
 
     async def fetch(self, digest: bytes, step: int, first: Sequence[int]) -> Data:
-        """Any tensor, encoded. It is kept for ``step``. ``first``: the seats to ask first."""
+        """Any tensor, encoded. What is fetched is kept for ``step``. ``first``: the seats to ask first."""
         lock = self._locks.setdefault(digest, asyncio.Lock())
         async with lock:
             if (found := self.tensors.get(digest)) is not None:
@@ -111,11 +111,12 @@ class WeightsStore:
         for seat in sorted(self.context.others, key=lambda one: one.index not in first):
             try:
                 answer = (await self._peers.ask(seat.account, pb.SeatMessage(tensor_query=query))).tensor_answer
+                payload = answer.payload  # each access is a copy
+                digest = await asyncio.to_thread(hash_of, payload, answer.way)
             except (PeerGone, ProtocolError) as error:
                 log.info("seat %d does not serve a tensor: %s", seat.index, error)
                 continue
-            payload = answer.payload  # each access is a copy
-            if await asyncio.to_thread(hash_of, payload, answer.way) == query.digest and payload:
+            if digest == query.digest and payload:
                 return payload
             log.warning("seat %d served another tensor than it was asked for", seat.index)
         raise PeerGone(f"no seat serves the tensor {query.digest.hex()[:16]}")
