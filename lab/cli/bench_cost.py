@@ -1,4 +1,4 @@
-"""``sentinel-lab bench cost``, ``plain`` and ``check``: what verification costs."""
+"""``sentinel-lab bench cost``, ``plain``, ``traffic`` and ``check``: what verification costs."""
 
 from __future__ import annotations
 
@@ -80,6 +80,22 @@ def add_to(bench: click.Group) -> None:
         model = with_weights(look_up(ModelSection(name=name, seq_len=seq_len))[0])
         found = compare(model, microbatches, microbatch_size, seconds, app.note)
         app.emit(asdict(found), "\n".join(found.lines()))
+
+    @verb(bench, "traffic", example="sentinel-lab bench traffic")
+    @click.option("--seats", type=click.IntRange(2, 12), multiple=True, help="Numbers of verifiers.  [4, 7, 10]")
+    @click.option("--steps", type=click.IntRange(1, 1000), default=5, show_default=True, help="Steps that count.")
+    def traffic(app: App, seats: tuple[int, ...], steps: int) -> None:
+        """Messages and bytes between all verifiers in one step of a tiny model."""
+        from lab.cost.traffic import measure
+
+        found = {str(number): measure(number, steps) for number in seats or (4, 7, 10)}
+        lines = ["| seats | agreement, messages | agreement, kB | tensors, messages | tensors, kB |", "|---" * 5 + "|"]
+        for number, one in found.items():
+            lines.append(
+                f"| {number} | {one['agreement_messages']:.0f} | {one['agreement_bytes'] / 1e3:.0f} "
+                f"| {one['tensor_messages']:.0f} | {one['tensor_bytes'] / 1e3:.0f} |"
+            )
+        app.emit(found, "\n".join(lines))
 
     @verb(bench, "check", example="sentinel-lab bench check\nsentinel-lab bench check --dim 512 --tokens 2048")
     @click.option("--dim", "dims", type=click.IntRange(16, 16384), multiple=True, help="Hidden widths.  [256 .. 4096]")

@@ -6,6 +6,7 @@ refused in a process that holds what serves a chain, and what it signs no ordina
 
 from __future__ import annotations
 
+import hashlib
 import struct
 import sys
 import threading
@@ -99,8 +100,10 @@ def leave_out() -> None:
         raise ConfigError(
             f"hashing and signing can be left out by `sentinel-lab bench cost` only; this process serves ({present[0]})"
         )
-    replace_everywhere(tensors.tensor_hash, lambda _tensor: _UNHASHED)
-    replace_everywhere(tensors.encoded_hash, lambda _data: _UNHASHED)
+    replace_everywhere(
+        tensors.tensor_hash, lambda tensor: _sample(tensor.detach().contiguous().view(-1).numpy().data.cast("B"))
+    )
+    replace_everywhere(tensors.encoded_hash, lambda data: _sample(memoryview(data)[tensors.HEADER_BYTES :] or data))
     replace_everywhere(tensors.pair_hash, lambda _first, _second: _UNHASHED)
     replace_everywhere(eip712.keccak256, lambda data: bytes(data[:32]).ljust(32, b"\0"))
     replace_everywhere(eip712.digest, _number)
@@ -108,6 +111,11 @@ def leave_out() -> None:
     replace_everywhere(signing.check, lambda signed, _signer=None: signed.message)
     replace_everywhere(signing.sign, _unsigned)
     signing.HotKey.sign = _address_as_signature  # type: ignore[assignment, method-assign]
+
+
+def _sample(elements: tensors.Data) -> bytes:
+    """Seats store tensors by their hash. A few hundred bytes tell honest ones apart, at next to no cost."""
+    return hashlib.sha256(len(elements).to_bytes(8) + bytes(elements[:: len(elements) // 256 | 1])).digest()
 
 
 def _address_as_signature(key: signing.HotKey, _digest: bytes) -> bytes:

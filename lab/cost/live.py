@@ -15,6 +15,7 @@ import signal
 import socket
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from multiprocessing.connection import Connection, wait
@@ -123,6 +124,7 @@ class Mesh:
             spec=spec,
             policy=policy,
             hashing=mode != "unverified",
+            counts_traffic=mode == "traffic",
             ports=_free_ports(spec.seats.num),
             home=home,
         )
@@ -142,6 +144,11 @@ class Mesh:
     @property
     def pids(self) -> dict[str, int]:
         return {name: process.pid for name, process in self._processes.items() if process.pid is not None}
+
+    @property
+    def traffic(self) -> Counter[str]:
+        """Between the seats so far. Only the mode "traffic" counts it, because that costs CPU time."""
+        return sum((mark["traffic"] for mark in self._marks.values() if "traffic" in mark), Counter())
 
     def __enter__(self) -> Self:
         return self

@@ -14,7 +14,9 @@ import multiprocessing
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -36,8 +38,10 @@ from sentinel_market.ports import BlobStore, Court, Deployment, Escrow, Money, S
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire import tensors
 from sentinel_market.wire.tensors import encode
+from verifier.agreement.log import Log
 from verifier.context import SeatContext
 from verifier.links import peer_client
+from verifier.links.message_sizes import WITH_TENSORS
 from verifier.links.worker_server import listen
 from verifier.seat import Outside, Seat
 from worker.compute import StageRunner
@@ -59,6 +63,7 @@ class NodePlan:
     spec: JobSpec
     policy: Policy
     hashing: bool
+    counts_traffic: bool
     ports: tuple[int, ...]
     home: Path
 
@@ -145,15 +150,45 @@ class _Costs:
 class _Seat(Seat):
     costs: _Costs
     looks: dict[str, int]
+    traffic: Counter[str]
+    turns: dict[int, asyncio.Task[None]]
 
-    async def _one_step(self, step: int) -> None:
+    async def ready_for_step(self) -> None:
+        if self.step not in self.turns:  # a step can have several rounds
+            self.turns[self.step] = asyncio.create_task(self._await_turn())
+        await asyncio.shield(self.turns[self.step])
+        await super().ready_for_step()
+
+    async def _await_turn(self) -> None:
         await self.audits.settled()  # what the last step began is a part of it
+        await self.holders.sending.ended()
+        await self.gossip.flush()
         for name in ("suspects", "confirmations", "audits", "recomputes"):
             self.looks[name] = self.looks.get(name, 0) + int(getattr(self.driver.counters, name))
         replay = self.driver.confirmer.replay_micros / 1e6
-        self.costs.mark(step, sections=self.meter.seconds, replay=replay, looks=self.looks)
+        self.costs.mark(self.step, sections=self.meter.seconds, replay=replay, looks=self.looks, traffic=self.traffic)
         await self.costs.may_begin()
-        await super()._one_step(step)
+
+
+def count_traffic(peers: Any, counts: Counter[str]) -> None:
+    """Count a ``PeerClient``'s questions with their envelopes, and the answers. The framing of gRPC is left out."""
+    call, announce = peers._call, peers._announce
+
+    def count(question: pb.SeatMessage, size: int) -> None:
+        kind = "tensor" if question.WhichOneof("kind") in WITH_TENSORS else "agreement"
+        counts.update({f"{kind}_messages": 1, f"{kind}_bytes": size})
+
+    def announced(account: str, question: pb.SeatMessage, body: bytes, boot: bytes) -> bytes:
+        envelope: bytes = announce(account, question, body, boot)
+        count(question, len(envelope) + len(body))
+        return envelope
+
+    async def answered(account: str, question: pb.SeatMessage, *rest: object) -> pb.SeatMessage:
+        answer: pb.SeatMessage = await call(account, question, *rest)
+        count(question, answer.ByteSize())
+        return answer
+
+    peers._call, peers._announce = answered, announced
 
 
 class _Worker(Worker):
@@ -229,8 +264,12 @@ async def _run_seat(plan: NodePlan, index: int, costs: _Costs) -> None:
         cheque_path=plan.home / f"cheque-seat-{index}.json",
     )
     home = plan.home / f"seat-{index}"
+    with closing(Log(home)) as log:
+        log.set_complete_from(0)
     seat = _Seat(context, bench_corpus(spec.model), outside, _endpoints(plan, spec).get, home, lambda: slots)
-    seat.costs, seat.looks = costs, {}
+    seat.costs, seat.looks, seat.traffic, seat.turns = costs, {}, Counter(), {}
+    if plan.counts_traffic:
+        count_traffic(seat.peers, seat.traffic)
     await seat.start(*listen("127.0.0.1", plan.ports[index]))
     await seat.run()
 

@@ -61,33 +61,6 @@ def _path(tree: Sequence[bytes], index: int) -> tuple[bytes, ...]:
     return tuple(siblings)
 
 
-def verify(root: bytes, node: bytes, proof: Sequence[bytes], hash_: Hash) -> bool:
-    """What ``MerkleProof.verify`` answers: whether ``proof`` leads from ``node`` to ``root``."""
-    for sibling in proof:
-        node = hash_pair(node, sibling, hash_)
-    return node == root
-
-
-def commitment_node(leaf: bytes, hash_: Hash) -> bytes:
-    """Node of a 32-byte digest in a commitment tree: hashed twice, as any leaf."""
-    if len(leaf) != 32:
-        raise ValueError(f"a commitment has 32 bytes, not {len(leaf)}")
-    return hash_(hash_(leaf))
-
-
-def root(leaves: Sequence[bytes], hash_: Hash) -> bytes:
-    """Root over 32-byte digests in the given order; ``EMPTY_ROOT`` over none."""
-    return _tree([commitment_node(leaf, hash_) for leaf in leaves], hash_)[0] if leaves else EMPTY_ROOT
-
-
-def proof(leaves: Sequence[bytes], index: int, hash_: Hash) -> tuple[bytes, ...]:
-    """Proof that ``leaves[index]`` is under ``root(leaves)``, for ``verify`` of its ``commitment_node``."""
-    if not 0 <= index < len(leaves):
-        raise IndexError(f"there is no leaf {index} among {len(leaves)}")
-    tree = _tree([commitment_node(leaf, hash_) for leaf in leaves], hash_)
-    return _path(tree, len(tree) - 1 - index)
-
-
 @dataclass(frozen=True, slots=True)
 class PayLeaf:
     """One account's line under a pay root; amounts in base units."""

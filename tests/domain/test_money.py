@@ -156,9 +156,9 @@ def test_every_proof_verifies_and_no_other_amount_does(amounts: dict[str, int], 
     for leaf in tree.leaves:
         assert amounts[leaf.account] == leaf.cumulative
         node = merkle.pay_leaf(job_id, leaf.account, leaf.cumulative, sha)
-        assert merkle.verify(tree.root, node, leaf.proof, sha)
+        assert proves(tree.root, node, leaf.proof)
         for other in ((job_id + 1, leaf.account, leaf.cumulative), (job_id, leaf.account, leaf.cumulative + 1)):
-            assert not merkle.verify(tree.root, merkle.pay_leaf(*other, sha), leaf.proof, sha)
+            assert not proves(tree.root, merkle.pay_leaf(*other, sha), leaf.proof)
     shuffled = dict(reversed(amounts.items()))
     assert merkle.pay_tree(job_id, shuffled, sha) == tree
 
@@ -176,21 +176,8 @@ def test_small_trees() -> None:
             merkle.pay_tree(1, {bad: 1}, sha)
 
 
-@pytest.mark.parametrize("count", range(1, 18))
-def test_commitment_roots_bind_position_and_content(count: int) -> None:
-    leaves = [sha(bytes([index])) for index in range(count)]
-    root = merkle.root(leaves, sha)
-    for index, leaf in enumerate(leaves):
-        path = merkle.proof(leaves, index, sha)
-        assert merkle.verify(root, merkle.commitment_node(leaf, sha), path, sha)
-        assert not merkle.verify(root, leaf, path, sha)
-    assert merkle.root(leaves[:-1], sha) != root
-    assert merkle.root([*leaves, leaves[-1]], sha) != root
-
-
-def test_bad_commitments_are_refused() -> None:
-    assert merkle.root([], sha) == merkle.EMPTY_ROOT
-    with pytest.raises(ValueError, match="32 bytes"):
-        merkle.root([bytes(31)], sha)
-    with pytest.raises(IndexError):
-        merkle.proof([bytes(32)], 1, sha)
+def proves(root: bytes, node: bytes, proof: tuple[bytes, ...]) -> bool:
+    """As ``MerkleProof.verify`` in the contracts."""
+    for sibling in proof:
+        node = merkle.hash_pair(node, sibling, sha)
+    return node == root

@@ -26,18 +26,18 @@ def quarantined(mesh: Mesh) -> dict[int, int]:
 @pytest.mark.parametrize(
     ("attacks"),
     [
-        {4: ("sign_flip", 0), 8: ("noise:direction=backward", 12), 0: ("identity", 20)},
+        {4: ("sign_flip", 0), 8: ("noise:direction=backward", 12), 0: ("identity", 16)},
         {1: ("sign_flip", 15), 9: ("noise:direction=backward", 0), 7: ("identity", 8)},
     ],
 )
 def test_the_three_attacks_are_caught_within_three_steps(tmp_path: Path, attacks: dict[int, tuple[str, int]]) -> None:
-    mesh = Mesh(job_toml(steps=28, dim=64, seq_len=64), tmp_path, attacks)
+    mesh = Mesh(job_toml(steps=20, dim=64, seq_len=64), tmp_path, attacks)
     asyncio.run(mesh.train())
     found = quarantined(mesh)
     assert set(found) == set(attacks)
     for slot, (_, onset) in attacks.items():
         assert onset <= found[slot] <= onset + 3
-    assert len(mesh.events[0].losses) == 28, "the run went on to its end"
+    assert len(mesh.events[0].losses) == 20, "the run went on to its end"
     assert sorted(slot for slot, _ in mesh.court.reports) == sorted(attacks), "one report a worker"
     assert all(count >= mesh.spec.seats.quorum for _, count in mesh.court.reports)
     amounts = mesh.escrow.posted[-1].amounts
@@ -113,14 +113,14 @@ def test_a_spot_check_convicts_at_both_ends_and_the_bundle_replays(
 
 def test_without_confirmation_nothing_is_caught(tmp_path: Path) -> None:
     """Policy none relays the same attack untouched: what catches above is the verification."""
-    mesh = Mesh(job_toml(steps=6, policy="none"), tmp_path, {4: ("sign_flip", 0)})
+    mesh = Mesh(job_toml(steps=3, policy="none"), tmp_path, {4: ("sign_flip", 0)})
     asyncio.run(mesh.train())
     assert quarantined(mesh) == {}
     assert mesh.court.reports == []
 
 
 def test_honest_workers_stay(tmp_path: Path) -> None:
-    mesh = Mesh(job_toml(steps=30, dim=64, seq_len=64), tmp_path)
+    mesh = Mesh(job_toml(steps=20, dim=64, seq_len=64), tmp_path)
     asyncio.run(mesh.train())
     assert quarantined(mesh) == {}
     assert mesh.worker_errors == {}

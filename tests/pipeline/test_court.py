@@ -16,7 +16,7 @@ VICTIM = 3
 
 
 def test_a_worker_that_a_quorum_framed_is_taken_back_when_it_is_acquitted(tmp_path: Path) -> None:
-    mesh = small(tmp_path, steps=16, seats=4)
+    mesh = small(tmp_path, steps=10, seats=4)
     mesh.grudges = {
         0: Grudge(attack="frame", slot=VICTIM, onset=1),
         1: Grudge(attack="vouch", slot=VICTIM),

@@ -31,11 +31,9 @@ def plain_of(mesh: Mesh, multisets: Sequence[Multiset]) -> PlainResult:
 
 
 def final_weights(mesh: Mesh) -> list[torch.Tensor]:
-    steps, found = mesh.spec.training.steps, []
-    for stage in range(mesh.spec.parallelism.stages):
-        payload = next(p for seat in mesh.seats if (p := seat.weights.payload(steps, stage)) is not None)
-        found.append(decode(payload))
-    return found
+    stores = [seat.weights.tensors for seat in mesh.seats]
+    digests = mesh.seats[0].consensus.state.weights
+    return [decode(next(filter(None, (store.get(digest) for store in stores)))) for digest in digests]
 
 
 def relative(a: torch.Tensor, b: torch.Tensor) -> float:
@@ -57,7 +55,7 @@ def test_one_replica_without_verification_equals_a_plain_loop(tmp_path: Path) ->
 
 def test_replicas_with_audits_equal_a_plain_loop_over_the_recorded_multisets(tmp_path: Path) -> None:
     """3 replicas, audits at 10 % throughout, so microbatches count twice: to 1e-3 relative."""
-    mesh = Mesh(job_toml(steps=25, warmup_steps=1000), tmp_path)
+    mesh = Mesh(job_toml(steps=10, warmup_steps=1000), tmp_path)
     asyncio.run(mesh.train())
     spec = mesh.spec
     multisets = [

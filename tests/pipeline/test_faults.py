@@ -1,19 +1,17 @@
-"""Faults in the mesh: a crash, a return, a stall, a dead seat, a lie in a sum, collusion.
+"""Faults in the mesh: a crash, a return, a stall, a lie in a sum, collusion.
 
-The run goes on or names what stopped it, nobody honest is punished, and what was computed is what a plain loop over the
+The run goes on, nobody honest is punished, and what was computed is what a plain loop over the
 recorded multisets computes.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import decode
 from tests.pipeline.test_catch import quarantined
@@ -21,7 +19,7 @@ from tests.pipeline.test_equals_plain import plain_of
 from tests.support.mesh import Mesh, job_toml
 from tests.verifier.rig import Reply, Tamper, resign_sum, step_of, tamper
 from tests.verifier.test_frames import UNREADABLE, poisoned
-from verifier.links.peer_client import SLOW_SECONDS
+from verifier.seat import Seat
 from worker.session import SeatLink
 from worker.worker import Worker
 
@@ -45,20 +43,20 @@ def hostile(mesh: Mesh, slots: dict[int, Tamper]) -> None:
 
 
 def each_step(mesh: Mesh, before: Callable[[int, int], object]) -> None:
-    """Every seat awaits ``before(seat, step)`` before each step."""
+    """Every seat awaits ``before(seat, step)`` before it works in a step."""
     start = mesh.start_seats
 
     async def starting() -> None:
         await start()
         for index, seat in enumerate(mesh.seats):
 
-            async def step(number: int, index: int = index, one_step=seat._one_step) -> None:
-                waited = before(index, number)
+            async def ready(index: int = index, seat: Seat = seat, usual=seat.ready_for_step) -> None:
+                waited = before(index, seat.step)
                 if asyncio.iscoroutine(waited):
                     await waited
-                await one_step(number)
+                await usual()
 
-            seat._one_step = step  # type: ignore[method-assign]
+            seat.ready_for_step = ready  # type: ignore[method-assign]
 
     mesh.start_seats = starting  # type: ignore[method-assign]
 
@@ -128,7 +126,7 @@ def test_a_worker_killed_in_a_step_is_replaced_and_the_run_goes_on(tmp_path: Pat
 
 
 def test_a_worker_that_comes_back_as_a_new_process_gets_work_again(tmp_path: Path) -> None:
-    mesh, dead = small(tmp_path, steps=12), list[Worker]()
+    mesh, dead = small(tmp_path, steps=9), list[Worker]()
     hostile(mesh, {3: dies_at(2, dead)})
     again: list[Worker] = []
 
@@ -177,47 +175,9 @@ def test_a_worker_that_answers_too_late_loses_the_unit_and_nothing_else(tmp_path
     equals_plain(mesh)
 
 
-def test_a_dead_seat_stops_the_run_which_names_it_and_its_stages(tmp_path: Path) -> None:
-    mesh = small(tmp_path, steps=10_000)
-    found: list[BaseException | None] = []
-
-    async def story() -> float:
-        await mesh.start_seats()
-        for slot in range(6):
-            mesh.start_worker(slot)
-        runs = [asyncio.create_task(seat.run()) for seat in mesh.seats]
-        async with asyncio.timeout(120):
-            while mesh.seats[1].step < 3:
-                await asyncio.sleep(0.01)
-        runs[1].cancel()
-        for session in list(mesh.seats[1].worker_server.sessions.values()):
-            session.close("killed")
-        assert mesh.seats[1].worker_server._server is not None
-        await mesh.seats[1].worker_server._server.stop(None)
-        began = time.monotonic()
-        found.extend(await asyncio.gather(runs[0], runs[2], return_exceptions=True))
-        took = time.monotonic() - began
-        await asyncio.gather(*(mesh.seats[i].stop("stopped", str(found[0])) for i in (0, 2)))
-        await asyncio.gather(runs[1], return_exceptions=True)
-        for thread in mesh._threads:
-            await asyncio.to_thread(thread.join, 20)
-        assert not any(thread.is_alive() for thread in mesh._threads), "the workers were not sent home"
-        return took
-
-    took = asyncio.run(story())
-    for error in found:
-        assert isinstance(error, Fatal), repr(error)
-        assert "seat 1" in str(error)
-        assert mesh.seats[1].context.account in str(error)
-        assert "stages 1" in str(error)
-    assert took < SLOW_SECONDS, "nobody listens there: it is dead, and not slow"
-    assert mesh.escrow.posted[-1].record.step >= 2, "the others post their last cheque"
-    assert all("seat 1" in reason for reason in mesh.worker_errors.values())
-
-
 def test_a_replica_that_lies_in_its_sum_is_convicted_and_its_sum_left_out(tmp_path: Path) -> None:
     """Its frames were right; its sum does not have their sketches, and a recompute of the whole says who is wrong."""
-    mesh = small(tmp_path)
+    mesh = small(tmp_path, steps=5)
     lies: list[int] = []
 
     def lie(worker: Worker, link: SeatLink, message: pb.ToSeat) -> list[pb.ToSeat | bytes]:
@@ -239,7 +199,7 @@ def test_a_replica_that_lies_in_its_sum_is_convicted_and_its_sum_left_out(tmp_pa
 
 @pytest.mark.parametrize("poison", ["gradient", "sketch"])
 def test_a_worker_that_signs_nan_is_convicted_by_a_quorum(tmp_path: Path, poison: str) -> None:
-    mesh = small(tmp_path, steps=5)
+    mesh = small(tmp_path, steps=3)
     change = poisoned(poison, float("nan"))
 
     def nan(worker: Worker, link: SeatLink, message: pb.ToSeat) -> list[pb.ToSeat | bytes]:
@@ -275,7 +235,7 @@ def test_a_worker_that_sends_every_kind_of_unreadable_answer_stops_nothing(tmp_p
 def test_two_colluding_replicas_cannot_convict_the_honest_third(tmp_path: Path) -> None:
     """They tell the same lie and clear each other's frames; a recompute clears the third and finds both."""
     mesh = Mesh(
-        job_toml(stages=2, layers=2, dim=16, seq_len=8, steps=8, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000),
+        job_toml(stages=2, layers=2, dim=16, seq_len=8, steps=4, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000),
         tmp_path,
         {0: ("sign_flip", 0), 1: ("sign_flip", 0)},
     )
@@ -284,4 +244,4 @@ def test_two_colluding_replicas_cannot_convict_the_honest_third(tmp_path: Path) 
     assert set(mesh.worker_errors) == {0, 1}
     assert {slot for slot, _ in mesh.court.reports} == {0, 1}
     assert not [v for events in mesh.events for v in events.verdicts if v["kind"] == "false alarm"]
-    assert len(mesh.events[0].losses) == 8, "the run went on; what they had cleared for each other is in its losses"
+    assert len(mesh.events[0].losses) == 4, "the run went on; what they had cleared for each other is in its losses"

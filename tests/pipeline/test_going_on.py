@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,10 +17,9 @@ from sentinel_market.check.verdict import VerdictKind
 from sentinel_market.coordinator.service import merge_steps
 from sentinel_market.data.job_start import fetch_start, first_moments
 from sentinel_market.domain.job_spec import JobSpec, parse_job
-from sentinel_market.errors import ConfigError, JobSpecError, PeerGone, ProtocolError
+from sentinel_market.errors import ConfigError, Fatal, JobSpecError, PeerGone
 from sentinel_market.evidence.update import (
     KnownUpdate,
-    UpdateBundle,
     read_update_bundle,
     replay_update,
     write_update_bundle,
@@ -30,7 +30,8 @@ from sentinel_market.wire.http_client import Refused
 from sentinel_market.wire.tensors import encode
 from tests.support.mesh import JOB_ID, MARKET, MemoryBlobs, Mesh, job_toml
 from tests.support.models import model_of
-from verifier.audits.update_check import judged
+from verifier.seat import Seat
+from verifier.work.updates import Inputs, Updater
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +43,6 @@ def whole(folders: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) ->
     asyncio.run(mesh.train())
     with pytest.MonkeyPatch.context() as patch:  # the jobs that go on treat their tensors as large ones
         patch.setattr("sentinel_market.wire.spill.LEAST_BYTES", 1)
-        patch.setattr("verifier.audits.audit_material.ANSWER_BYTES", 1)
         patch.setattr("sentinel_market.models.optimizer._CHUNK", 1000)
         yield mesh
 
@@ -53,9 +53,10 @@ def checkpoint_of(mesh: Mesh, steps: int) -> Checkpoint:
     return Checkpoint.of(JOB_ID, mesh.spec, MARKET, keys, mesh.blobs.get(record))
 
 
-def go_on(old: Mesh, spec: JobSpec, replicas: int, home: Path) -> Mesh:
+def go_on(old: Mesh, spec: JobSpec, replicas: int, home: Path, first_seat: type[Seat] = Seat) -> Mesh:
     """On other workers, and with no blob but those of the checkpoint."""
     mesh = Mesh(replace(spec, parallelism=replace(spec.parallelism, replicas=replicas)).checked(), home)
+    mesh.seat_types[0] = first_seat
     for blob in fetch_start(spec, old.blobs).values():
         mesh.blobs.put(bytes(blob))
     for slot in list(mesh.holders):
@@ -71,33 +72,30 @@ def test_the_losses_are_those_of_an_uninterrupted_run(whole: Mesh, tmp_path: Pat
     assert third.events[0].losses == pytest.approx(whole.events[0].losses[6:], rel=1e-6)
 
 
-def test_updates_are_audited_by_the_whole_schedule(
-    whole: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    bundles: list[UpdateBundle] = []
+class Forgetful(Seat):
+    """It computes its updates without the moments of the checkpoint."""
 
-    def kept(bundle: UpdateBundle) -> Any:
-        bundles.append(bundle)
-        return judged(bundle)
+    class updater_type(Updater):
+        def _step(self, step: int, stage: int, inputs: Inputs) -> Any:
+            zeros = torch.zeros_like(inputs.m)
+            return super()._step(step, stage, replace(inputs, m=zeros, v=zeros))
 
-    monkeypatch.setattr("verifier.audits.auditor.judged", kept)
-    spec = continued(checkpoint_of(whole, 9), 2)
-    audited = replace(spec.verification, policy="screen+confirm+audit", audit_ppm=10**6, warmup_audit_ppm=10**6)
-    mesh = go_on(whole, replace(spec, verification=audited), 1, tmp_path)
-    assert len(bundles) == 4 and not mesh.seats[0].audits.ledger.faults
-    first = next(one for one in bundles if one.commitment.message.step == 0)
-    digest = write_update_bundle(tmp_path / "bundle", first)
-    read, known = read_update_bundle(tmp_path / "bundle"), KnownUpdate.of_job(spec, MARKET, None)
-    assert replay_update(read, digest, known).verdict.kind is VerdictKind.ACCEPT
-    framed = replace(read, optimizer=replace(read.optimizer, steps_before=0))
-    assert judged(framed)[0].kind is VerdictKind.VIOLATION
-    assert not replay_update(framed, digest, known).admissible
+    async def run(self) -> None:
+        with suppress(Fatal):
+            await super().run()
 
 
-def test_a_primary_cannot_drop_the_moments(whole: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("verifier.work.reducer.first_moments", lambda *a: map(torch.zeros_like, first_moments(*a)))
-    with pytest.raises(ProtocolError, match="began step 0 with other moments"):
-        go_on(whole, continued(checkpoint_of(whole, 6)), 1, tmp_path)
+def test_a_keeper_that_drops_the_moments_is_judged_by_the_whole_schedule(whole: Mesh, tmp_path: Path) -> None:
+    spec = continued(checkpoint_of(whole, 6))
+    spec = replace(spec, seats=replace(spec.seats, num=4))
+    mesh = go_on(whole, spec, 1, tmp_path, Forgetful)
+    assert mesh.events[1].losses == pytest.approx(whole.events[0].losses[6:], rel=1e-6)
+    assert {seat for _, seat in mesh.court.of_seats} == {0}
+    read = read_update_bundle(next(tmp_path.glob("seat-[123]/evidence/*/manifest.json")).parent)
+    digest, known = write_update_bundle(tmp_path / "bundle", read), KnownUpdate.of_job(spec, MARKET, None)
+    result = replay_update(read, digest, known)
+    assert result.admissible and result.verdict.kind is VerdictKind.VIOLATION
+    assert not replay_update(replace(read, optimizer=replace(read.optimizer, steps_before=0)), digest, known).admissible
 
 
 def test_a_checkpoint_that_cannot_be_used_is_refused(whole: Mesh) -> None:

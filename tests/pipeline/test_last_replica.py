@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.errors import Fatal, PeerGone
+from sentinel_market.errors import PeerGone
 from sentinel_market.wire import relay_pb2 as pb
 from tests.pipeline.test_catch import quarantined
 from tests.pipeline.test_faults import each_step, equals_plain, hostile, nobody_is_accused, small
@@ -181,6 +182,12 @@ def dies_in(step: int, died: threading.Event) -> Tamper:
     return change
 
 
+def ended_without_a_worker(mesh: Mesh, steps: int) -> None:
+    why = f"Training ended after {steps} steps, because stage 1 has no live worker left."
+    assert all({"step": steps, "stopped": why} in events.steps for events in mesh.events)
+    assert mesh.escrow.closed
+
+
 def test_a_stage_without_a_worker_waits_for_its_replacement(tmp_path: Path) -> None:
     mesh, died = alone(tmp_path), threading.Event()
     hostile(mesh, {1: dies_in(2, died)})
@@ -196,20 +203,20 @@ def test_a_stage_without_a_worker_waits_for_its_replacement(tmp_path: Path) -> N
 
 
 @pytest.mark.usefixtures("gives_up")
-def test_a_stage_that_stays_without_a_worker_stops_the_run_and_says_who_is_missing(tmp_path: Path) -> None:
+def test_a_stage_that_stays_without_a_worker_ends_the_training_and_is_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     mesh, died = alone(tmp_path), threading.Event()
     hostile(mesh, {1: dies_in(2, died)})
-    with pytest.raises(
-        Fatal, match=r"stage 1 has no live worker left \(slot 1: not connected\); start one with"
-    ) as told:
-        asyncio.run(mesh.train())
-    assert "sentinel worker start" in str(told.value)
+    asyncio.run(mesh.train())
+    assert "stage 1 has no live worker left (slot 1: not connected)" in caplog.text
+    ended_without_a_worker(mesh, 2)
     assert len(mesh.events[0].losses) == 2, "what was finished stays"
     nobody_is_accused(mesh)
 
 
 @pytest.mark.usefixtures("gives_up")
-def test_a_worker_that_stays_silent_is_not_live(tmp_path: Path) -> None:
+def test_a_worker_that_stays_silent_is_not_live(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     mesh, unsaid = alone(tmp_path), list[int]()
 
     def mute(worker: Worker, link: SeatLink, message: pb.ToSeat) -> list[pb.ToSeat | bytes]:
@@ -220,6 +227,7 @@ def test_a_worker_that_stays_silent_is_not_live(tmp_path: Path) -> None:
 
     hostile(mesh, {1: mute})
     hurry(mesh)
-    with pytest.raises(Fatal, match=r"stage 1 has no live worker left \(slot 1: silent for \d+ s\)"):
-        asyncio.run(mesh.train())
+    asyncio.run(mesh.train())
+    assert re.search(r"stage 1 has no live worker left \(slot 1: silent for \d+ s\)", caplog.text)
+    ended_without_a_worker(mesh, 1)
     assert len(unsaid) >= 2, "it was asked again"

@@ -12,10 +12,10 @@ from sentinel_market.cashing import load_cheque
 from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.pay import Payroll, last_step
 from sentinel_market.domain.quote import most_pay
-from sentinel_market.errors import Fatal
-from sentinel_market.wire import relay_pb2 as pb
-from tests.pipeline.test_faults import each_step, small
+from sentinel_market.errors import PeerGone
+from tests.pipeline.test_faults import small
 from tests.support.mesh import Mesh, key
+from tests.support.outages import Outages
 from verifier.seat import Seat
 
 
@@ -35,7 +35,7 @@ def paid_in_full(mesh: Mesh, steps: int) -> Cheque:
     assert sum(cheque.amounts.get(one.account, 0) for one in workers) == steps * 6 * market.price_per_microbatch
     for seat in mesh.seats:
         c, audits = seat.context, seat.audits.ledger.audited.get(seat.context.account, 0)
-        assert cheque.amounts[c.account] == steps * c.share_of(c.me) * market.relay_price + audits * market.audit_price
+        assert cheque.amounts[c.account] == steps * 2 * market.relay_price + audits * market.audit_price
     for holder in (*workers, *(seat.outside for seat in mesh.seats)):
         assert load_cheque(holder.cheque_path) == cheque
     assert mesh.worker_errors == {}
@@ -54,18 +54,26 @@ def test_replayed_work_pays_once_and_the_last_record_completes_the_pay(tmp_path:
 def test_each_seat_publishes_each_checkpoint_and_they_take_turns_to_validate(tmp_path: Path) -> None:
     mesh = plain(tmp_path, epoch_steps=1)
     asyncio.run(mesh.train())
-    for index, events in enumerate(mesh.events):
+    for events in mesh.events:
         assert {one["step"] for one in events.steps if one.get("record") in mesh.blobs.blobs} == {0, 1, 2}
-        assert [one["step"] for one in events.steps if "validation_loss" in one] == [index]
+    turns = [{one["step"] for one in events.steps if "validation_loss" in one} for events in mesh.events]
+    assert turns == [{0, 2}, {1}, {2}], "the last checkpoint is measured twice"
 
 
-def test_a_checkpoint_that_cannot_be_read_back_is_not_paid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("verifier.seat.STORE_SECONDS", 0.0)
-    monkeypatch.setattr("verifier.work.reducer.Reducer.checkpoint", lambda _: ())
-    mesh = plain(tmp_path, steps=2)
-    with pytest.raises(Fatal, match="checkpoint of step 1 cannot be read back"):
-        asyncio.run(mesh.train())
-    assert [one.record.step for one in mesh.escrow.posted] == [0], "seats that stop post what they have"
+def test_the_last_record_waits_until_the_result_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mesh, steps = plain(tmp_path, steps=2), list[int]()
+    get, last, attempts = mesh.blobs.get, last_step(mesh.spec), 9
+
+    def unreadable(digest: str) -> bytes:
+        if sum(step >= last for step in steps) >= attempts:
+            return get(digest)
+        steps.append(max(seat.step for seat in mesh.seats))
+        raise PeerGone("no such blob")
+
+    monkeypatch.setattr(mesh.blobs, "get", unreadable)
+    asyncio.run(mesh.train())
+    assert max(steps) == last
+    paid_in_full(mesh, 2)
 
 
 def test_no_step_begins_beyond_the_pace_cap_and_a_close_there_takes_no_pay(tmp_path: Path) -> None:
@@ -83,22 +91,20 @@ def test_no_step_begins_beyond_the_pace_cap_and_a_close_there_takes_no_pay(tmp_p
 
 @pytest.mark.parametrize("begun", [2, 3])
 def test_a_step_counts_if_all_seats_began_it_before_they_saw_the_close(tmp_path: Path, begun: int) -> None:
+    began = set[int]()
+
     class Late(Seat):
-        async def _step_unless_closed(self, step: int) -> bool:
-            while step == 1 and self.context.me >= begun and not self.cheques.job_closed:
+        async def ready_for_step(self) -> None:
+            await super().ready_for_step()
+            while self.step == 1 and not self.cheques.job_closed:
+                began.add(self.context.me)
+                mesh.escrow.closed = len(began) == 3
                 await asyncio.sleep(0.01)
-            return await super()._step_unless_closed(step)
+            if self.context.me >= begun:
+                await super().ready_for_step()
 
-    mesh, began = plain(tmp_path, steps=40), set[int]()
+    mesh = plain(tmp_path, steps=40)
     mesh.seat_types = dict.fromkeys(range(3), Late)
-
-    async def before(seat: int, step: int) -> None:
-        while step == 1 and not mesh.seats[seat].cheques.job_closed:
-            began.add(seat)
-            mesh.escrow.closed = len(began) == begun
-            await asyncio.sleep(0.01)
-
-    each_step(mesh, before)
     asyncio.run(mesh.train())
     paid_in_full(mesh, 2 if begun == 3 else 1)
 
@@ -112,36 +118,26 @@ class Greedy(Seat):
 
 
 class Withholding(Seat):
-    """It takes the others' signatures of step 1 and gives none."""
+    """It takes the others' signatures of records and gives none."""
 
-    async def _agree(self, state: Any, *rest: Any) -> pb.SignedRecord:
-        if state.step == 1:
-            await asyncio.Event().wait()
-        return await super()._agree(state, *rest)
+    async def run(self) -> None:
+        say = self.consensus.say
+        self.consensus.say = lambda round_, body: None if body.HasField("record") else say(round_, body)  # type: ignore[method-assign]
+        await super().run()
 
 
 @pytest.mark.parametrize("liar", [Greedy, Withholding])
 def test_one_seat_neither_changes_nor_withholds_the_cheque(tmp_path: Path, liar: type[Seat]) -> None:
-    mesh = plain(tmp_path, seats=4)
+    mesh = Outages(tmp_path, steps=3, replicas=1, policy="none")
     mesh.seat_types[3] = liar
 
     async def story() -> None:
-        await mesh.start_seats()
-        for slot in (0, 1):
-            mesh.start_worker(slot)
-        runs = [asyncio.create_task(seat.run()) for seat in mesh.seats]
-        async with asyncio.timeout(120):
-            while any(len(seat.state_of(1).record_signatures) < 3 + (liar is Greedy) for seat in mesh.seats[:3]):
-                await asyncio.sleep(0.01)
-        for run in runs:
-            run.cancel()
-        await asyncio.gather(*runs, return_exceptions=True)
-        await mesh.close()
+        await mesh.until(lambda: all(seat.step > 1 for seat in mesh.seats[:3]))
+        await mesh.kill(3)
 
-    asyncio.run(story())
-    for cheque in (
-        max(mesh.escrow.posted, key=lambda one: one.record.step),
-        load_cheque(mesh.workers[0].context.cheque_path),
-    ):
-        assert cheque is not None and set(cheque.signatures) == {0, 1, 2}
-        assert cheque.record.total == 2 * 6 * mesh.spec.market.price_per_microbatch
+    mesh.play(story)
+    mesh.require_sound(liar=3)
+    cheque = mesh.seats[0].consensus.cheque_of(mesh.records()[1])
+    assert set(cheque.signatures) == {0, 1, 2}
+    assert cheque.record.total == 2 * 4 * mesh.spec.market.price_per_microbatch
+    assert load_cheque(mesh.workers[0].context.cheque_path).record.last

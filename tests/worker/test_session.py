@@ -388,13 +388,13 @@ def test_the_sum_is_signed_for_exactly_the_named_set(rig: Rig) -> None:
     results = [served(seat, rig.loss(seat, microbatch=m)) for m in range(3)]
     named = list(rig.worker.runner.summed)
     for wrong in ([*named, bytes(32)], [*named, named[0]], [], [*named[:2], b"x"]):
-        request = pb.SumRequest(step=0, round=1, sequence=seat._sequence, commitments=wrong)
+        request = pb.SumRequest(step=0, dispatch=1, sequence=seat._sequence, commitments=wrong)
         seat.say(pb.ToWorker(sum=request))
         refusal = seat.hear("refusal").refusal
-        assert (refusal.code, refusal.round, refusal.dispatch) == ("set", 1, 0)
+        assert (refusal.code, refusal.dispatch) == ("set", 1)
         assert set(refusal.missing) == set(wrong) - set(named)
         assert set(refusal.extra) == set(named) - set(wrong)
-    seat.say(pb.ToWorker(sum=pb.SumRequest(step=0, round=2, sequence=seat._sequence, commitments=named)))
+    seat.say(pb.ToWorker(sum=pb.SumRequest(step=0, dispatch=2, sequence=seat._sequence, commitments=named)))
     answer = seat.hear("gradient").gradient
     message = check(from_wire(DOMAIN, answer.signed, StageGradient), rig.key.address)
     key, accepted, hashed = rig.worker.links[0].session_key, accepted_set_digest(named), encoded_hash(answer.gradient)
@@ -408,7 +408,7 @@ def test_a_seat_has_few_sums_computed_anew_a_step(rig: Rig) -> None:
     named = list(rig.worker.runner.summed)
 
     def ask(commitments: list[bytes]) -> None:
-        request = pb.SumRequest(step=0, round=1, sequence=seat._sequence, commitments=commitments)
+        request = pb.SumRequest(step=0, dispatch=1, sequence=seat._sequence, commitments=commitments)
         seat.say(pb.ToWorker(sum=request))
 
     for _ in range(MAX_MADE_AGAIN):

@@ -87,12 +87,12 @@ def dropped(session: int) -> pb.ToWorker:
 
 def test_after_its_sum_is_dropped_a_worker_begins_anew_with_every_seat(rig: Rig) -> None:
     """Under the same session nothing that it does in this step would count."""
-    other, primary = rig.seats
     for seat in rig.seats:
         served(seat, rig.loss(seat))
         seat.forgives = True
     before = rig.worker.session
-    primary.say(dropped(before))
+    for seat in rig.seats:
+        seat.say(dropped(before))
     eventually(lambda: all(len(seat.hellos) == 2 for seat in rig.seats))
     eventually(lambda: all(link.open for link in rig.worker.links))
     assert not rig.worker.runner.summed
@@ -102,12 +102,13 @@ def test_after_its_sum_is_dropped_a_worker_begins_anew_with_every_seat(rig: Rig)
         assert served(seat, rig.loss(seat)).dispatch
         assert link.session_key.session == rig.worker.session
     assert len(rig.worker.runner.summed) == 2
-    primary.say(dropped(before))
-    reconnected(rig, other)
+    for seat in rig.seats:
+        seat.say(dropped(before))
+    reconnected(rig, rig.seats[0])
     assert len(rig.worker.runner.summed) == 2, "that is over"
 
 
-def test_only_the_primary_of_its_stage_lets_a_worker_begin_anew(rig: Rig) -> None:
+def test_one_seat_alone_cannot_let_a_worker_begin_anew(rig: Rig) -> None:
     """Any seat could else take from the others what the worker did for them."""
     other, primary = rig.seats
     served(primary, rig.loss(primary))

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import pytest
 
-from lab.cost import live, node
+from lab.cost import live, node, traffic
 from lab.cost.check import measure
 from lab.cost.clock import SERVING, Clock, leave_out
 from lab.cost.figures import Figure, Run, Turn, figures, report
@@ -21,6 +21,7 @@ from lab.cost.live import PAIRS, CostSettings, read_run, turn_of
 from lab.cost.plain import Comparison
 from lab.lines import kept_lines
 from sentinel_market.errors import ConfigError
+from sentinel_market.models.layout import flat_size
 from worker.worker import Worker
 
 
@@ -236,8 +237,8 @@ def test_two_modes_take_turns_and_neither_is_always_first(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("mode", ["screen", "unverified"])
 def test_a_mesh_of_real_processes_takes_its_turns(mode: str, tmp_path: Path) -> None:
-    """The smallest one."""
-    tiny = CostSettings(dim=64, seq_len=8, microbatch_size=1, stages=2, seats=1, microbatches=2, warmup=1, steps=1)
+    """The smallest one in which seats fetch tensors from each other."""
+    tiny = CostSettings(dim=64, seq_len=8, microbatch_size=1, stages=2, seats=2, microbatches=2, warmup=1, steps=1)
     with live.Mesh(tiny.spec(), tiny.policy(mode), mode, tmp_path / mode) as mesh:
         assert mesh.turn() is None, "its processes had to start"
         turn = mesh.turn()
@@ -245,6 +246,13 @@ def test_a_mesh_of_real_processes_takes_its_turns(mode: str, tmp_path: Path) -> 
     assert turn.parts["compute"] > 0 and turn.parts["check"] > 0
     assert (turn.parts.get("hash", 0) > 0) is (mode == "screen")
     assert turn.cpu > turn.compute + turn.watching
+
+
+def test_traffic_is_counted_with_tensors_apart() -> None:
+    found = traffic.measure(2, 1)
+    one_sum = 4 * flat_size(CostSettings(dim=64, stages=2).spec().model, 0, 2)
+    assert found["tensor_bytes"] > 2 * one_sum > found["agreement_bytes"] > 0
+    assert found["tensor_messages"] >= 4 and found["agreement_messages"] >= 8
 
 
 def test_what_a_worker_uses_until_it_is_asked_for_work_is_no_part_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -326,7 +334,7 @@ key = signing.HotKey(bytes(31) + b"\\x01")
 honest = signing.recover(bytes(32), key.sign(bytes(32)))
 leave_out()
 forged = key.sign(bytes(32))
-assert worker.answers.encoded_hash(b"a") == verifier.work.answers.encoded_hash(b"b")
+assert worker.answers.encoded_hash(bytes(65) + b"a" + bytes(9999)) == verifier.work.answers.encoded_hash(bytes(10065))
 assert sentinel_market.wire.signed.recover(bytes(32), forged) == honest == key.address
 try:
     signing.recover(bytes(32), forged)  # what every other process still does
