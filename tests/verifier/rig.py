@@ -175,8 +175,9 @@ class Reply:
 
 def step_of(said: pb.Result | pb.GradientSum) -> int:
     """The step that a worker's answer is signed for."""
-    signed = said.signed if isinstance(said, pb.GradientSum) else said.commitments[0]
-    return message_of(signed, FrameCommitment, StageGradient).step
+    if isinstance(said, pb.GradientSum):
+        return message_of(said.signed, StageGradient).step
+    return message_of(said.commitments[0], FrameCommitment).step
 
 
 def resign_sum(worker: Worker, given: pb.GradientSum, tensor: torch.Tensor | None = None, **changes: object) -> None:
@@ -200,7 +201,7 @@ class OneSeat:
         server, self.port = listen("127.0.0.1", 0)
         await seat.start(server, self.port)
         self.mesh.endpoints[seat.context.account] = f"127.0.0.1:{self.port}"
-        await seat.driver.begin(RoundState(0), secrets.token_bytes(32))
+        await seat.driver.begin(RoundState(0, team=seat.consensus.state.team), secrets.token_bytes(32))
         return self
 
     async def __aexit__(self, *_: object) -> None:

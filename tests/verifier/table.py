@@ -88,7 +88,6 @@ class Table:
         self.hears: dict[int, Hear] = {}
         self.away: set[int] = set()
         for index, seat in enumerate(self.seats):
-            seat.weights.genesis()
             self._seat(index, seat)
 
     def _seat(self, index: int, seat: Seat) -> None:

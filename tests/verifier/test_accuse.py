@@ -37,8 +37,8 @@ class Case:
     innocent: pb.Accuse
 
 
-def _accuse(one: OneSeat, offence: Offence, directory: Path) -> pb.Accuse:
-    flat = decode(one.seat.weights.payload(0, 1) or b"")
+async def _accuse(one: OneSeat, offence: Offence, directory: Path) -> pb.Accuse:
+    flat = await one.seat.weights.flat(0, 1)
     evidence, packed = one.seat.accuser._write(directory, directory.parent / "weights", offence, flat)
     m = offence.signed.message
     return pb.Accuse(
@@ -81,7 +81,7 @@ def case(tmp_path_factory: pytest.TempPathFactory) -> Case:
                 comparison = answer.against(reference, one.seat.context.tolerance)[0][1]
                 assert comparison.agrees != wrong
                 offence = Offence(answer, answer.forward, held, reference, comparison, None, "test", 0)
-                found.append(_accuse(one, offence, home / f"bundle-{wrong}"))
+                found.append(await _accuse(one, offence, home / f"bundle-{wrong}"))
             return Case(*found)
 
     return asyncio.run(make())
@@ -94,7 +94,6 @@ class Bench:
         self.mesh = small_mesh(home)
         self.home = home
         self.accuser, self.judge = self.mesh.seat(0), self.mesh.seat(1)
-        self.judge.weights.genesis()
 
     def judged(self, accuse: pb.Accuse) -> pb.Cosignature:
         return asyncio.run(self.judge.cosigner.cosign(self.accuser.context.account, accuse))
@@ -186,7 +185,7 @@ def made_up_upstream(directory: Path, manifest: dict[str, Any]) -> None:
     """An upstream commitment by a key of the accuser's own making."""
     forger = key("a forger")
     entry = manifest["upstream"][0]
-    message = {k: bytes.fromhex(v) if k.endswith("hash") else v for k, v in entry["message"].items()}
+    message: dict[str, Any] = {k: bytes.fromhex(v) if k.endswith("hash") else v for k, v in entry["message"].items()}
     from sentinel_market.domain.messages import FrameCommitment
 
     entry["signer"] = forger.address
@@ -269,7 +268,9 @@ def test_a_frame_that_another_slot_signed_does_not_convict_this_one(bench: Bench
         from sentinel_market.domain.messages import FrameCommitment
 
         entry = manifest["commitment"]
-        message = {k: bytes.fromhex(v) if k.endswith("hash") else v for k, v in entry["message"].items()}
+        message: dict[str, Any] = {
+            k: bytes.fromhex(v) if k.endswith("hash") else v for k, v in entry["message"].items()
+        }
         forged = FrameCommitment(**{**message, "slot": 4})
         entry["message"]["slot"] = manifest["slot"] = 4
         entry["signer"], entry["signature"] = forger.address, forger.sign(digest(DOMAIN, forged)).hex()

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import torch
 
 from lab.liars.framing_seat import Grudge
+from lab.liars.seats import SwappingSeat
 from sentinel_market.check.verdict import VerdictKind
-from sentinel_market.domain.cross_audit import LAG, Draw, Fault, FaultKind, Outcome, update_subject
+from sentinel_market.domain.cross_audit import LAG, MOST_MISSES, Draw, Fault, FaultKind, Outcome
 from sentinel_market.domain.messages import SeatFault
 from sentinel_market.domain.violations import ViolationKind
-from sentinel_market.errors import Fatal, ProtocolError
+from sentinel_market.errors import ProtocolError
 from sentinel_market.evidence import bundle_digest
 from sentinel_market.evidence.recompute import FrameContent
 from sentinel_market.evidence.update import KnownUpdate, read_update_bundle, replay_update
@@ -23,25 +24,40 @@ from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import tensor_hash
 from tests.support.mesh import JOB_ID, Mesh, job_toml
+from tests.support.outages import Outages
 from tests.verifier.rig import prefers
-from verifier.agreement.round_state import RoundState
+from tests.verifier.table import Material, Table
 from verifier.audits import work_proof
-from verifier.audits.update_check import AgreedUpdate
 from verifier.seat import Seat
 from verifier.work.answers import Answer, Held
 
 HOSTILE = 2
 WORD = b"w" * 32
-ENOUGH = {"steps": 60, "epoch_steps": 60}
-"""Steps of a run that ends when the liar is found out. What is drawn of its work is chance: in one run of 450, none of
-twelve updates."""
+
+
+@pytest.fixture
+def all_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every frame is cross-audited, so a short run finds a liar for sure."""
+    monkeypatch.setattr("sentinel_market.domain.cross_audit.is_drawn", lambda *_: True)
 
 
 def mesh(home: Path, *, attacks: dict[int, tuple[str, int]] | None = None, **options: object) -> Mesh:
-    """2 stages x 3 replicas, 4 seats; 4 in 10 frames and updates audited, a tenth of all frames cross-audited."""
-    values: dict[str, object] = {"stages": 2, "layers": 2, "replicas": 3, "dim": 16, "seq_len": 8, "steps": 6}
-    values |= {"audit_ppm": 400_000, "warmup_audit_ppm": 400_000, "warmup_steps": 2, "epoch_steps": 3, "seats": 4}
+    """2 stages x 3 replicas, 4 seats; 4 in 10 frames audited, a tenth of all frames cross-audited."""
+    values: dict[str, object] = {"stages": 2, "layers": 2, "replicas": 3, "dim": 16, "seq_len": 8, "steps": 3}
+    values |= {"microbatches": 4}
+    values |= {"audit_ppm": 400_000, "warmup_audit_ppm": 400_000, "warmup_steps": 2, "seats": 4}
     return Mesh(job_toml(**{**values, **options}), home, attacks)  # type: ignore[arg-type]
+
+
+def audits_in_time(seat: Seat) -> None:
+    """It ends its audits before it works in the next step. Tiny steps would overtake them on a busy machine."""
+    ready = seat.ready_for_step
+
+    async def after_audits() -> None:
+        await seat.audits.settled()
+        await ready()
+
+    seat.ready_for_step = after_audits  # type: ignore[method-assign]
 
 
 def train(m: Mesh, change: Callable[[Seat], None] | None = None) -> list[BaseException | None]:
@@ -52,6 +68,8 @@ def train(m: Mesh, change: Callable[[Seat], None] | None = None) -> list[BaseExc
         await m.start_seats()
         if change is not None:
             change(m.seats[HOSTILE])
+        for seat in m.seats:
+            audits_in_time(seat)
         for slot in range(m.spec.parallelism.num_slots):
             m.start_worker(slot)
         try:
@@ -80,27 +98,23 @@ def outcomes(m: Mesh) -> set[object]:
     return {one["outcome"] for events in m.events for one in events.seats if one["kind"] == "cross-audit"}
 
 
+@pytest.mark.usefixtures("all_drawn")
 def test_honest_seats_agree_on_all_that_was_drawn_and_are_paid_for_it(tmp_path: Path) -> None:
-    m = mesh(tmp_path, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000)  # each step's updates are drawn
+    m = mesh(tmp_path, steps=2)
     assert train(m) == [None] * 4
     ledgers = [seat.audits.ledger for seat in m.seats]
     assert all(book.faults == {} and book.audited == ledgers[0].audited for book in ledgers)
     told = [one for events in m.events for one in events.seats if one["kind"] == "cross-audit"]
-    # A seat that is two steps behind with its audits finds the weights gone, and says so.
-    assert outcomes(m) - {"UNCLEAR"} == {"AGREES"}
+    assert outcomes(m) == {"AGREES"}
     assert sum(ledgers[0].audited.values()) == len(told) > 20
-    assert {None} < {one["stage"] for one in told} <= {None, 0, 1}, "updates as well, of whichever stage was drawn"
-    assert {one["step"] for one in told} == set(range(6)), "the last steps too"
+    assert {one["step"] for one in told} == set(range(2)), "the last steps too"
     assert m.escrow.closed
-    for seat in m.seats:
-        account, material = seat.context.account, seat.audits.material
-        for step, draws in seat.audits.ledger.draws.items():
-            held = set(material._frames[step]) | {update_subject(*key) for key in material._updates if key[0] == step}
-            assert held == {draw.subject for draw in draws if draw.accused == account}, "what may still be asked for"
     published = records(m, 0)
     assert published == records(m, 1) == records(m, 2), "everybody publishes the same"
     first, last = published
-    assert (first["step"], last["step"]) == (0, 6 + LAG - 1), "once at the start, once at the end"
+    assert (first["step"], last["step"]) == (0, m.seats[0].consensus.state.final_step), (
+        "once at the start, once at the end"
+    )
     assert [seat["audits_done"] for seat in last["seats"]] == [
         ledgers[0].audited[seat.context.account] for seat in m.seats
     ]
@@ -108,6 +122,20 @@ def test_honest_seats_agree_on_all_that_was_drawn_and_are_paid_for_it(tmp_path: 
         sum(seat["audits_due"] for seat in last["seats"]) == sum(seat["drawn"] for seat in last["seats"]) == len(told)
     )
     assert all((seat["faults"], seat["voided"], seat["charged"]) == ([], 0, 0) for seat in last["seats"])
+
+
+def test_a_driver_keeps_only_the_frames_that_may_still_be_asked_for(table: Table, frames: Material) -> None:
+    material, leaves = table.seats[0].audits.material, {one.signed.digest: one for one in frames.right}
+    drawn, other, _ = leaves
+    material.keep(0, leaves)
+    material.narrow(0, {drawn})
+    material.narrow(LAG - 1, set())
+    assert material.leaf(0, drawn) is leaves[drawn]
+    with pytest.raises(ProtocolError, match="not held"):
+        material.leaf(0, other)
+    material.narrow(LAG, set())
+    with pytest.raises(ProtocolError, match="not held"):
+        material.leaf(0, drawn)
 
 
 def hides(seat: Seat) -> None:
@@ -126,7 +154,7 @@ def shows_another(seat: Seat) -> None:
         return honest(pb.AuditQuery(step=query.step, commitment=others[0], work=query.work))
 
     material.frame = frame  # type: ignore[method-assign]
-    material.narrow = lambda _step, _drawn: None  # type: ignore[method-assign]
+    material.narrow = lambda step, drawn: None  # type: ignore[method-assign]
 
 
 def shows_what_would_be_right(seat: Seat) -> None:
@@ -135,23 +163,25 @@ def shows_what_would_be_right(seat: Seat) -> None:
 
     def frame(query: pb.AuditQuery) -> pb.AuditAnswer:
         shown = honest(query)
-        if query.work:
+        if shown.output:
             shown.output = shown.output[:-1] + bytes([shown.output[-1] ^ 1])
         return shown
 
     material.frame = frame  # type: ignore[method-assign]
 
 
-@pytest.mark.parametrize("change", [hides, shows_another, shows_what_would_be_right])
-def test_a_driver_that_does_not_show_what_it_accepted_loses_its_seat(
-    tmp_path: Path, change: Callable[[Seat], None]
+@pytest.mark.parametrize(
+    ("change", "steps"), [(hides, MOST_MISSES + 1), (shows_another, 2), (shows_what_would_be_right, 2)]
+)
+@pytest.mark.usefixtures("all_drawn")
+def test_a_driver_that_does_not_show_what_it_accepted_loses_pay_and_then_its_work(
+    tmp_path: Path, change: Callable[[Seat], None], steps: int
 ) -> None:
-    m = mesh(tmp_path, **ENOUGH)
-    ends = train(m, change)
+    m = mesh(tmp_path, steps=steps)
+    assert train(m, change) == [None] * 4
     assert faults(m) == faults(m, 1) == {FaultKind.UNSERVED_FRAME}
     accused = m.seats[HOSTILE].context.account
-    assert all(isinstance(end, Fatal) for end in ends)
-    assert f"seat {accused} has lost its place in job {JOB_ID}: UNSERVED_FRAME in step" in str(ends[0])
+    assert m.seats[0].consensus.state.away == ({HOSTILE} if steps >= MOST_MISSES else set())
     recorded = [one for one in m.events[0].seats if one["kind"] == "fault"]
     assert len(recorded) >= 3 and {one["seat"] for one in recorded} == {accused}
     last = records(m, 0)[-1]
@@ -172,15 +202,12 @@ def waves_through(seat: Seat) -> None:
         driver._accept(answer, held)
         return answer
 
-    driver._judge = judge  # type: ignore[method-assign,assignment]
+    driver._judge = judge  # type: ignore[method-assign]
 
 
 def only_slot_1(m: Mesh, seat: Seat) -> None:
-    """``seat`` waves through what the first holder of slot 1 returns, and prefers it; nobody else gives it any work.
-    Every frame is cross-audited."""
+    """``seat`` waves through what the first holder of slot 1 returns, and prefers it; nobody else gives it work."""
     waves_through(seat)
-    for one in m.seats:
-        one.audits._shares = lambda step: (1_000_000, 0)  # type: ignore[method-assign]
     prefers(seat, 1)
     for other in (one for one in m.seats if one is not seat):
         usable = other.driver.choice.usable
@@ -189,32 +216,35 @@ def only_slot_1(m: Mesh, seat: Seat) -> None:
         )
 
 
+@pytest.mark.usefixtures("all_drawn")
 def test_a_wrong_frame_that_its_driver_waved_through_becomes_a_case(tmp_path: Path) -> None:
     """Worker 1 cheats, and only the hostile driver gives it work: nobody honest sees it before the audit."""
-    m = mesh(tmp_path, attacks={1: ("sign_flip", 3)}, steps=10, epoch_steps=10)
+    m = mesh(tmp_path, attacks={1: ("sign_flip", 1)}, steps=5)
 
     assert train(m, lambda seat: only_slot_1(m, seat)) == [None] * 4
     assert "WRONG" in outcomes(m)
     assert m.court.reports == [(1, 4)]
     seat, cheat = m.seats[0], m.holders[1].account
-    before = [seat.payroll.keep(cheat, step) for step in range(3, seat.accusations.quarantined[1, 1].step)]
+    before = [
+        seat.consensus.state.payroll.keep(cheat, step) for step in range(1, seat.accusations.quarantined[1, 1].step)
+    ]
     assert 0 < m.court.keeps[1] < before[-1] and m.court.keeps[1] in before, "it keeps its pay before the offence"
     assert not m.seats[0].audits.ledger.faults, "a driver may be fooled: a wrong frame alone is no fault of it"
 
 
+@pytest.mark.usefixtures("all_drawn")
 def test_who_has_left_its_slot_answers_for_what_it_did_there_and_its_successor_does_not(tmp_path: Path) -> None:
     """The same, and the cheat is gone before the audit: another worker has its slot."""
-    m = mesh(tmp_path, attacks={1: ("sign_flip", 3)}, steps=10, epoch_steps=10, audit_ppm=1_000_000)
+    m = mesh(tmp_path, attacks={1: ("sign_flip", 1)}, steps=5, audit_ppm=1_000_000)
     cheated: list[int] = []
 
     def change(seat: Seat) -> None:
         only_slot_1(m, seat)
-        finish = seat._finish
+        ready = seat.ready_for_step
 
-        async def finishing(state: RoundState, updates: Any) -> None:
-            await finish(state, updates)
-            if state.step == 3:
-                cheated.append(seat.payroll.keep(m.holders[1].account, 3))
+        async def after_handing_over() -> None:
+            if seat.step == 2 and not cheated:
+                cheated.append(seat.consensus.state.payroll.keep(m.holders[1].account, 1))
                 m.workers[1].stop("it has what it wanted")
                 m.attacks = {}
                 m.hand_over(1)
@@ -222,8 +252,13 @@ def test_who_has_left_its_slot_answers_for_what_it_did_there_and_its_successor_d
                     one.holders._refreshed = 0.0
                     await one.holders.refresh()
                 m.start_worker(1)
+                while not all(
+                    (new := s.worker_server.sessions.get(1)) and new.slot.nonce == 2 and new.ready for s in m.seats
+                ):
+                    await asyncio.sleep(0.01)
+            await ready()
 
-        seat._finish = finishing  # type: ignore[method-assign]
+        seat.ready_for_step = after_handing_over  # type: ignore[method-assign]
 
     assert train(m, change) == [None] * 4
     assert cheated[0] > 0
@@ -242,42 +277,37 @@ class Nobody(dict[Any, Any]):
 
 
 def shirks(seat: Seat) -> None:
-    """Signs a proof of nothing and agrees to everything. It goes on with the workers that it accuses: it would have
+    """Signs a proof of zeros, and so accuses everybody. It goes on with the workers that it accuses: it would have
     none left, and stop, before anybody else stops it."""
     auditor, seat.accusations.distrusted = seat.audits.auditor, Nobody()
 
-    async def recompute(bundle: Any) -> FrameContent:
+    async def recompute(bundle: Any, *, precise: bool = False) -> FrameContent:
         shape = seat.context.shapes.activation
         return FrameContent(torch.zeros(shape), torch.zeros(64))
 
     auditor._recompute = recompute  # type: ignore[method-assign]
 
 
+@pytest.mark.usefixtures("all_drawn")
 def test_an_auditor_that_does_not_recompute_is_found_by_the_driver(tmp_path: Path) -> None:
-    m = mesh(tmp_path, **ENOUGH)
-    ends = train(m, shirks)
-    assert faults(m) == faults(m, 1) == {FaultKind.LAZY_AUDIT}
-    assert "LAZY_AUDIT" in str(ends[0])
+    m = mesh(tmp_path, steps=2)
+    assert train(m, shirks) == [None] * 4
+    assert faults(m) == faults(m, 1) == {FaultKind.LAZY_AUDIT, FaultKind.FALSE_ALARM}
     assert not m.court.reports, "what it calls wrong convicts nobody"
 
 
-def lies_about_the_update(seat: Seat) -> None:
-    for reducer in seat.reducers.values():
-        honest = reducer._step
-
-        def step(state: Any, dones: Any, sums: Any, honest: Any = honest) -> Any:
-            update, aggregate = honest(state, dones, [(entry, 3 * flat) for entry, flat in sums])
-            kept = type(update.kept)(tuple(flat for _, flat in sums), update.kept.m, update.kept.v)
-            return type(update)(update.aggregate, update.payload, kept), aggregate
-
-        reducer._step = step  # type: ignore[method-assign]
+@pytest.fixture
+def lies_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lab.liars.false_update.ONSET", 1)
 
 
+@pytest.mark.usefixtures("lies_at_once")
 def test_a_primary_that_steps_from_other_gradients_loses_its_seat_at_once(tmp_path: Path) -> None:
-    m = mesh(tmp_path, stages=3, layers=3, **ENOUGH)
-    ends = train(m, lies_about_the_update)
+    m = mesh(tmp_path, stages=3, layers=3, replicas=2)
+    m.seat_types[HOSTILE] = SwappingSeat
+    ends = train(m)
     assert faults(m) == {FaultKind.WRONG_UPDATE}
-    assert "WRONG_UPDATE in step" in str(ends[0])
+    assert "WRONG_UPDATE in step" in str(ends.pop(HOSTILE)) and ends == [None] * 3
     # The others have reported it with their three votes, and stayed until the case was over.
     assert m.court.of_seats and set(m.court.of_seats) == {(ViolationKind.BAD_AGGREGATE, HOSTILE)}
     assert {(case.state, *sorted(case.voted)) for case in m.court.cases.values()} == {("executed", 0, 1, 3)}
@@ -295,15 +325,24 @@ def test_a_primary_that_steps_from_other_gradients_loses_its_seat_at_once(tmp_pa
             assert result.admissible and result.verdict.kind is VerdictKind.VIOLATION, result.lines()
 
 
+@pytest.mark.usefixtures("lies_at_once")
 def test_a_wrong_update_goes_to_the_arbitrators_where_the_others_are_no_quorum(tmp_path: Path) -> None:
-    m = mesh(tmp_path, stages=3, layers=3, replicas=1, seats=3, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000)
-    train(m, lies_about_the_update)
+    m = Outages(tmp_path, seats=3, replicas=1, dim=16, seq_len=8)
+    m.seat_types[HOSTILE] = SwappingSeat
+
+    async def story() -> None:
+        await asyncio.gather(m.runs[0], m.runs[1])
+        await m.kill(HOSTILE)
+
+    m.play(story)
+    assert all(f"seat {HOSTILE} has lied, and the others are no quorum" in m.errors[seat] for seat in (0, 1))
     assert m.court.of_seats == []
     assert m.court.complaints == [(ViolationKind.BAD_AGGREGATE, HOSTILE)] * 2, "each of the two others, once"
 
 
+@pytest.mark.usefixtures("all_drawn")
 def test_a_lazy_cosigner_is_named_in_the_records_and_the_cheat_is_convicted(tmp_path: Path) -> None:
-    m = mesh(tmp_path, attacks={1: ("sign_flip", 1)})
+    m = mesh(tmp_path, attacks={1: ("sign_flip", 1)}, steps=5)
     m.grudges = {HOSTILE: Grudge(attack="vouch", slot=1)}
 
     def change(seat: Seat) -> None:
@@ -315,33 +354,29 @@ def test_a_lazy_cosigner_is_named_in_the_records_and_the_cheat_is_convicted(tmp_
     assert m.court.reports == [(1, 4)]
 
 
-def keeps_its_secret(seat: Seat) -> None:
-    honest = seat.peers.broadcast
+def reveals_another_secret(seat: Seat) -> None:
+    honest = seat.audits.add_findings
 
-    async def broadcast(message: pb.SeatMessage, patience: float = 6.0) -> None:
-        if message.WhichOneof("kind") == "record_signature":
-            message.record_signature.secret = b""
-        await honest(message, patience)
+    def add_findings(step: int, done: pb.Done) -> None:
+        honest(step, done)
+        if step == 1:
+            done.last_secret = WORD
 
-    seat.peers.broadcast = broadcast  # type: ignore[method-assign]
+    seat.audits.add_findings = add_findings  # type: ignore[method-assign]
 
 
 def test_a_seat_that_keeps_its_secret_is_not_paid_for_the_step(tmp_path: Path) -> None:
-    m = mesh(tmp_path, steps=4, epoch_steps=4)
-
-    def change(seat: Seat) -> None:
-        keeps_its_secret(seat)
-        # Its own ledger would know better than the others': it says what they say.
-        seat._revealed = lambda step: [b""] * 4  # type: ignore[method-assign]
-
-    ends = train(m, change)
+    m = mesh(tmp_path, steps=2, policy="screen+confirm")
+    assert train(m, reveals_another_secret) == [None] * 4
     assert faults(m) == {FaultKind.UNREVEALED}
-    assert isinstance(ends[0], Fatal) and ends[0].args[0].count("UNREVEALED in step") == 3
+    paid, price = m.escrow.posted[-1].amounts, m.spec.market.relay_price
+    assert [paid[seat.context.account] for seat in m.seats] == [2 * price, 2 * price, price, 2 * price]
 
 
+@pytest.mark.usefixtures("all_drawn")
 def test_one_seat_alone_convicts_nobody_of_a_fault(tmp_path: Path) -> None:
     """It claims of everything it audits that it was not served."""
-    m = mesh(tmp_path, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000)  # it has something to audit in each step
+    m = mesh(tmp_path, steps=2)
 
     def change(seat: Seat) -> None:
         honest = seat.audits.auditor.look
@@ -358,18 +393,17 @@ def test_one_seat_alone_convicts_nobody_of_a_fault(tmp_path: Path) -> None:
     assert claims and {one["claimant"] for one in claims} == {m.seats[HOSTILE].context.account}
 
 
-@pytest.mark.parametrize("stage", [None, 1])
-def test_an_audit_that_comes_too_late_asks_for_nothing_and_charges_nobody(tmp_path: Path, stage: int | None) -> None:
+def test_an_audit_that_comes_too_late_charges_nobody(tmp_path: Path) -> None:
     """On a busy machine an auditor can be steps behind; the accused has dropped by then what it is asked for."""
     m = mesh(tmp_path)
     late, accused = m.seat(0), m.seat(1).context.account
 
     async def insist(*_: object) -> pb.SeatMessage:
+        late.weights.hashes.clear()
         raise ProtocolError("held", "gone")
 
-    late.peers.insist = insist  # type: ignore[method-assign]
-    late.audits.auditor._agreed = lambda *_: cast(AgreedUpdate, object())
-    found = asyncio.run(late.audits.auditor.look(Draw(0, WORD, accused, late.context.account, stage)))
+    late.peers.insist = insist  # type: ignore[assignment]
+    found = asyncio.run(late.audits.auditor.look(Draw(0, WORD, accused, late.context.account)))
     assert found.outcome is Outcome.UNCLEAR
 
 
@@ -431,12 +465,13 @@ def test_a_certificate_takes_q_seats_and_not_the_accused(tmp_path: Path) -> None
 
 
 def test_a_proof_of_work_is_of_one_frame_and_one_auditor() -> None:
-    claims = FrameContent(torch.randn(3, 128, 7), None)
+    output = torch.randn(3, 128, 7)
+    claims = FrameContent(output, None)
     proofs = [
         work_proof.proof_of(claims, "0x" + "aa" * 20, WORD),
         work_proof.proof_of(claims, "0x" + "bb" * 20, WORD),
         work_proof.proof_of(claims, "0x" + "aa" * 20, b"v" * 32),
-        work_proof.proof_of(FrameContent(claims.output * 1.01, None), "0x" + "aa" * 20, WORD),
+        work_proof.proof_of(FrameContent(output * 1.01, None), "0x" + "aa" * 20, WORD),
     ]
     assert len({tensor_hash(proof) for proof in proofs}) == 4
     assert proofs[0].shape == (64,)

@@ -12,16 +12,14 @@ import pytest
 from sentinel_market.chain.signing import HotKey, sign
 from sentinel_market.domain import step_record
 from sentinel_market.domain.cheque import Cheque
-from sentinel_market.domain.messages import AggregateCommitment, StageGradient, StepRecord
+from sentinel_market.domain.messages import StageGradient, StepRecord
 from sentinel_market.domain.step_record import NONE
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import to_wire
 from tests.support.mesh import JOB_ID, MARKET, key
 from tests.verifier.rig import small_mesh
-from verifier.agreement.round_state import RoundState, to_stage_sum
 from verifier.cheques import TURN_SECONDS
-from verifier.work.reducer import check_aggregate
 
 
 def cheque(step: int) -> Cheque:
@@ -77,7 +75,7 @@ def test_a_holder_that_came_and_left_unseen_is_paid_and_a_stranger_is_not(
     account, worker = mesh.holders[0].account, mesh.roster.worker_keys[0]
     mesh.hand_over(0)
     asyncio.run(holders.refresh())
-    assert asyncio.run(holders.work_of(0, stage_sum(worker, nonce=2))).account == account
+    assert asyncio.run(holders.account_of(0, stage_sum(worker, nonce=2))) == account
     for false in (
         stage_sum(key("a stranger"), nonce=2),
         stage_sum(key("a stranger"), nonce=9),
@@ -85,21 +83,4 @@ def test_a_holder_that_came_and_left_unseen_is_paid_and_a_stranger_is_not(
         stage_sum(worker, nonce=2, job_id=2),
     ):
         with pytest.raises(ProtocolError, match="no holder of slot 0"):
-            asyncio.run(holders.work_of(0, false))
-
-
-def test_a_primary_cannot_give_the_work_of_a_slot_to_its_former_holder(tmp_path: Path) -> None:
-    primary = small_mesh(tmp_path).seat(0).context
-    state = RoundState(0, {account: {0: pb.Done()} for account in primary.hot_keys})
-    state.dones[primary.account][0].sets.add(slot=0, nonce=2, session=9, commitments=[NONE], microbatches=[0])
-
-    def aggregate(nonce: int) -> pb.Aggregate:
-        entry = stage_sum(key("worker-0"), nonce=nonce)
-        sums = step_record.gradient_set_digest([to_stage_sum(entry)])
-        signed = primary.sign(AggregateCommitment(JOB_ID, 0, 0, primary.account, sums, *[NONE] * 5))
-        rounds = [pb.DriverRound(verifier=account) for account in primary.hot_keys]
-        return pb.Aggregate(signed=to_wire(signed), sums=[entry], rounds=rounds)
-
-    check_aggregate(primary, state, aggregate(2))
-    with pytest.raises(ProtocolError, match="another holder"):
-        check_aggregate(primary, state, aggregate(1))
+            asyncio.run(holders.account_of(0, false))

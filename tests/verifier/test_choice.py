@@ -11,9 +11,8 @@ import pytest
 
 from sentinel_market.check.liveness import InconclusiveRates
 from sentinel_market.domain.pace import Pace
-from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
-from verifier.agreement.round_state import RoundState
+from verifier.agreement.round_state import RoundState, TrainingStops
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerServer, WorkerSession
 from verifier.work.driver import Driver
@@ -49,7 +48,9 @@ def test_a_worker_that_answers_late_each_time_does_not_stretch_the_time_of_all()
     worker_server.sessions = {slot: cast(WorkerSession, Session(slot)) for slot in range(3)}
     worker_server.sessions[0].service_seconds = 100.0
     context = SimpleNamespace(pace=Pace(microbatch=0, step=0, transfer=0, validation=0))
-    driver = cast(Driver, SimpleNamespace(_worker_server=worker_server, context=context, _state=RoundState(0)))
+    driver = cast(
+        Driver, SimpleNamespace(_worker_server=worker_server, context=context, _state=RoundState(0), _first_step=0)
+    )
     assert Driver.time_limit(driver) == 15.0
     worker_server.sessions[1].service_seconds = 2.0  # most of them are slow: so is the job
     assert Driver.time_limit(driver) == 100.0
@@ -98,10 +99,7 @@ class Stage:
     def picked(self, *avoid: int) -> set[int]:
         """By whom work may be done, from many draws."""
         ids = {self.sessions[slot].id for slot in avoid}
-        return {
-            asyncio.run(self.choice.pick(0, ids)).slot.slot  # type: ignore[arg-type]
-            for _ in range(1 if avoid else 30)
-        }
+        return {asyncio.run(self.choice.pick(0, ids)).slot.slot for _ in range(1 if avoid else 30)}
 
 
 @pytest.fixture
@@ -132,7 +130,7 @@ def test_who_lost_a_sum_in_this_step_comes_after_the_others(stage: Stage) -> Non
 
 def test_the_session_of_a_dropped_sum_gets_nothing_and_its_successor_does(stage: Stage) -> None:
     for one in stage.sessions:
-        stage.state.exclude(*one.id, "it broke")
+        stage.state.exclude(one.id[0], one.id[1], "it broke")
     assert stage.choice.live(0) == []
     stage.worker_server.sessions[1] = cast(WorkerSession, Session(1, nonce=2))
     assert stage.picked() == {1}
@@ -181,9 +179,7 @@ def test_the_last_replica_is_asked_again_though_it_let_a_time_limit_pass(stage: 
     assert stage.choice.live(0) == []
     assert stage.picked() == {2}
     stage.sessions[2].silent_seconds = 1.6
-    with pytest.raises(
-        Fatal, match=r"slot 0: convicted or distrusted, slot 1: .*, slot 2: silent for 2 s\); start one"
-    ):
+    with pytest.raises(TrainingStops, match=r"slot 0: convicted or distrusted, slot 1: .*, slot 2: silent for 2 s\)"):
         stage.picked()
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -30,7 +31,7 @@ MICROBATCH = 0
 FAR = 1_000_000
 
 
-def other(index: int = 0, **changes: object) -> Callable[[Reply], None]:
+def other(index: int = 0, **changes: Any) -> Callable[[Reply], None]:
     """A commitment that the worker signed, to something else."""
     return lambda reply: reply.sign(index, **changes)
 
@@ -475,14 +476,14 @@ def test_what_a_worker_had_in_hand_when_its_sum_was_dropped_is_no_loss_of_its_ow
 
         async def interrupted(session, *rest):  # type: ignore[no-untyped-def]
             if session is first:
-                driver._state.exclude(*first.id, "it broke")
+                driver._state.exclude(first.slot.slot, first.session, "it broke")
                 raise PeerGone("it left")
             return await work(session, *rest)
 
         driver._work = interrupted  # type: ignore[method-assign]
         draw, lost = driver.choice.draw, list[int]()
-        driver.choice.draw = lambda some: first if first in some else draw(some)  # type: ignore[method-assign]
-        driver.engine.inconclusive = lambda slot, _: lost.append(slot)  # type: ignore[method-assign]
+        driver.choice.draw = lambda some: first if first in some else draw(some)  # type: ignore[assignment]
+        driver.engine.inconclusive = lambda slot, _: lost.append(slot)  # type: ignore[assignment]
         answer = await driver._until_accepted(1, one.held(MICROBATCH), pb.LOSS)
         assert answer.session.slot.slot in HONEST
         assert driver.counters.accidents == [] and lost == []

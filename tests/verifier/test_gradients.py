@@ -7,6 +7,7 @@ import asyncio
 import json
 import math
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,18 @@ import blake3
 import pytest
 import torch
 
+from sentinel_market.agreement.entries import RoundWork, to_stage_sum, update_of
 from sentinel_market.chain.eip712 import digest
 from sentinel_market.check import audit, gradient, robust
 from sentinel_market.check.frame_screen import Screening
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.verdict import Verdict, VerdictKind
+from sentinel_market.data.job_start import first_weights
 from sentinel_market.domain.messages import StageGradient
 from sentinel_market.evidence import GradientBundle, pack, read_any, replay_bundle, unpack
-from sentinel_market.models.layout import ALIGNMENT
+from sentinel_market.models.jobs import optimizer_config
+from sentinel_market.models.layout import ALIGNMENT, layout
+from sentinel_market.models.optimizer import decay_mask, step_
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import message_of
@@ -33,7 +38,8 @@ from tests.support.signed import unsigned
 from tests.verifier.rig import DOMAIN, Tamper, prefers, resign_sum, small_mesh, step_of
 from tests.verifier.test_accuse import Bench, put
 from tests.verifier.test_seats import Council, council
-from verifier.agreement.round_state import to_stage_sum, update_of
+from verifier.agreement.consensus import block_of
+from verifier.agreement.log import Log
 from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.work.answers import Held
 from worker.session import SeatLink
@@ -58,6 +64,18 @@ def in_sum(step: int, change: Callable[[Worker, SeatLink, pb.GradientSum], objec
     return tamper
 
 
+def liar(mesh: Mesh, slot: int, change: Tamper) -> None:
+    """Seat 0 prefers this worker. So it has a sum to lie about, however short the run is."""
+    hostile(mesh, {slot: change})
+    start = mesh.start_seats
+
+    async def starting() -> None:
+        await start()
+        prefers(mesh.seats[0], slot)
+
+    mesh.start_seats = starting  # type: ignore[method-assign]
+
+
 def wholes(mesh: Mesh) -> list[dict[str, object]]:
     return [v for events in mesh.events for v in events.verdicts if v["kind"] == "whole gradient"]
 
@@ -65,8 +83,7 @@ def wholes(mesh: Mesh) -> list[dict[str, object]]:
 # ---- lies
 
 
-@pytest.mark.parametrize("consistent", [0, 1])
-@pytest.mark.parametrize("slot", [1, 4])
+@pytest.mark.parametrize(("slot", "consistent"), [(1, 0), (1, 1), (4, 1)])
 def test_a_flipped_gradient_is_convicted_by_a_quorum_and_the_run_goes_on(
     tmp_path: Path, slot: int, consistent: int
 ) -> None:
@@ -114,10 +131,10 @@ def test_a_lie_that_no_sketch_sees_is_found_by_an_audit_of_the_whole(
         monkeypatch.setattr(audit, "is_gradient_audited", lambda *_, drawn=drawn: drawn)
         told: list[int] = []
         mesh = Mesh(
-            job_toml(stages=2, layers=2, dim=16, seq_len=8, steps=7, warmup_steps=4, policy=CONFIRM),
+            job_toml(stages=2, layers=2, dim=16, seq_len=8, steps=3, warmup_steps=4, policy=CONFIRM),
             tmp_path / str(drawn),
         )
-        hostile(mesh, {4: in_sum(1, hidden, told)})
+        liar(mesh, 4, in_sum(1, hidden, told))
         asyncio.run(mesh.train())
         assert len(told) == 1
         assert quarantined(mesh) == ({4: told[0]} if drawn else {})
@@ -130,8 +147,8 @@ def _sees_nothing(baseline: object, sums: dict[int, object], policy: Policy) -> 
 
 
 def test_a_sum_of_nan_is_convicted(tmp_path: Path) -> None:
-    mesh, told = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
-    hostile(mesh, {3: in_sum(1, lambda w, _, g: resign_sum(w, g, decode(g.gradient).fill_(float("nan"))), told)})
+    mesh, told = small(tmp_path, policy=CONFIRM, steps=3), list[int]()
+    liar(mesh, 3, in_sum(1, lambda w, _, g: resign_sum(w, g, decode(g.gradient).fill_(float("nan"))), told))
     asyncio.run(mesh.train())
     assert quarantined(mesh) == {3: told[0]}
     equals_plain(mesh)
@@ -139,8 +156,8 @@ def test_a_sum_of_nan_is_convicted(tmp_path: Path) -> None:
 
 def test_a_lie_too_large_to_show_costs_its_pay_and_no_stake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("verifier.work.stage_gradient.MAX_BUNDLE_BYTES", 1000)
-    mesh, told = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
-    hostile(mesh, {3: in_sum(1, lambda w, _, g: resign_sum(w, g, -decode(g.gradient)), told)})
+    mesh, told = small(tmp_path, policy=CONFIRM, steps=3), list[int]()
+    liar(mesh, 3, in_sum(1, flip, told))
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     assert 3 not in multisets(mesh)[told[0]][1]
@@ -152,7 +169,7 @@ def test_a_lie_too_large_to_show_costs_its_pay_and_no_stake(tmp_path: Path, monk
 
 def test_a_driver_that_lies_about_a_sketch_convicts_and_excludes_nobody(tmp_path: Path) -> None:
     """The sum of sketches in a Done is under no worker's signature: the recompute of the whole clears the replica."""
-    mesh = small(tmp_path, policy=CONFIRM, steps=7)
+    mesh = small(tmp_path, policy=CONFIRM, steps=3)
     start = mesh.start_seats
 
     async def starting() -> None:
@@ -172,7 +189,9 @@ def test_a_driver_that_lies_about_a_sketch_convicts_and_excludes_nobody(tmp_path
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     assert all(s["excluded"] == 0 for s in mesh.events[0].steps if "excluded" in s)
-    told = [v for events in mesh.events for v in events.verdicts if v["kind"] == "suspect" and "sketch" in v["reason"]]
+    told = [
+        v for events in mesh.events for v in events.verdicts if v["kind"] == "suspect" and "sketch" in str(v["reason"])
+    ]
     assert len(told) >= 4
     assert {v["verdict"] for v in wholes(mesh)} == {"ACCEPT"}
     equals_plain(mesh)
@@ -180,14 +199,14 @@ def test_a_driver_that_lies_about_a_sketch_convicts_and_excludes_nobody(tmp_path
 
 def test_where_a_driver_serves_nothing_a_suspect_is_left_out_without_penalty(tmp_path: Path) -> None:
     """Nobody can say whose lie the sketch is: the driver's or the worker's."""
-    mesh, told = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
-    hostile(mesh, {3: in_sum(1, lambda w, _, g: resign_sum(w, g, -decode(g.gradient)), told)})
+    mesh, told = small(tmp_path, policy=CONFIRM, steps=3), list[int]()
+    liar(mesh, 3, in_sum(1, flip, told))
     start = mesh.start_seats
 
     async def starting() -> None:
         await start()
         for seat in mesh.seats:
-            seat.stage_gradients._holding = _holds_nothing
+            seat.stage_gradients._holding = _holds_nothing  # type: ignore[method-assign]
 
     mesh.start_seats = starting  # type: ignore[method-assign]
     asyncio.run(mesh.train())
@@ -206,7 +225,7 @@ def _holds_nothing(query: pb.HeldQuery) -> Any:
 def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_path: Path) -> None:
     """Seat 2 sends an incoming gradient at the end of fp32's range and vouches for what comes back: the honest sum
     holds Inf or NaN, and no seat can be shown where that gradient came from."""
-    mesh, sent = small(tmp_path, policy=CONFIRM, steps=7), list[int]()
+    mesh, sent = small(tmp_path, policy=CONFIRM, steps=3), list[int]()
     start = mesh.start_seats
 
     async def starting() -> None:
@@ -231,7 +250,7 @@ def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_
                 return answer
             return await honest_judge(held, answer, refused_twice=refused_twice)
 
-        driver.ask, driver._judge = call, judge  # type: ignore[method-assign]
+        driver.ask, driver._judge = call, judge  # type: ignore[assignment]
 
     mesh.start_seats = starting  # type: ignore[method-assign]
     asyncio.run(mesh.train())
@@ -246,7 +265,7 @@ def test_honest_gradients_that_are_all_recomputed_are_all_cleared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "is_gradient_audited", lambda *_: True)
-    mesh = small(tmp_path, policy=CONFIRM, steps=6)
+    mesh = small(tmp_path, policy=CONFIRM, steps=2)
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     summed = {(step, slot) for step, stages in enumerate(multisets(mesh)) for stage in stages for slot in stage}
@@ -306,8 +325,8 @@ def test_the_pay_of_a_dropped_sum_goes_to_those_who_make_it_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("verifier.work.reducer.SUM_SECONDS", 5.0)
-    mesh, told = small(tmp_path, policy=policy, steps=7), list[int]()
-    hostile(mesh, {3: in_sum(1, change, told)})
+    mesh, told = small(tmp_path, policy=policy, steps=3), list[int]()
+    liar(mesh, 3, in_sum(1, change, told))
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     (step,) = told
@@ -324,7 +343,7 @@ def guilty(tmp_path_factory: pytest.TempPathFactory) -> tuple[pb.Accuse, Path]:
     """An accusation of slot 3 that a mesh made, and the bundle."""
     home = tmp_path_factory.mktemp("guilty")
     mesh = Mesh(
-        job_toml(stages=2, layers=2, replicas=3, dim=16, seq_len=8, steps=3, policy=CONFIRM),
+        job_toml(stages=2, layers=2, replicas=3, dim=16, seq_len=8, steps=1, policy=CONFIRM),
         home,
         {3: ("grad_sign_flip:consistent=0", 0)},
     )
@@ -358,7 +377,6 @@ def bench(tmp_path: Path) -> Bench:
     found = Bench(tmp_path)
     found.mesh = small_mesh(tmp_path, policy=CONFIRM)
     found.accuser, found.judge = found.mesh.seat(0), found.mesh.seat(1)
-    found.judge.weights.genesis()
     return found
 
 
@@ -378,7 +396,7 @@ def rewritten(
     def altered(directory: Path, manifest: dict[str, Any]) -> None:
         change(directory, manifest)
         entry = manifest["commitment"]
-        values = {k: bytes.fromhex(v) if k in HASHES else v for k, v in entry["message"].items()}
+        values: dict[str, Any] = {k: bytes.fromhex(v) if k in HASHES else v for k, v in entry["message"].items()}
         if signer is not None:
             hashed.append(digest(DOMAIN, StageGradient(**values)))
             entry["signature"] = signer.sign(hashed[0]).hex()
@@ -507,7 +525,7 @@ def test_the_draw_follows_its_share_and_is_another_than_that_of_frames() -> None
 
 @pytest.mark.parametrize("rule", robust.RULES)
 def test_every_rule_can_be_done_again_from_what_the_replicas_signed(tmp_path: Path, rule: str) -> None:
-    toml = job_toml(stages=2, layers=2, dim=16, seq_len=8, steps=3, policy=CONFIRM)
+    toml = job_toml(stages=2, layers=2, dim=16, seq_len=8, steps=2, policy=CONFIRM)
     mesh = Mesh(toml.replace(f'policy = "{CONFIRM}"', f'policy = "{CONFIRM}"\naggregation = "{rule}"'), tmp_path)
     assert mesh.spec.verification.aggregation == rule
     handed: dict[bytes, torch.Tensor] = {}
@@ -518,26 +536,16 @@ def test_every_rule_can_be_done_again_from_what_the_replicas_signed(tmp_path: Pa
         return [message]
 
     hostile(mesh, dict.fromkeys(range(6), keep))
-    aggregates: dict[tuple[int, int], pb.Aggregate] = {}
-    start = mesh.start_seats
-
-    async def starting() -> None:
-        await start()
-        take = mesh.seats[2].seat_messages.take_aggregate
-
-        def taking(sender: str, aggregate: pb.Aggregate) -> None:
-            update = update_of(aggregate)
-            aggregates[update.step, update.stage] = aggregate
-            take(sender, aggregate)
-
-        mesh.seats[2].seat_messages.take_aggregate = taking  # type: ignore[method-assign]
-
-    mesh.start_seats = starting  # type: ignore[method-assign]
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
-    assert set(aggregates) == {(step, stage) for step in range(3) for stage in range(2)}
-    for aggregate in aggregates.values():
-        given = [to_stage_sum(one) for one in aggregate.sums]
-        again = robust.aggregate(rule, [handed[one.gradient_hash] for one in given], [one.count for one in given])
-        assert tensor_hash(again) == update_of(aggregate).aggregate_hash
-    assert all(math.isfinite(loss) for loss in mesh.events[0].losses)
+    with closing(Log(tmp_path / "seat-2")) as log:
+        blocks = [pb.Block.FromString(block_of(one)) for one in log.decided()]
+    for stage in range(2):
+        weights, mask = first_weights(mesh.spec, stage, {}).clone(), decay_mask(layout(mesh.spec.model, stage, 2))
+        m, v = torch.zeros_like(weights), torch.zeros_like(weights)
+        for step in range(2):
+            aggregate = RoundWork.of(step, blocks[step]).aggregates()[stage]
+            given = [to_stage_sum(one) for one in aggregate.sums]
+            again = robust.aggregate(rule, [handed[one.gradient_hash] for one in given], [one.count for one in given])
+            step_(weights, again, m, v, step, optimizer_config(mesh.spec), mask)
+            assert tensor_hash(weights) == update_of(aggregate).new_weights

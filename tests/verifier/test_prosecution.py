@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from lab.liars.framing_seat import false_offence
+from sentinel_market.agreement.entries import convictions_in
 from sentinel_market.evidence import fetch
 from sentinel_market.wire import relay_pb2 as pb
 from tests.verifier.rig import OneSeat
 from tests.verifier.table import LAST, Material, Table
-from verifier.agreement.step_records import _convictions
 from verifier.agreement.round_state import RoundState
 from verifier.cases import case_progress, prosecution
 from verifier.cases.cosigner import BAD_COMPUTE
@@ -44,9 +44,7 @@ def to_court(table: Table, certificate: pb.Quarantine, seats: Iterable[int]) -> 
     async def story() -> None:
         dockets = [table.seats[index].accusations for index in seats]
         for accusations in dockets:
-            state = RoundState(0)
-            accusations.take(state, certificate)
-            accusations.prosecute(state)
+            accusations.prosecute([certificate])
         for accusations in dockets:
             await accusations.cases_ended()
 
@@ -113,11 +111,11 @@ def test_a_cosigner_serves_the_evidence_of_a_vote_that_it_never_hears_of_again(t
     fetch(accuse.evidence_hash, table.mesh.blobs, table.home / "served")
 
 
-def test_a_certificate_that_was_sent_ahead_bars_nobody_in_the_later_step(
-    table: Table, certificate: pb.Quarantine
-) -> None:
+def test_a_certificate_goes_into_each_round_until_the_log_has_it(table: Table, certificate: pb.Quarantine) -> None:
     accusations, later = table.seats[1].accusations, RoundState(2)
-    accusations.take(later, certificate)
+    accusations.take(certificate)
+    accusations.begin(before := RoundState(1))
+    assert before.barred == {LAST}
     to_court(table, certificate, [1])
     accusations.begin(later)
     assert not later.quarantines and not later.barred
@@ -142,7 +140,7 @@ def test_a_seat_that_passes_a_certificate_on_with_fewer_signatures_takes_none_aw
     other.CopyFrom(certificate)
     other.commitment_hash = b"\xff" * 32
     for told in ([cut, certificate, other], [other, certificate, cut]):
-        (chosen,) = _convictions(told).values()
+        (chosen,) = convictions_in(pb.Done(quarantines=[one]) for one in told)
         assert chosen.commitment_hash == certificate.commitment_hash
         assert {one.verifier for one in chosen.signatures} == {one.verifier for one in certificate.signatures}
     assert len(cut.signatures) == 3, "what was heard stays as it is"

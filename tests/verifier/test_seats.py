@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import blake3
 import grpc.aio
 import pytest
 
-from sentinel_market.chain.eip712 import keccak256
-from sentinel_market.chain.signing import HotKey, sign
-from sentinel_market.domain import merkle, step_record
+from sentinel_market.chain.signing import sign
 from sentinel_market.domain.messages import (
-    AggregateCommitment,
-    DriverDone,
-    DriverRoot,
     SeatEnvelope,
-    StepRecord,
     ViolationReport,
 )
 from sentinel_market.errors import ProtocolError
@@ -30,11 +25,14 @@ from sentinel_market.wire.signed import to_wire
 from tests.support.mesh import CONTRACTS, JOB_ID, key
 from tests.support.signed import changed
 from tests.support.signed import unsigned as unsigned_bytes
+from tests.verifier.first_step import FirstStep
 from tests.verifier.rig import DOMAIN, small_mesh
-from verifier.agreement.round_state import sets_of
+from verifier.agreement.entry_pool import sign_entry
+from verifier.agreement.round_state import RoundState
 from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.links.message_sizes import number_of
 from verifier.links.worker_server import listen
+from verifier.round import Round
 from verifier.seat import Seat
 
 WORD = bytes(range(32))
@@ -51,7 +49,7 @@ def test_a_seat_has_compiled_its_check_before_anybody_can_ask_it(
     monkeypatch.setattr("verifier.seat.warm", lambda: order.append("compiled"))
     monkeypatch.setattr("verifier.work.weight_excerpt.warm", lambda: order.append("compiled, too"))
     monkeypatch.setattr(seat.worker_server, "start", serve)
-    asyncio.run(seat.start("it", 7))  # type: ignore[arg-type]
+    asyncio.run(seat.start("it", 7))
     assert order == ["compiled", "compiled, too", "it serves on 7"]
 
 
@@ -67,8 +65,6 @@ class Council:
         self.mesh = small_mesh(home)
         self.seats = [self.mesh.seat(index) for index in range(3)]
         self.hearer, self.hostile, self.third = self.seats
-        for seat in self.seats:
-            seat.weights.genesis()
         self._sequence = time.time_ns()
 
     def envelope(self, message: pb.SeatMessage | bytes, by: Seat | None = None, **changes: object) -> bytes:
@@ -90,7 +86,7 @@ class Council:
         return to_wire(sign(changes.get("key", seat.context.key), DOMAIN, SeatEnvelope(**values)))  # type: ignore[arg-type]
 
     async def give(self, *messages: pb.SeatMessage | bytes) -> pb.SeatMessage:
-        """A stream of these at the hearer's door. Raises ProtocolError with the code of an Error answer."""
+        """A stream of these at the hearer's server. Raises ProtocolError with the code of an Error answer."""
         data = [m if isinstance(m, bytes) else m.SerializeToString() for m in messages]
         answer = await self.hearer.peer_server.hear(stream(part for one in data for part in split(one)), lambda _: None)
         if answer.WhichOneof("kind") == "error":
@@ -105,32 +101,22 @@ class Council:
             await self.tell(message, sender)
         return caught.value.code
 
-    def done(self, seat: Seat | None = None, **changes: object) -> pb.Done:
-        """A Done that ``seat`` (the hostile one) could have meant."""
-        context = (seat or self.hostile).context
-        leaves = [WORD]
-        done = pb.Done(step=0, leaf_digests=leaves, secret_hash=WORD)
-        done.sets.add(slot=0, session=9, commitments=[WORD], microbatches=[context.my_microbatches()[0]])
-        of_root = {name: changes.pop(name) for name in ("root", "leaves", "round") if name in changes}
-        for name, value in changes.items():
-            setattr(done, name, value)
-        done.findings.step = done.step
-        return self.sign_done(done, context.account, context.key, **of_root)
+    def entry(self, body: pb.EntryBody, by: Seat | None = None, index: int = 0) -> pb.SeatMessage:
+        wire = sign_entry((by or self.hostile).context, 0, 0, index, body).wire
+        return pb.SeatMessage(sync=pb.Sync(entries=[wire]))
 
-    def sign_done(self, done: pb.Done, account: str, signer: HotKey, **of_root: object) -> pb.Done:
-        """``of_root``: what the root says otherwise than is so."""
-        sets, leaves = step_record.sets_digest(sets_of(done)), list(done.leaf_digests)
-        done.signature = sign(signer, DOMAIN, DriverDone(JOB_ID, done.step, done.round, account, sets)).signature
-        root = merkle.root(leaves, keccak256)
-        message = DriverRoot(JOB_ID, done.step, done.round, account, root, len(leaves), WORD)
-        done.root = to_wire(sign(signer, DOMAIN, replace(message, **of_root)))  # type: ignore[arg-type]
-        return done
+    def look(self) -> RoundState:
+        """Round 0, with all that the hearer has heard."""
+        round_ = Round(self.hearer, 0)
+        self.hearer.accusations.begin(round_.state)
+        round_.look()
+        return round_.state
 
-    def certificate(self, signers: list[Seat], slot: int = 4, **changes: object) -> pb.Quarantine:
+    def certificate(self, signers: list[Seat], **changes: object) -> pb.Quarantine:
         found = pb.Quarantine(
-            step=0, slot=slot, nonce=1, keep="0", commitment_hash=WORD, evidence_hash=WORD, deadline=2**40
+            step=0, slot=4, nonce=1, keep="0", commitment_hash=WORD, evidence_hash=WORD, deadline=2**40
         )
-        case = self.mesh.court.case_id(JOB_ID, slot, 1, BAD_COMPUTE, WORD)
+        case = self.mesh.court.case_id(JOB_ID, 4, 1, BAD_COMPUTE, WORD)
         for seat in signers:
             report = ViolationReport(case, seat.context.account, 0, WORD, 2**40)
             signature = seat.context.sign(report).signature
@@ -140,11 +126,11 @@ class Council:
         return found
 
 
-def council(tmp_path: Path, story: Callable[[Council], Awaitable[None]]) -> None:
+def council(tmp_path: Path, story: Callable[[Council], Coroutine[None, None, None]]) -> None:
     asyncio.run(story(Council(tmp_path)))
 
 
-PING = pb.SeatMessage(ping=pb.Ping(step=0))
+PING = pb.SeatMessage(sync=pb.Sync())
 
 
 # ---- envelopes
@@ -152,8 +138,8 @@ PING = pb.SeatMessage(ping=pb.Ping(step=0))
 
 def test_an_honest_envelope_is_answered(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
-        assert (await c.tell(PING)).WhichOneof("kind") == "ping"
-        assert (await c.tell(PING, c.third)).WhichOneof("kind") == "ping"
+        assert (await c.tell(PING)).WhichOneof("kind") == "sync"
+        assert (await c.tell(PING, c.third)).WhichOneof("kind") == "sync"
 
     council(tmp_path, story)
 
@@ -171,7 +157,7 @@ def test_an_honest_envelope_is_answered(tmp_path: Path) -> None:
         ({"boot": bytes(range(32))}, "boot"),
         ({"kind": 0}, "message"),
         ({"kind": 999}, "message"),
-        ({"kind": 2}, "message"),
+        ({"kind": 9}, "message"),
         ({"size": 1}, "size"),
         ({"size": 4}, "size"),
         ({"size": 2**64 - 1}, "size"),
@@ -198,7 +184,7 @@ def test_an_honest_envelope_is_answered(tmp_path: Path) -> None:
 def test_a_false_envelope_is_refused_by_name(tmp_path: Path, changes: dict[str, object], code: str) -> None:
     async def story(c: Council) -> None:
         names = {"seat 2": c.third.context.account, "me": c.hearer.context.account}
-        found = {k: names.get(v, v) if isinstance(v, str) else v for k, v in changes.items()}
+        found: dict[str, Any] = {k: names.get(v, v) if isinstance(v, str) else v for k, v in changes.items()}
         envelope = c.envelope(PING, **found)
         with pytest.raises(ProtocolError) as caught:
             await c.give(envelope, PING)
@@ -221,7 +207,7 @@ def test_an_envelope_that_was_changed_on_its_way_is_refused(tmp_path: Path) -> N
         with pytest.raises(ProtocolError, match="signature"):
             await c.give(unsigned_bytes(c.envelope(PING)), PING)
         with pytest.raises(ProtocolError, match="another message"):
-            await c.give(c.envelope(pb.SeatMessage(ping=pb.Ping(step=6))), pb.SeatMessage(ping=pb.Ping(step=7)))
+            await c.give(c.envelope(pb.SeatMessage(sync=pb.Sync(step=6))), pb.SeatMessage(sync=pb.Sync(step=7)))
 
     council(tmp_path, story)
 
@@ -258,21 +244,19 @@ def test_flooding_does_not_make_a_seat_forget_what_it_heard(tmp_path: Path, monk
     council(tmp_path, story)
 
 
-def test_whatever_comes_to_the_door_is_answered_by_an_error_and_the_seat_lives(tmp_path: Path) -> None:
+def test_whatever_comes_to_the_server_is_answered_by_an_error_and_the_seat_lives(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
         server, port = listen("127.0.0.1", 0)
         await c.hearer.start(server, port)
-        broken_root = c.done()
-        broken_root.root = b"short"
         nobody = c.certificate([c.hearer, c.hostile, c.third])
         nobody.signatures[0].verifier = "nobody"
         said: list[pb.SeatMessage | bytes] = [
             b"\xff\xff\xff",
             b"",
-            pb.SeatMessage(done=broken_root),
-            pb.SeatMessage(quarantine=nobody),
+            pb.SeatMessage(sync=pb.Sync(entries=[pb.Entry(signed=b"short")])),
+            c.entry(pb.EntryBody(quarantine=nobody)),
             pb.SeatMessage(accuse=pb.Accuse(slot=2**32 - 1)),
-            pb.SeatMessage(weights_query=pb.WeightsQuery(stage=77, step=0)),
+            pb.SeatMessage(tensor_query=pb.TensorQuery(table_of_stage=77)),
             pb.SeatMessage(cosignature=pb.Cosignature()),
             pb.SeatMessage(error=pb.Error(code="x")),
         ]
@@ -290,7 +274,7 @@ def test_whatever_comes_to_the_door_is_answered_by_an_error_and_the_seat_lives(t
                 assert answers[0] is not None
                 answer = pb.SeatMessage.FromString(answers[0])
                 assert answer.WhichOneof("kind") == "error"
-            assert (await c.tell(PING)).WhichOneof("kind") == "ping"
+            assert (await c.tell(PING)).WhichOneof("kind") == "sync"
         await c.hearer.worker_server.stop()
 
     council(tmp_path, story)
@@ -299,174 +283,44 @@ def test_whatever_comes_to_the_door_is_answered_by_an_error_and_the_seat_lives(t
 # ---- the step
 
 
-def test_an_honest_done_is_taken(tmp_path: Path) -> None:
-    async def story(c: Council) -> None:
-        await c.tell(pb.SeatMessage(done=c.done()))
-        assert c.hearer.book[0].latest(c.hostile.context.account) is not None
+def test_a_round_takes_only_the_first_done_and_the_updates_of_keepers(tmp_path: Path) -> None:
+    step = FirstStep(tmp_path)
+    round_, done, other = Round(step.seats[0], 0), step.done(1), step.done(1)
+    other.loss_sum_e6 = 7
+    for entry in (
+        step.entry(1, done=done),
+        step.entry(1, done=other),
+        step.entry(2, done=step.done(2, (0, 1, 2))),
+        step.entry(3, round_=1, done=step.done(3)),
+        *(step.entry(seat, update=step.update(1, seat)) for seat in (1, 2, 3)),
+    ):
+        round_.consensus.pool.add(entry)
 
-    council(tmp_path, story)
+    async def look() -> None:
+        round_.look()
 
-
-def unsigned(field: str, value: object) -> Callable[[Council], pb.Done]:
-    def make(c: Council) -> pb.Done:
-        done = c.done()
-        setattr(done, field, value)
-        return done
-
-    return make
-
-
-def root_that_was(**changes: object) -> Callable[[Council], pb.Done]:
-    """Changed after it was signed."""
-
-    def make(c: Council) -> pb.Done:
-        done = c.done()
-        done.root = changed(done.root, DriverRoot, **changes)
-        return done
-
-    return make
+    asyncio.run(look())
+    assert round_.state.newest_dones() == {1: done}
+    assert round_.state.updates.keys() == {(1, 1), (1, 3)}
 
 
-def with_set(**changes: object) -> Callable[[Council], pb.Done]:
-    """Signed, but the sets cannot be."""
-
-    def make(c: Council) -> pb.Done:
-        done = c.done()
-        values = {"slot": 0, "session": 9, "commitments": [WORD], "microbatches": [1]}
-        del done.sets[:]
-        done.sets.add(**{**values, **changes})  # type: ignore[arg-type]
-        return c.sign_done(done, c.hostile.context.account, c.hostile.context.key)
-
-    return make
-
-
-def more_sets(c: Council) -> pb.Done:
-    done = c.done()
-    done.sets.add(slot=1, session=9, commitments=[WORD], microbatches=[1])
-    return done
-
-
-def leaf_twice(c: Council) -> pb.Done:
-    done = c.done()
-    done.leaf_digests.append(WORD)
-    return c.sign_done(done, c.hostile.context.account, c.hostile.context.key)
-
-
-def findings(**values: object) -> Callable[[Council], pb.Done]:
-    def make(c: Council) -> pb.Done:
-        done = c.done()
-        done.findings.CopyFrom(pb.Findings(**values))  # type: ignore[arg-type]
-        return done
-
-    return make
-
-
-def by_third(c: Council) -> pb.Done:
-    return c.sign_done(c.done(), c.hostile.context.account, c.third.context.key)
-
-
-def of_third(c: Council) -> pb.Done:
-    return c.done(c.third)
-
-
-@pytest.mark.parametrize(
-    ("make", "code"),
-    [
-        pytest.param(more_sets, "signature", id="sets"),
-        pytest.param(unsigned("round", 3), "signature", id="round"),
-        pytest.param(unsigned("root", bytes(32)), "message", id="no root"),
-        pytest.param(root_that_was(next_secret_hash=bytes(32)), "signature", id="secret"),
-        pytest.param(unsigned("signature", b""), "signature", id="no signature"),
-        pytest.param(lambda c: c.done(round=1), "done", id="root of another round"),
-        pytest.param(by_third, "signature", id="key"),
-        pytest.param(of_third, "done", id="seat"),
-        pytest.param(with_set(slot=6), "done", id="slot"),
-        pytest.param(with_set(slot=2**32 - 1), "done", id="no slot"),
-        pytest.param(with_set(commitments=[WORD, WORD]), "done", id="count"),
-        pytest.param(with_set(commitments=[b"short"]), "done", id="digest"),
-        pytest.param(with_set(microbatches=[0]), "done", id="other's microbatch"),
-        pytest.param(with_set(microbatches=[600]), "done", id="no microbatch"),
-        pytest.param(lambda c: c.done(step=50), "step", id="step"),
-        pytest.param(unsigned("secret_hash", b"short"), "done", id="secret hash"),
-        pytest.param(lambda c: c.done(leaves=2), "done", id="more leaves than listed"),
-        pytest.param(lambda c: c.done(root=WORD), "done", id="root of other leaves"),
-        pytest.param(with_set(commitments=[b"x" * 32]), "done", id="not under the root"),
-        pytest.param(leaf_twice, "done", id="leaf twice"),
-        pytest.param(findings(step=1), "findings", id="findings of another step"),
-        pytest.param(findings(secrets=[b"s" * 31]), "findings", id="short secret"),
-        pytest.param(findings(secrets=[WORD] * 4), "findings", id="more secrets than seats"),
-        pytest.param(findings(audited=[pb.Audited(subject=WORD, outcome=9)]), "findings", id="no outcome"),
-        pytest.param(findings(audited=[pb.Audited(subject=b"short")]), "findings", id="short subject"),
-        pytest.param(findings(audited=[pb.Audited(subject=WORD)] * 4097), "findings", id="too many audits"),
-        pytest.param(findings(faults=[pb.Fault(kind=99, subject=WORD)]), "findings", id="no kind of fault"),
-        pytest.param(findings(faults=[pb.Fault(kind=1, subject=WORD)]), "fault", id="fault of nobody"),
-    ],
-)
-def test_a_done_that_its_seat_did_not_sign_or_could_not_mean_is_refused(
-    tmp_path: Path, make: Callable[[Council], pb.Done], code: str
-) -> None:
-    async def story(c: Council) -> None:
-        assert await c.refused(pb.SeatMessage(done=make(c))) == code
-        assert not any(state.dones for state in c.hearer.book.values())
-
-    council(tmp_path, story)
-
-
-def test_a_done_is_not_replaced_by_another_of_the_same_round(tmp_path: Path) -> None:
-    async def story(c: Council) -> None:
-        await c.tell(pb.SeatMessage(done=c.done()))
-        await c.tell(pb.SeatMessage(done=c.done(loss_sum_e6=7)))
-        assert c.hearer.book[0].latest(c.hostile.context.account).loss_sum_e6 == 0  # type: ignore[union-attr]
-
-    council(tmp_path, story)
-
-
-def update(seat: Seat, step: int, stage: int) -> pb.SeatMessage:
-    message = AggregateCommitment(JOB_ID, stage, step, seat.context.account, *([WORD] * 6))
-    return pb.SeatMessage(aggregate=pb.Aggregate(signed=to_wire(seat.context.sign(message))))
-
-
-def test_only_the_primary_of_a_stage_reduces_it(tmp_path: Path) -> None:
+def test_only_the_primary_of_a_stage_drops_its_sums(tmp_path: Path) -> None:
     """Stage 0 belongs to seat 0, stage 1 to seat 1."""
 
     async def story(c: Council) -> None:
-        for stage in (0, 2, 2**32 - 1):
-            assert await c.refused(update(c.hostile, 0, stage)) == "aggregate"
-        assert await c.refused(update(c.third, 0, 1), c.third) == "aggregate"
-        for slot in (0, 1, 2):
-            exclude = pb.Exclude(step=0, slot=pb.SlotSession(slot=slot, session=9, reason="?"))
-            assert await c.refused(pb.SeatMessage(exclude=exclude)) == "exclude"
-        exclude = pb.Exclude(step=0, slot=pb.SlotSession(slot=4, session=9, reason="?"))
-        assert await c.refused(pb.SeatMessage(exclude=exclude), c.third) == "exclude"
-        assert not any(state.excluded or state.aggregates for state in c.hearer.book.values())
-        await c.tell(pb.SeatMessage(exclude=exclude))
-        assert (4, 9) in c.hearer.book[0].excluded
+        for slot, seat in ((0, c.hostile), (3, c.third), (4, c.hostile)):
+            await c.tell(c.entry(pb.EntryBody(exclude=pb.SlotSession(slot=slot, session=9)), seat, slot))
+        assert c.look().excluded.keys() == {(4, 9)}
 
     council(tmp_path, story)
 
 
-def test_a_message_for_a_step_far_away_is_refused(tmp_path: Path) -> None:
+def test_a_seat_that_is_a_step_ahead_is_told_to_ask_again(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
-        for step in (3, 2**64 - 1):
-            record = to_wire(c.hostile.context.sign(StepRecord(JOB_ID, step, 0, WORD, 0, False, WORD)))
-            assert await c.refused(pb.SeatMessage(record_signature=pb.RecordSignature(record=record))) == "step"
-            assert await c.refused(update(c.hostile, step, 1)) == "step"
-            slot = pb.SlotSession(slot=4, session=9)
-            assert await c.refused(pb.SeatMessage(exclude=pb.Exclude(step=step, slot=slot))) == "step"
-        assert set(c.hearer.book) <= {0, 1, 2}
-
-    council(tmp_path, story)
-
-
-def test_who_is_a_step_ahead_may_ask_again_for_weights_that_are_not_made_yet(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Any other refusal would end its run, for a third seat that stood still."""
-    monkeypatch.setattr("verifier.work.weights.AHEAD_SECONDS", 0.0)
-
-    async def story(c: Council) -> None:
-        for step, code in ((1, "busy"), (2, "weights")):
-            assert await c.refused(pb.SeatMessage(weights_query=pb.WeightsQuery(stage=0, step=step))) == code
+        for step in (1, 2):
+            claim = pb.FaultClaim(fault=pb.Fault(step=step))
+            for message in (pb.SeatMessage(accuse=pb.Accuse(step=step)), pb.SeatMessage(fault_claim=claim)):
+                assert (await c.refused(message) == "busy") == (step == 1)
 
     council(tmp_path, story)
 
@@ -476,7 +330,8 @@ def test_who_is_a_step_ahead_may_ask_again_for_weights_that_are_not_made_yet(
 
 def test_a_certificate_of_a_quorum_quarantines(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
-        await c.tell(pb.SeatMessage(quarantine=c.certificate([c.hearer, c.hostile, c.third])))
+        await c.tell(c.entry(pb.EntryBody(quarantine=c.certificate(c.seats))))
+        assert c.look().barred == {4}
         assert set(c.hearer.accusations.quarantined) == {(4, 1)}
         assert c.hearer.accusations.barred(4)
         assert not c.hearer.accusations.barred(5)
@@ -515,21 +370,34 @@ def borrowed(c: Council) -> pb.Quarantine:
         foreign,
         borrowed,
         lambda c: c.certificate([c.hearer, c.hostile, c.third], slot=4, nonce=2),
-        lambda c: (q := c.certificate([c.hearer, c.hostile, c.third]), setattr(q, "slot", 5))[0],
+        lambda c: c.certificate(c.seats, slot=5),
         lambda c: c.certificate([c.hearer, c.hostile, c.third], commitment_hash=bytes(32)),
         lambda c: c.certificate([c.hearer, c.hostile, c.third], evidence_hash=bytes(32)),
         lambda c: c.certificate([c.hearer, c.hostile, c.third], deadline=5),
+        lambda c: c.certificate(c.seats, reason="x" * 100_000),
     ],
-    ids=["none", "one", "one twice", "foreign", "borrowed", "nonce", "slot", "commitment", "evidence", "deadline"],
+    ids=[
+        "none",
+        "one",
+        "one twice",
+        "foreign",
+        "borrowed",
+        "nonce",
+        "slot",
+        "commitment",
+        "evidence",
+        "deadline",
+        "size",
+    ],
 )
 def test_what_is_no_certificate_quarantines_nobody(tmp_path: Path, make: Callable[[Council], pb.Quarantine]) -> None:
     async def story(c: Council) -> None:
-        await c.refused(pb.SeatMessage(quarantine=make(c)))
-        done = c.done()
+        await c.refused(c.entry(pb.EntryBody(quarantine=make(c))))
+        done = pb.Done(team=range(3), secret_hash=WORD, last_secret=WORD)
+        await c.tell(c.entry(pb.EntryBody(done=done)))
         done.quarantines.append(make(c))
-        await c.refused(pb.SeatMessage(done=done))
-        assert not c.hearer.accusations.quarantined
-        assert not any(state.quarantines for state in c.hearer.book.values())
+        await c.refused(c.entry(pb.EntryBody(done=done), index=1))
+        assert not c.look().quarantines and not c.hearer.accusations.quarantined
 
     council(tmp_path, story)
 
@@ -539,14 +407,10 @@ def test_an_old_certificate_cannot_be_used_again_in_a_later_step(tmp_path: Path)
 
     async def story(c: Council) -> None:
         certificate = c.certificate([c.hearer, c.hostile, c.third])
-        await c.tell(pb.SeatMessage(quarantine=certificate))
-        c.hearer.accusations.prosecute(c.hearer.book[0])
-        c.hearer.step = 2
+        c.hearer.accusations.prosecute([certificate])
         certificate.step = 2
-        assert await c.refused(pb.SeatMessage(quarantine=certificate)) == "quarantine"
-        done = c.done(step=2)
-        done.quarantines.append(certificate)
-        assert await c.refused(pb.SeatMessage(done=done)) == "quarantine"
-        assert not c.hearer.book.get(2) or not c.hearer.book[2].quarantines
+        await c.tell(c.entry(pb.EntryBody(quarantine=certificate)))
+        state = c.look()
+        assert not state.quarantines and not state.barred
 
     council(tmp_path, story)

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 import torch
 
-from sentinel_market.errors import ProtocolError
+from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.models.base import parameter
 from sentinel_market.wire import relay_pb2 as pb
+from sentinel_market.wire.tensors import encoded_hash
 from tests.verifier.rig import small_mesh
 from verifier.work import weights as weights_module
+from verifier.work.tensor_store import TensorStore
 from verifier.work.weights import KEPT_STEPS, WeightsStore
 
 
@@ -22,20 +24,18 @@ class Pair:
     """One seat that has the weights of step 0, and one that has to ask for them and knows their hashes."""
 
     def __init__(self, home: Path) -> None:
-        context = small_mesh(home).seat(0).context
-        self.last = context.num_stages - 1
-        self.holder = WeightsStore(context, cast(Any, None))
-        self.holder.genesis()
-        self.asker = WeightsStore(context, cast(Any, SimpleNamespace(insist=self.insist)))
-        self.asker.hashes[0] = list(self.holder.hashes[0])
-        self.answers: list[pb.WeightsAnswer] = []
+        seat = small_mesh(home).seat(0)
+        self.last, self.holder, self.state = seat.context.num_stages - 1, seat.weights, seat.consensus.state
+        self.asker = WeightsStore(seat.context, cast(Any, self), TensorStore(home / "asker", 0))
+        self.asker.advance(self.state)
+        self.answers: list[pb.TensorAnswer] = []
         self.forge: Any = lambda answer: None
 
-    async def insist(self, account: str, message: pb.SeatMessage) -> pb.SeatMessage:
-        answer = await self.holder.serve(message.weights_query, ahead=1)
+    async def ask(self, account: str, message: pb.SeatMessage) -> pb.SeatMessage:
+        answer = await self.holder.serve(message.tensor_query)
         self.forge(answer)
         self.answers.append(answer)
-        return pb.SeatMessage(weights_answer=answer)
+        return pb.SeatMessage(tensor_answer=answer)
 
     def flat(self, stage: int) -> torch.Tensor:
         return asyncio.run(self.holder.flat(0, stage))
@@ -44,35 +44,23 @@ class Pair:
 def test_embedding_and_head_come_alone_and_are_those_of_the_whole(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
 
-    async def ask() -> tuple[torch.Tensor, torch.Tensor]:
-        both = await asyncio.gather(pair.asker.embedding(0), pair.asker.head(0))
-        again = await asyncio.gather(pair.asker.embedding(0), pair.asker.head(0))
-        assert all(a is b for a, b in zip(both, again, strict=True)) and len(pair.answers) == 2, "asked for once"
-        return both
-
     config, stages = pair.asker.context.config, pair.asker.context.num_stages
-    for got, stage, name in zip(
-        asyncio.run(ask()), (0, pair.last), ("model.embed_tokens.weight", "lm_head.weight"), strict=True
-    ):
-        assert torch.equal(got, parameter(pair.flat(stage), config, stage, stages, name))
-        whole = pair.holder.payload(0, stage)
-        assert whole is not None
-        part = next(a for a in pair.answers if a.payload in whole)
-        pair.answers.remove(part)
-        assert 4 * got.numel() <= len(part.payload) < len(whole)
-        assert pair.asker.payload(0, stage) is None
+    for stage, name in ((0, "model.embed_tokens.weight"), (pair.last, "lm_head.weight")):
+        got, whole = asyncio.run(pair.asker.table(0, stage)), pair.flat(stage)
+        assert torch.equal(got, parameter(whole, config, stage, stages, name))
+        assert got.nbytes <= len(pair.answers.pop().payload) < whole.nbytes and not pair.answers
 
 
 def test_where_the_whole_is_at_hand_or_nothing_is_compiled_it_is_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pair = Pair(tmp_path)
-    whole = asyncio.run(pair.asker.fetch(0, pair.last))
-    head = asyncio.run(pair.asker.head(0))
+    whole = asyncio.run(pair.asker.payload(0, pair.last))
+    head = asyncio.run(pair.asker.table(0, pair.last))
     assert len(pair.answers) == 1 and pair.answers[0].payload == whole
     monkeypatch.setattr(weights_module, "COMPILED", False)
     other = Pair(tmp_path / "other")
-    assert torch.equal(asyncio.run(other.asker.head(0)), head)
+    assert torch.equal(asyncio.run(other.asker.table(0, pair.last)), head)
     assert other.answers[0].payload == whole and not other.answers[0].way
 
 
@@ -80,7 +68,7 @@ def test_where_the_whole_is_at_hand_or_nothing_is_compiled_it_is_used(
 def test_a_matrix_that_is_not_in_the_signed_weights_is_refused(tmp_path: Path, kind: str) -> None:
     pair = Pair(tmp_path)
 
-    def forge(answer: pb.WeightsAnswer) -> None:
+    def forge(answer: pb.TensorAnswer) -> None:
         if kind == "an element":
             answer.payload = answer.payload[:400] + bytes([answer.payload[400] ^ 1]) + answer.payload[401:]
         elif kind == "the way":
@@ -93,25 +81,65 @@ def test_a_matrix_that_is_not_in_the_signed_weights_is_refused(tmp_path: Path, k
             answer.way = b""
 
     pair.forge = forge
-    with pytest.raises(ProtocolError) as caught:
-        asyncio.run(pair.asker.embedding(0))
-    assert caught.value.code in {"weights", "excerpt"}
+    with pytest.raises(PeerGone, match="no seat serves"):
+        asyncio.run(pair.asker.table(0, 0))
     pair.forge = lambda answer: None
-    assert asyncio.run(pair.asker.embedding(0)).shape[0] == pair.asker.context.config.vocab_size
+    assert asyncio.run(pair.asker.table(0, 0)).shape[0] == pair.asker.context.config.vocab_size
 
 
 def test_nothing_else_is_served_alone_and_old_steps_are_forgotten(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
-    for stage, name in (
-        (0, "lm_head.weight"),
-        (1, "model.embed_tokens.weight"),
-        (pair.last, "model.norm.weight"),
-        (0, "x" * 10_000),
+    for query in (
+        pb.TensorQuery(digest=bytes(32)),
+        pb.TensorQuery(digest=b"x" * 10_000),
+        pb.TensorQuery(digest=pair.state.weights[0], table_of_stage=77),
+        pb.TensorQuery(digest=pair.state.moments[0], table_of_stage=0),
     ):
-        query = pb.WeightsQuery(stage=stage, step=0, parameter=name)
-        with pytest.raises(ProtocolError, match="not served by itself") as caught:
-            asyncio.run(pair.holder.serve(query, ahead=1))
+        with pytest.raises(ProtocolError) as caught:
+            asyncio.run(pair.holder.serve(query))
         assert len(str(caught.value)) < 300
-    asyncio.run(pair.asker.embedding(0))
-    pair.asker.put(KEPT_STEPS, 0, b"")
-    assert not pair.asker._matrices and 0 not in pair.asker.hashes
+    pair.holder.advance(replace(pair.state, trained=KEPT_STEPS - 1))
+    pair.flat(0)
+    pair.holder.advance(replace(pair.state, trained=KEPT_STEPS))
+    assert pair.holder.tensors.get(pair.state.weights[0]) is None
+    with pytest.raises(PeerGone, match="not known"):
+        pair.flat(0)
+
+
+def test_after_false_weights_the_next_seat_is_asked_and_then_nobody(tmp_path: Path) -> None:
+    pair = Pair(tmp_path)
+
+    def forge(answer: pb.TensorAnswer) -> None:
+        if not pair.answers:
+            answer.payload = answer.payload[::-1]
+
+    pair.forge = forge
+
+    async def story() -> list[torch.Tensor]:
+        return await asyncio.gather(*(pair.asker.flat(0, 0) for _ in range(3)))
+
+    assert all(torch.equal(one, pair.flat(0)) for one in asyncio.run(story()))
+    assert len(pair.answers) == 2
+
+
+# ---- the files
+
+
+def test_a_tensor_is_kept_for_the_last_step_that_needs_it(tmp_path: Path) -> None:
+    store = TensorStore(tmp_path, 0)
+    (digest,) = {store.put(b"tensor", step) for step in (1, 3, 2)}
+    store.forget(2)
+    in_use = store.get(digest)
+    store.forget(3)
+    assert in_use == b"tensor" and digest == encoded_hash(b"tensor")
+    assert store.get(digest) is None and not list(tmp_path.iterdir())
+
+
+def test_a_restart_keeps_whole_tensors_and_deletes_the_rest(tmp_path: Path) -> None:
+    whole, cut = (TensorStore(tmp_path, 0).put(one, 0) for one in (b"whole", b"cut short"))
+    (tmp_path / cut.hex()).write_bytes(b"cut")
+    (tmp_path / "unfinished").touch()
+    store = TensorStore(tmp_path, 5)
+    store.forget(4)
+    assert store.get(whole) == b"whole" and store.get(cut) is None
+    assert [one.name for one in tmp_path.iterdir()] == [whole.hex()]

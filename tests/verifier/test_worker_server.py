@@ -1,10 +1,11 @@
-"""A seat's door against workers that are none, or that lie about who they are."""
+"""A seat's server against workers that are none, or that lie about who they are."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
@@ -16,8 +17,7 @@ from sentinel_market.wire.parts import WIRE_VERSION
 from sentinel_market.wire.signed import to_wire
 from tests.support.mesh import JOB_ID, key
 from tests.verifier.rig import DOMAIN, OneSeat, RawWorker
-from verifier.links import timeouts
-from verifier.links import worker_server as relay_module
+from verifier.links import timeouts, worker_server
 
 
 def with_seat(tmp_path: Path, story: Callable[[OneSeat], Awaitable[None]]) -> OneSeat:
@@ -73,8 +73,8 @@ def test_a_worker_that_does_not_read_loses_its_session(tmp_path: Path, monkeypat
     """It may go on talking; what it is sent would fill the seat's memory."""
 
     async def story(one: OneSeat) -> None:
-        monkeypatch.setattr(relay_module, "UNREAD_SECONDS", 0.05)
-        session = relay_module.WorkerSession(one.seat.context, one.seat.context.slots[0], 7, 1)
+        monkeypatch.setattr(worker_server, "UNREAD_SECONDS", 0.05)
+        session = worker_server.WorkerSession(one.seat.context, one.seat.context.slots[0], 7, 1)
         session.send(pb.ToWorker(welcome=pb.Welcome()))
         with pytest.raises(PeerGone, match="reads nothing"):
             await asyncio.wait_for(session.pump(lambda _: asyncio.Event().wait()), 10)  # type: ignore[arg-type,return-value]
@@ -91,7 +91,7 @@ def test_a_worker_that_does_not_read_loses_its_session(tmp_path: Path, monkeypat
         (pb.ToSeat(proof=pb.HelloProof(signature=bytes(65))), "hello"),
         (pb.ToSeat(result=pb.Result(dispatch=1)), "hello"),
         (pb.ToSeat(ready=pb.Ready(step=0)), "hello"),
-        (bytes(relay_module.HANDSHAKE_BYTES + 1), "size"),
+        (bytes(worker_server.HANDSHAKE_BYTES + 1), "size"),
     ],
     ids=["garbage", "empty", "proof", "result", "ready", "oversize"],
 )
@@ -218,7 +218,7 @@ def test_answers_that_nobody_asked_for_are_dropped(tmp_path: Path) -> None:
         message = StageGradient(
             JOB_ID, 0, 1, one.seat.context.account, 1, 2**63, 2**63, bytes(32), 1, bytes(32), bytes(32)
         )
-        worker.say(pb.ToSeat(gradient=pb.GradientSum(round=7, signed=to_wire(sign(worker.key, DOMAIN, message)))))
+        worker.say(pb.ToSeat(gradient=pb.GradientSum(dispatch=7, signed=to_wire(sign(worker.key, DOMAIN, message)))))
         worker.say(pb.ToSeat(refusal=pb.Refusal(dispatch=5, code="x" * 1000, message="y" * 5000)))
         worker.say(pb.ToSeat(refusal=pb.Refusal()))
         worker.say(pb.ToSeat(bye=pb.Bye(reason="?")))
@@ -304,7 +304,7 @@ def test_without_the_key_nobody_can_disturb_a_live_session(tmp_path: Path) -> No
 
 def test_a_chain_that_does_not_answer_asks_the_worker_to_come_back(tmp_path: Path) -> None:
     async def story(one: OneSeat) -> None:
-        def down() -> dict:
+        def down() -> NoReturn:
             raise PeerGone("the RPC is down")
 
         real, one.seat.holders.read_slots = one.seat.holders.read_slots, down

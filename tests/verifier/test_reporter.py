@@ -43,7 +43,9 @@ class Coordinator:
 def reporter(events: Any) -> Reporter:
     seats = [SimpleNamespace(account=account, index=index) for index, account in enumerate((SEAT, OTHER))]
     slots = {2: SimpleNamespace(nonce=7)}
-    context: Any = SimpleNamespace(account=SEAT, slots=slots, seats=seats, share_of=lambda index: 4 - index)
+    context: Any = SimpleNamespace(
+        account=SEAT, slots=slots, seats=seats, microbatches=lambda index, _: range(4 - index)
+    )
     return Reporter(context, events)
 
 
@@ -107,7 +109,7 @@ def told_at(one: Reporter, events: ListEvents, ledger: AuditRecord, steps: range
 
 
 def test_the_record_is_told_at_new_faults_and_every_ten_steps_and_at_the_end() -> None:
-    events, ledger = ListEvents(), AuditRecord(1, (SEAT, OTHER), (SEAT,))
+    events, ledger = ListEvents(), AuditRecord(1)
     one = reporter(events)
     one.record(ledger, last=True)
     assert events.seats == [], "no record yet, nothing to tell"
@@ -122,7 +124,7 @@ def test_the_record_is_told_at_new_faults_and_every_ten_steps_and_at_the_end() -
 
 
 def test_the_record_says_what_the_ledger_knows_and_what_it_takes_from_pay() -> None:
-    events, ledger = ListEvents(), AuditRecord(1, (SEAT, OTHER), (SEAT,))
+    events, ledger = ListEvents(), AuditRecord(1)
     ledger.step, ledger.drawn, ledger.due, ledger.audited = 9, {SEAT: 5}, {OTHER: 5}, {OTHER: 4}
     ledger.faults |= {late(7, 1): 9, late(6, 2, FaultKind.LAZY_AUDIT): 8}
     reporter(events).record(ledger)
@@ -155,7 +157,7 @@ def test_a_long_record_keeps_the_newest_faults_and_counts_the_rest(
 ) -> None:
     coordinator: Any = Coordinator()
     events = SeatEvents(tmp_path / "events.jsonl", coordinator, 5)
-    ledger = AuditRecord(5, (SEAT, OTHER), (SEAT,), step=200)
+    ledger = AuditRecord(5, step=200)
     kinds = (FaultKind.LAZY_AUDIT, FaultKind.FALSE_ALARM, FaultKind.FALSE_ALARM)
     ledger.faults |= {late(at, at, kinds[at % 3]): at + 1 for at in range(dto.MAX_FAULTS + 7)}
     one = reporter(events)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import cast
@@ -24,7 +25,7 @@ from verifier.links.worker_server import WorkerServer
 from verifier.slot_upkeep import ALONE_SECONDS, GONE_SECONDS, READ_SECONDS, TURN_SECONDS, SlotUpkeep
 
 
-class Town(MemorySlots):
+class Market(MemorySlots):
     """Three seats over a chain in memory, each with sessions of its own. Two stages of two replicas."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,6 +36,7 @@ class Town(MemorySlots):
         self.roster = FixedRoster(spec)
         self.slots = {slot.slot: slot for slot in self.roster.slots(JOB_ID)}
         self.away: set[int] = set()
+        self.silent: set[str] = set()
         self.contexts = [
             SeatContext(
                 job_id=JOB_ID,
@@ -74,11 +76,11 @@ class Town(MemorySlots):
             raise PeerGone(f"seat {account} is away")
         return pb.SeatMessage(eviction_signature=await self.slot_upkeep[index].cosign("", message.eviction_query))
 
-    def activate(self, job_id: int, seat: int, slots: list[int]) -> str:  # type: ignore[override]
+    def activate(self, job_id: int, seat: int, slots: Sequence[int]) -> str:
         self.slots |= {slot: replace(self.slots[slot], state=SlotState.ACTIVE) for slot in slots}
         return super().activate(job_id, seat, slots)
 
-    def evict(self, eviction: SlotEviction, signatures: list[tuple[int, bytes]]) -> str:  # type: ignore[override]
+    def evict(self, eviction: SlotEviction, signatures: Sequence[tuple[int, bytes]]) -> str:
         for seat, signature in signatures:
             assert recover(digest(self.contexts[0].domain, eviction), signature) == self.roster.seat_keys[seat].address
         slot = self.slots[eviction.slot]
@@ -102,99 +104,110 @@ class Town(MemorySlots):
 
 
 @pytest.fixture
-def town(monkeypatch: pytest.MonkeyPatch) -> Town:
-    return Town(monkeypatch)
+def market(monkeypatch: pytest.MonkeyPatch) -> Market:
+    return Market(monkeypatch)
 
 
-def test_the_first_seat_activates_who_is_ready(town: Town) -> None:
-    town.sessions[0][3].ready = None
-    town.look()
-    assert town.activated == [(0, (0, 1, 2))]
-    town.sessions[0][3].ready = (0, b"")
-    town.look()
-    assert town.activated[1:] == [(0, (3,))]
+def test_the_first_seat_activates_who_is_ready(market: Market) -> None:
+    market.sessions[0][3].ready = None
+    market.look()
+    assert market.activated == [(0, (0, 1, 2))]
+    market.sessions[0][3].ready = (0, b"")
+    market.look()
+    assert market.activated[1:] == [(0, (3,))]
 
 
-def test_another_seat_activates_where_the_first_does_not(town: Town) -> None:
-    town.look(1, 2)
-    assert not town.activated
-    town.seconds += TURN_SECONDS
-    town.look(1, 2)
-    assert town.activated == [(1, (0, 1, 2, 3))], "and the third sees that it is done"
+def test_another_seat_activates_where_the_first_does_not(market: Market) -> None:
+    market.look(1, 2)
+    assert not market.activated
+    market.seconds += TURN_SECONDS
+    market.look(1, 2)
+    assert market.activated == [(1, (0, 1, 2, 3))], "and the third sees that it is done"
 
 
-def test_a_worker_that_is_gone_is_evicted_by_a_quorum(town: Town) -> None:
-    town.wait(1.0)
-    town.leaves(1)
-    town.wait(GONE_SECONDS - 1.0)
-    town.look()
-    assert not town.evicted
-    town.seconds += 2.0
-    town.away.add(1)
-    town.look()
-    [(eviction, seats)] = town.evicted
+def test_a_worker_that_is_gone_is_evicted_by_a_quorum(market: Market) -> None:
+    market.wait(1.0)
+    market.leaves(1)
+    market.wait(GONE_SECONDS - 1.0)
+    market.look()
+    assert not market.evicted
+    market.seconds += 2.0
+    market.away.add(1)
+    market.look()
+    [(eviction, seats)] = market.evicted
     assert (eviction.slot, eviction.nonce, seats) == (1, 1, (0, 2))
-    town.look()
-    assert len(town.evicted) == 1, "the slot is vacant now"
+    market.look()
+    assert len(market.evicted) == 1, "the slot is vacant now"
 
 
-def test_the_last_worker_of_a_stage_has_less_time(town: Town) -> None:
-    town.wait(1.0)
-    town.leaves(0)
-    town.leaves(1)
-    town.wait(ALONE_SECONDS + 1.0)
-    town.look()
-    assert {eviction.slot for eviction, _ in town.evicted} == {0, 1}
+def test_the_next_seat_evicts_when_the_first_is_silent(market: Market) -> None:
+    market.leaves(1)
+    market.wait(GONE_SECONDS + 1.0)
+    market.away.add(0)
+    market.look(1, 2)
+    assert not market.evicted
+    market.silent.add(market.contexts[0].account)
+    market.look(1, 2)
+    assert [seats for _, seats in market.evicted] == [(1, 2)]
 
 
-def test_a_holder_that_never_came_has_its_time_too(town: Town) -> None:
-    town.leaves(0)
-    town.leaves(1)
-    town.wait(GONE_SECONDS - 1.0)
-    town.look()
-    assert not town.evicted
-    town.seconds += 2.0
-    town.look()
-    assert {eviction.slot for eviction, _ in town.evicted} == {0, 1}
+def test_the_last_worker_of_a_stage_has_less_time(market: Market) -> None:
+    market.wait(1.0)
+    market.leaves(0)
+    market.leaves(1)
+    market.wait(ALONE_SECONDS + 1.0)
+    market.look()
+    assert {eviction.slot for eviction, _ in market.evicted} == {0, 1}
 
 
-def test_a_worker_that_answers_nothing_is_gone(town: Town) -> None:
-    town.wait(1.0)
-    for sessions in town.sessions:
+def test_a_holder_that_never_came_has_its_time_too(market: Market) -> None:
+    market.leaves(0)
+    market.leaves(1)
+    market.wait(GONE_SECONDS - 1.0)
+    market.look()
+    assert not market.evicted
+    market.seconds += 2.0
+    market.look()
+    assert {eviction.slot for eviction, _ in market.evicted} == {0, 1}
+
+
+def test_a_worker_that_answers_nothing_is_gone(market: Market) -> None:
+    market.wait(1.0)
+    for sessions in market.sessions:
         sessions[2].silent_seconds = GONE_SECONDS + 1.0
-    town.wait(GONE_SECONDS + 1.0)
-    town.look()
-    assert [eviction.slot for eviction, _ in town.evicted] == [2]
+    market.wait(GONE_SECONDS + 1.0)
+    market.look()
+    assert [eviction.slot for eviction, _ in market.evicted] == [2]
 
 
-def test_nobody_is_evicted_whom_the_others_see(town: Town) -> None:
-    town.wait(1.0)
-    town.leaves(1, 0)
-    town.wait(GONE_SECONDS + 1.0)
-    town.look()
-    assert not town.evicted
+def test_nobody_is_evicted_whom_the_others_see(market: Market) -> None:
+    market.wait(1.0)
+    market.leaves(1, 0)
+    market.wait(GONE_SECONDS + 1.0)
+    market.look()
+    assert not market.evicted
 
 
-def test_a_seat_signs_no_eviction_that_is_good_for_long_or_of_another_holder(town: Town) -> None:
-    town.wait(1.0)
-    town.leaves(1)
-    town.wait(GONE_SECONDS + 1.0)
+def test_a_seat_signs_no_eviction_that_is_good_for_long_or_of_another_holder(market: Market) -> None:
+    market.wait(1.0)
+    market.leaves(1)
+    market.wait(GONE_SECONDS + 1.0)
 
     def asks(**changes: int) -> None:
-        values = {"slot": 1, "nonce": 1, "deadline": town.now() + 60}
-        asyncio.run(town.slot_upkeep[1].cosign("", pb.EvictionQuery(**{**values, **changes})))
+        values = {"slot": 1, "nonce": 1, "deadline": market.now() + 60}
+        asyncio.run(market.slot_upkeep[1].cosign("", pb.EvictionQuery(**{**values, **changes})))
 
     asks()
-    for changes in ({"slot": 0}, {"slot": 9}, {"nonce": 0}, {"nonce": 2}, {"deadline": town.now() + 3600}):
+    for changes in ({"slot": 0}, {"slot": 9}, {"nonce": 0}, {"nonce": 2}, {"deadline": market.now() + 3600}):
         with pytest.raises(ProtocolError):
             asks(**changes)
 
 
-def test_the_chain_is_read_now_and_then(town: Town) -> None:
-    town.look()
-    town.slots[0] = replace(town.slots[0], nonce=2)
-    town.look()
-    assert town.contexts[0].slots[0].nonce == 1
-    town.seconds += READ_SECONDS + 1.0
-    town.look()
-    assert town.contexts[0].slots[0].nonce == 2
+def test_the_chain_is_read_now_and_then(market: Market) -> None:
+    market.look()
+    market.slots[0] = replace(market.slots[0], nonce=2)
+    market.look()
+    assert market.contexts[0].slots[0].nonce == 1
+    market.seconds += READ_SECONDS + 1.0
+    market.look()
+    assert market.contexts[0].slots[0].nonce == 2

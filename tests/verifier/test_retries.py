@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, sentinel
 
 import pytest
 
 from sentinel_market.config import load_settings
-from sentinel_market.errors import ChainUnavailable, Fatal, PeerGone, PeerSlow, ProtocolError, Rejected
+from sentinel_market.errors import ChainUnavailable, PeerGone, PeerSlow, ProtocolError, Rejected
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.http_client import Refused
 from tests.support.mesh import MemoryBlobs
-from tests.verifier.rig import OneSeat, small_mesh
-from verifier import liveness
-from verifier import seat as seat_module
+from tests.verifier.rig import small_mesh
+from tests.verifier.table import Table
+from verifier import checkpoints
 from verifier.agent import VerifierOptions
 from verifier.agent import _Agent as VerifierAgent
+from verifier.agreement import gossip
 from verifier.cases import case_progress
 from verifier.cases.prosecution import Prosecution
 from verifier.links import peer_client
@@ -43,23 +45,19 @@ class Flaky(MemoryBlobs):
 
 
 def test_a_checkpoint_waits_for_the_coordinator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seat_module, "RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(checkpoints, "RETRY_SECONDS", 0.0)
+    mesh = small_mesh(tmp_path, seats=1)
+    mesh.blobs = Flaky([AWAY, Refused(507, "full", "no room"), AWAY])
+    seat = mesh.seat(0)
+    state = replace(seat.consensus.state, step=1, last_team=(0,))
 
     async def story() -> None:
-        async with OneSeat(tmp_path) as one:
-            blobs = Flaky([AWAY, AWAY])
-            one.seat.outside = cast(Any, SimpleNamespace(blobs=blobs))
-            await one.seat.store(b"weights")
-            assert b"weights" in blobs.blobs.values()
-            blobs.errors = [Refused(507, "full", "no room")]
-            with pytest.raises(Fatal, match="no room"):
-                await one.seat.store(b"more")
-            monkeypatch.setattr(seat_module, "STORE_SECONDS", -1.0)
-            blobs.errors = [AWAY]
-            with pytest.raises(Fatal, match="does not answer"):
-                await one.seat.store(b"more")
+        seat.checkpoints.publish(state, pb.SignedRecord())
+        await seat.checkpoints.pending.ended()
 
     asyncio.run(story())
+    assert all(one.hex() in mesh.blobs.blobs for one in (*state.weights, *state.moments))
+    assert sum("checkpoint" in one for one in mesh.events[0].steps) == 1
 
 
 def test_evidence_is_served_again_until_it_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,35 +90,27 @@ def test_evidence_is_served_again_until_it_is_there(tmp_path: Path, monkeypatch:
     assert served == [b"e" * 32], "and no more than once"
 
 
-def test_a_seat_that_answers_slowly_makes_no_other_look_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(liveness, "LOOK_SECONDS", 0.0)
-    monkeypatch.setattr(liveness, "FIRST_SECONDS", -1.0)
-    seats = [SimpleNamespace(index=index, account=f"0x{index}") for index in (1, 2)]
-    context = SimpleNamespace(others=seats, stages_of=lambda _: (1,))
-    pings = [0]
+def test_a_slow_seat_does_not_hide_that_another_is_gone(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gossip, "FIRST_SECONDS", -1.0)
+    table.hears[1] = lambda *_: asyncio.Future()
+    table.away.add(2)
+    seat = table.seats[0]
 
-    async def ask(account: str, *_: object, time_limit: float) -> pb.SeatMessage:
-        if account == "0x1":
-            await asyncio.Event().wait()
-        pings[0] += 1
-        if pings[0] == 3:
-            raise AWAY
-        return pb.SeatMessage()
+    async def story() -> None:
+        talking = asyncio.create_task(seat.gossip.run())
+        while not seat.unfit:
+            await asyncio.sleep(0)
+        talking.cancel()
 
-    async def watch() -> None:
-        monkeypatch.setattr(peer_client, "GONE_SECONDS", -1.0)
-        await liveness.watch_others(cast(Any, context), cast(Any, SimpleNamespace(ask=ask)), pb.SeatMessage)
-
-    with pytest.raises(ExceptionGroup) as caught:
-        asyncio.run(asyncio.wait_for(watch(), 30))
-    assert "seat 2 (0x2) stopped answering" in str(liveness.first_of(caught.value)) and pings == [3]
+    asyncio.run(story())
+    assert seat.unfit == {2}
 
 
 def test_silence_begins_with_the_first_failure_and_is_shorter_where_nobody_listens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = [1000.0]
-    monkeypatch.setattr(peer_client.timeouts, "now", lambda: clock[0])
+    monkeypatch.setattr("verifier.links.timeouts.now", lambda: clock[0])
 
     def lasts(errors: list[Exception], each: float, patience: float | None = None) -> float | None:
         """Seconds from the first failure until it has lasted too long."""
@@ -133,19 +123,17 @@ def test_silence_begins_with_the_first_failure_and_is_shorter_where_nobody_liste
         return None
 
     slow = PeerSlow("in time")
-    assert lasts([AWAY] * 100, 1.0) == 7.0
-    assert lasts([slow] * 100, 4.0) == 64.0
-    assert lasts([ProtocolError("seat", "who?")] * 100, 4.0) == 64.0, "it answers: somebody is there"
-    assert lasts([AWAY, AWAY, AWAY, AWAY, slow] * 3, 1.5) is None, "one that is there now and then is slow"
+    assert lasts([AWAY] * 100, 1.0) == 4.0
+    assert lasts([slow] * 100, 4.0) == 16.0
+    assert lasts([ProtocolError("seat", "who?")] * 100, 4.0) == 16.0, "it answers: somebody is there"
+    assert lasts([AWAY, AWAY, AWAY, AWAY, slow] * 3, 0.75) is None, "one that is there now and then is slow"
     assert lasts([AWAY] * 100, 1.0, patience=20.0) == lasts([slow] * 100, 1.0, patience=20.0) == 21.0
 
 
-def test_a_seat_alone_has_nobody_to_watch_and_trains_all_the_same() -> None:
-    context, nobody = SimpleNamespace(others=[]), SimpleNamespace()
-    with pytest.raises(TimeoutError):
-        asyncio.run(
-            asyncio.wait_for(liveness.watch_others(cast(Any, context), cast(Any, nobody), pb.SeatMessage), 0.05)
-        )
+def test_a_seat_alone_waits_for_nobody(tmp_path: Path) -> None:
+    mesh = small_mesh(tmp_path, seats=1, replicas=1, steps=1)
+    asyncio.run(mesh.train())
+    assert len(mesh.events[0].losses) == 1 and mesh.escrow.closed
 
 
 def test_who_waits_for_a_place_waits_for_the_node_too(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -156,16 +144,16 @@ def test_who_waits_for_a_place_waits_for_the_node_too(monkeypatch: pytest.Monkey
     settings, said = load_settings({"SENTINEL_HOME": str(tmp_path)}), list[str]()
     whatever: Any = SimpleNamespace()
 
-    jobs, places = Mock(side_effect=[1, away, None, 2, 2]), AsyncMock(side_effect=[full, AWAY, "a seat"])
+    jobs, places = Mock(side_effect=[1, away, None, 2, 2]), AsyncMock(side_effect=[full, AWAY, sentinel.seat])
     monkeypatch.setattr("verifier.agent._newest_job", jobs)
     verifier = VerifierAgent(settings, whatever, whatever, VerifierOptions(name="v"), said.append, whatever)
     monkeypatch.setattr(verifier, "_take_place", places)
-    assert asyncio.run(verifier._find_place(whatever, whatever, whatever)) == "a seat"
+    assert asyncio.run(verifier._find_place(whatever, whatever, whatever)) == sentinel.seat
 
     roster: Any = SimpleNamespace(
-        held_slots=Mock(side_effect=[(), (), ("ours",)]),
+        held_slots=Mock(side_effect=[(), (), (sentinel.slot,)]),
         claim_slot=Mock(side_effect=[Rejected("NoVacantSlot", "no slot is vacant"), away]),
     )
     options = WorkerOptions(name="w", wait=True)
     worker = WorkerAgent(settings, whatever, whatever, options, said.append, whatever, whatever)
-    assert worker._claim(roster, 1) == "ours"
+    assert worker._claim(roster, 1) == sentinel.slot

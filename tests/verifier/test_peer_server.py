@@ -1,5 +1,4 @@
-"""A seat's door under load from strangers and from a hostile seat: nothing is held for who may not speak, nor more than
-a seat's own share, and the honest ones are heard meanwhile."""
+"""Strangers and a hostile seat load a seat's server. Its memory stays bounded, and honest seats are heard."""
 
 from __future__ import annotations
 
@@ -19,10 +18,8 @@ from sentinel_market.wire.parts import CHANNEL_OPTIONS, PART_BYTES, TELL, Assemb
 from sentinel_market.wire.signed import message_of
 from tests.support.mesh import key
 from tests.verifier.test_seats import PING, Council
-from verifier.links import peer_client as peers_module
-from verifier.links import peer_server as door_module
-from verifier.links import timeouts
-from verifier.links.message_sizes import SEAT_MESSAGE_BYTES, control_bytes
+from verifier.links import peer_client, peer_server, timeouts
+from verifier.links.message_sizes import SEAT_MESSAGE_BYTES, block_bytes, control_bytes
 from verifier.links.peer_client import UNKNOWN_BOOT
 from verifier.links.worker_server import listen
 from verifier.seat import Seat
@@ -43,7 +40,7 @@ def listening(tmp_path: Path, story: Story) -> None:
         try:
             await story(c, port)
             answer = await c.third.peers.ask(c.hearer.context.account, PING)
-            assert answer.WhichOneof("kind") == "ping"
+            assert answer.WhichOneof("kind") == "sync"
         finally:
             await c.hearer.worker_server.stop()
             for seat in c.seats:
@@ -53,7 +50,7 @@ def listening(tmp_path: Path, story: Story) -> None:
 
 
 class Caller:
-    """A stream to the door that says anything."""
+    """A stream to the server that says anything."""
 
     def __init__(self, port: int) -> None:
         self._channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CHANNEL_OPTIONS)
@@ -70,7 +67,7 @@ class Caller:
         await self.say(c.envelope(accuse, by, size=size, **changes))
 
     async def flood(self, most: int) -> int:
-        """Parts until the door answers or ``most`` are out; returns how many were taken."""
+        """Parts until the server answers or ``most`` are out; returns how many were taken."""
         for sent in range(most):
             try:
                 await self.say(bytes(PART_BYTES), more=True)
@@ -161,8 +158,8 @@ def test_only_an_accusation_may_be_large_and_only_so_large(tmp_path: Path) -> No
     async def story(c: Council, port: int) -> None:
         limit = control_bytes(c.hearer.context)
         for message, size in (
-            (PING, limit + 1),
-            (pb.SeatMessage(weights_answer=pb.WeightsAnswer()), limit + 1),
+            (PING, 2 * block_bytes(c.hearer.context) + 1),
+            (pb.SeatMessage(tensor_answer=pb.TensorAnswer()), limit + 1),
             (pb.SeatMessage(accuse=pb.Accuse()), SEAT_MESSAGE_BYTES + 1),
         ):
             caller = Caller(port)
@@ -184,7 +181,7 @@ def test_two_giants_of_one_seat_do_not_fit_but_one_of_each_and_small_talk_do(tmp
         await third.announce(c, 300 * MIB, c.third)
         await eventually(lambda: shares[c.third.context.account].large == 300 * MIB)
         for seat in (c.hostile, c.third):
-            assert (await seat.peers.ask(c.hearer.context.account, PING)).WhichOneof("kind") == "ping"
+            assert (await seat.peers.ask(c.hearer.context.account, PING)).WhichOneof("kind") == "sync"
         await first.close()
         await third.close()
         await eventually(lambda: not any(share.large or share.streams for share in shares.values()))
@@ -193,7 +190,7 @@ def test_two_giants_of_one_seat_do_not_fit_but_one_of_each_and_small_talk_do(tmp
 
 
 def test_many_streams_of_one_seat_leave_room_for_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(door_module, "MAX_STREAMS", 3)
+    monkeypatch.setattr(peer_server, "MAX_STREAMS", 3)
 
     async def story(c: Council, port: int) -> None:
         callers = [Caller(port) for _ in range(3)]
@@ -203,7 +200,7 @@ def test_many_streams_of_one_seat_leave_room_for_the_others(tmp_path: Path, monk
         one_more = Caller(port)
         await one_more.announce(c, 100)
         assert await one_more.error() == "busy"
-        assert (await c.third.peers.ask(c.hearer.context.account, PING)).WhichOneof("kind") == "ping"
+        assert (await c.third.peers.ask(c.hearer.context.account, PING)).WhichOneof("kind") == "sync"
         for caller in callers:
             await caller.close()
 
@@ -212,8 +209,8 @@ def test_many_streams_of_one_seat_leave_room_for_the_others(tmp_path: Path, monk
 
 @pytest.mark.parametrize("drips", [False, True], ids=["silent", "dripping"])
 def test_a_slow_sender_loses_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drips: bool) -> None:
-    monkeypatch.setattr(door_module, "IDLE_SECONDS", 0.3)
-    monkeypatch.setattr(door_module, "SLOWEST_BYTES", 1 << 40)
+    monkeypatch.setattr(peer_server, "IDLE_SECONDS", 0.3)
+    monkeypatch.setattr(peer_server, "SLOWEST_BYTES", 1 << 40)
 
     async def story(c: Council, port: int) -> None:
         caller = Caller(port)
@@ -270,10 +267,10 @@ def test_a_seat_meets_another_and_its_next_process_without_an_error(tmp_path: Pa
         known = c.hostile.peers._boots
         assert known.get(account, UNKNOWN_BOOT) == UNKNOWN_BOOT
         answers = await asyncio.gather(*(c.hostile.peers.ask(account, PING) for _ in range(4)))
-        assert {answer.WhichOneof("kind") for answer in answers} == {"ping"}
+        assert {answer.WhichOneof("kind") for answer in answers} == {"sync"}
         assert known[account] == c.hearer.peer_server.boot
         c.hearer.peer_server.boot = bytes(range(32))  # as its next process would
-        assert (await c.hostile.peers.ask(account, PING)).WhichOneof("kind") == "ping"
+        assert (await c.hostile.peers.ask(account, PING)).WhichOneof("kind") == "sync"
         assert known[account] == bytes(range(32))
 
     listening(tmp_path, story)
@@ -288,7 +285,7 @@ def test_a_peer_with_a_new_boot_at_every_word_is_given_up(tmp_path: Path) -> Non
             asked.append(1)
             return pb.SeatMessage(error=pb.Error(code="boot", boot=bytes([len(asked)] * 32)))
 
-        honest, c.hostile.peers._call = c.hostile.peers._call, call  # type: ignore[method-assign]
+        honest, c.hostile.peers._call = c.hostile.peers._call, call  # type: ignore[assignment]
         with pytest.raises(PeerGone, match="boot"):
             await c.hostile.peers.ask(account, PING)
         assert len(asked) == 2
@@ -297,20 +294,20 @@ def test_a_peer_with_a_new_boot_at_every_word_is_given_up(tmp_path: Path) -> Non
     listening(tmp_path, story)
 
 
-def test_who_finds_the_door_busy_comes_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers_module, "BUSY_SECONDS", 0.05)
+def test_who_finds_the_server_busy_comes_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_client, "BUSY_SECONDS", 0.05)
 
     async def story(c: Council, port: int) -> None:
         account, hostile = c.hearer.context.account, c.hostile.context.account
         await c.hostile.peers.ask(account, PING)
-        c.hearer.peer_server._shares[hostile].streams = door_module.MAX_STREAMS
+        c.hearer.peer_server._shares[hostile].streams = peer_server.MAX_STREAMS
         with pytest.raises(PeerSlow):
             await c.hostile.peers.ask(account, PING, time_limit=0.5)
         waiting = asyncio.create_task(c.hostile.peers.ask(account, PING))
         await asyncio.sleep(0.2)
         assert not waiting.done()
         c.hearer.peer_server._shares[hostile].streams = 0
-        assert (await waiting).WhichOneof("kind") == "ping"
+        assert (await waiting).WhichOneof("kind") == "sync"
 
     listening(tmp_path, story)
 
@@ -331,7 +328,7 @@ def test_a_seat_that_takes_its_time_to_pick_up_is_slow_and_not_gone(tmp_path: Pa
 def test_an_answer_larger_than_any_honest_one_is_not_held(tmp_path: Path) -> None:
     async def story(c: Council, port: int) -> None:
         async def lavish(_sender: str, _message: pb.SeatMessage) -> pb.SeatMessage:
-            return pb.SeatMessage(weights_answer=pb.WeightsAnswer(payload=bytes(8 * MIB)))
+            return pb.SeatMessage(tensor_answer=pb.TensorAnswer(payload=bytes(8 * MIB)))
 
         honest, c.hearer.peer_server._handle = c.hearer.peer_server._handle, lavish
         with pytest.raises(ProtocolError) as caught:

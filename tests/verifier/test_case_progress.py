@@ -24,7 +24,7 @@ def test_a_call_is_repeated_until_the_contract_takes_it(monkeypatch: pytest.Monk
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
 
-    monkeypatch.setattr(case_progress.asyncio, "sleep", sleep)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
     assert asyncio.run(case_progress.taken(call, b"case", 2)) == "0x01"
     assert slept == [0.5, 1.0]
     answers = [Rejected("NoBond", "there is none"), "0x01"]

@@ -1,0 +1,76 @@
+"""Whom a proposer leaves out after a round has failed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from sentinel_market.agreement.state import MISSES_TO_LEAVE, Absence
+from sentinel_market.wire import relay_pb2 as pb
+from tests.verifier.first_step import ALL, SESSION, FirstStep
+from verifier.agreement.consensus import Consensus
+from verifier.agreement.teams import choose_team, team_of
+
+
+def teams(step: FirstStep, consensus: Consensus, *unfit: int, round_: int = 1) -> set[tuple[int, ...]]:
+    """All that it may choose. Ties are drawn."""
+    return {tuple(choose_team(step.context, consensus, round_, set(unfit))) for _ in range(100)}
+
+
+def test_unfit_seats_are_left_out_as_long_as_a_quorum_remains(step: FirstStep, consensus: Consensus) -> None:
+    assert teams(step, consensus, 2) == teams(step, consensus, 2, round_=2) == {(0, 1, 3)}
+    assert teams(step, consensus, 1, 2) == {(0, 1, 3), (0, 2, 3)}
+
+
+@pytest.mark.parametrize(
+    ("missing", "team"),
+    [({2, 4, 5, 6, 7}, (0, 1, 3)), ({6, 7}, (0, 2, 3)), ({7}, (0, 1, 2)), (set(), (1, 2, 3))],
+    ids=["driver", "primary", "second keeper", "proposer"],
+)
+def test_the_seat_that_all_waited_for_is_left_out(
+    step: FirstStep, consensus: Consensus, missing: set[int], team: tuple[int, ...]
+) -> None:
+    for place, wire in enumerate(step.block().entries):
+        if place not in missing:
+            consensus.receive(wire)
+    assert teams(step, consensus) == {team}
+
+
+def test_a_seat_that_gave_up_and_the_one_it_blames_take_turns(step: FirstStep, consensus: Consensus) -> None:
+    consensus.receive(step.entry(2, give_up=0).wire)
+    assert teams(step, consensus) == {(1, 2, 3)}
+    consensus.state = replace(step.state, step=1)
+    assert teams(step, consensus) == {(0, 1, 3)}
+
+
+def test_a_primary_and_a_driver_that_keeps_a_dropped_sum_take_turns(step: FirstStep, consensus: Consensus) -> None:
+    for seat in ALL:
+        done = step.done(seat)
+        done.sets[0].session += seat != 3
+        consensus.receive(step.entry(seat, done=done).wire)
+    for wire in (*step.block().entries[6:], step.entry(0, exclude=pb.SlotSession(session=SESSION)).wire):
+        consensus.receive(wire)
+    assert teams(step, consensus) == {(1, 2, 3)}
+    consensus.state = replace(step.state, step=1)
+    assert teams(step, consensus) == {(0, 1, 2)}
+
+
+def test_a_seat_that_is_away_steps_in_and_cannot_blame_anybody(step: FirstStep, consensus: Consensus) -> None:
+    consensus.state = replace(step.state, absences={2: Absence(-MISSES_TO_LEAVE)})
+    assert teams(step, consensus, 0) == {(1, 2, 3)}
+    for seat, blamed in ((2, 0), (3, 1)):
+        consensus.receive(step.entry(seat, give_up=blamed).wire)
+    assert teams(step, consensus) == {(0, 2, 3)}
+
+
+def test_after_many_rounds_the_team_is_drawn(step: FirstStep, consensus: Consensus) -> None:
+    consensus.receive(step.entry(2, give_up=0).wire)
+    assert teams(step, consensus, round_=5) == {(0, 1, 2), (0, 1, 3), (0, 2, 3), (1, 2, 3)}
+    assert teams(step, consensus, 1, round_=5) == {(0, 2, 3)}
+
+
+def test_only_the_proposer_of_a_later_round_names_its_team(step: FirstStep, consensus: Consensus) -> None:
+    for seat, round_ in ((0, 0), (0, 1), (2, 2)):
+        consensus.receive(step.entry(seat, round_, team=pb.Team(seats=[0, 1, 2])).wire)
+    assert [team_of(consensus, round_) for round_ in range(3)] == [ALL, (), (0, 1, 2)]
