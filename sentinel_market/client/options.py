@@ -19,8 +19,8 @@ from sentinel_market.errors import ConfigError
 
 FLOPS_FOR_A_UNIT_OF_MONEY: Final = 10**14
 """FLOPs that one token of money (not of text) buys from workers."""
-_VERIFIER_MARGIN_BPS: Final = 5000
-"""For its gas, for the error of the estimate, and because a primary works more than the average seat."""
+_VERIFIER_MARGIN_BPS: Final = 10_000
+"""For its gas, for suspects and cheats, and because a primary works more than the average seat."""
 _MICROBATCH_TOKENS: Final = 128
 """Text tokens in a microbatch. A larger one needs more memory, and is hardly faster on a CPU."""
 _MICROBATCHES_A_VERIFIER: Final = 3

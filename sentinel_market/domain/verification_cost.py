@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.domain.assignment import copies
 from sentinel_market.domain.job_settings import PPM
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.pay_math import ceil_div
@@ -94,14 +95,17 @@ def cpu_seconds(spec: JobSpec) -> tuple[int, int]:
     tasks = microbatches * (2 * shape.stages - 1) + 2 * steps * shape.num_slots
     both_ends = tasks * MESSAGE_SECONDS + steps * (frames + 2 * shape.replicas * weights) / WIRE_BYTES
     # Seats also agree on each step, read each checkpoint back, recompute, and measure the held-out loss.
-    agreeing = 2 * steps * (seats - 1) * (2 * seats + shape.stages) * MESSAGE_SECONDS
+    keepers = copies(seats)
+    agreeing = 2 * steps * (seats - 1) * (4 * seats + keepers * shape.stages) * MESSAGE_SECONDS
+    # Further keepers get all sums from the primary. Each keeper writes the weights and two moments.
+    keeping = steps * (2 * (keepers - 1) * shape.replicas + 3 * keepers) * weights / WIRE_BYTES
     checkpoints = epochs * (3 + seats) * weights / WIRE_BYTES
     share = over_steps(spec, lambda step: round(PPM * seat_share(spec, step)), steps) / (PPM * steps)
     share += epochs * training.validation_sequences / (3 * microbatches * training.microbatch_size)
     share += WAITING_SHARE * seats / shape.num_slots
     return (
         round(shape.num_slots * WORKER_START_SECONDS + both_ends + compute),
-        round(seats * SEAT_START_SECONDS + both_ends + agreeing + checkpoints + share * compute),
+        round(seats * SEAT_START_SECONDS + both_ends + agreeing + keeping + checkpoints + share * compute),
     )
 
 
