@@ -99,7 +99,7 @@ bench-detect: setup ## the detection table, 2 to 4 hours on 2 cores, resumable; 
 
 # ---- test
 
-test: setup-dev ## every test: the contracts', then the Python ones
+test: setup-dev ## the contracts' tests, then the Python ones; the long runs are in make soak
 	@$(MAKE) --no-print-directory test-contracts
 	@$(MAKE) --no-print-directory test-python
 
@@ -112,7 +112,7 @@ test-python: setup-dev
 	@$(BIN)/python -m pytest -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder $(PYTEST_ARGS)
 
 test-fast: setup-dev ## the Python tests that need no chain and no second process
-	@$(BIN)/python -m pytest -rfE -m 'not e2e and not chain' $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -rfE -m 'not e2e and not chain and not soak' $(PYTEST_ARGS)
 
 test-browser: setup-dev ## the live page in a real browser; needs chromium on the PATH
 	@$(BIN)/python -m pytest -rfE tests/coordinator/in_browser.py $(PYTEST_ARGS)
@@ -136,9 +136,11 @@ slither: setup requirements/slither.lock ## static analysis of the contracts; ea
 	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check -r requirements/slither.lock; }
 	@$(BIN)/python scripts/slither.py $(VENV)/slither/bin/slither
 
-soak: setup-dev ## the invariant campaigns, 100,000 calls each, and long random histories on a real chain; under an hour, resumable
+soak: setup-dev ## the invariant campaigns, 100,000 calls each, long runs, and random histories on a real chain; about an hour
 	@echo "Solidity: invariants and fuzz tests, profile soak."
 	@$(BIN)/node scripts/soak.mjs
+	@echo "Python: the long runs that make test leaves out."
+	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m soak $(PYTEST_ARGS)"
 	@echo "Python: agreement in 20,000 random schedules."
 	@SENTINEL_SOAK=1 $(BIN)/python -m pytest -rfE tests/agreement/test_rounds.py $(PYTEST_ARGS)
 	@echo "Python: random histories on a real chain."

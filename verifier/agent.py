@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import Callable, Container
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -183,7 +183,8 @@ class _Agent:
         while True:
             job_id = self.options.job_id or await (until_async(newest, JOB_SECONDS) if waits else newest())
             if job_id is None:
-                nothing = "no job on this chain has a free verifier seat now; see `sentinel job list`"
+                nothing = "no job on this chain has a free verifier seat now; see `sentinel job list`. "
+                nothing += f"After a job that has ended: {_LATER}"
                 raise next(iter(passed.values()), ConfigError(nothing))
             try:
                 return await self._take_place(client, roster, coordinator, job_id)
@@ -331,7 +332,7 @@ class _Agent:
             await seat.run()
         except SentinelError as error:
             self.accused = seat.audits.ledger.proven_lie(mine.account) is not None
-            await seat.stop("stopped", str(error), end_cases=True)
+            await seat.stop("stopped", str(error), end_cases=isinstance(error, NoHonestQuorum))
             _write_costs(place.home, seat)
             if isinstance(error, NoHonestQuorum):
                 await asyncio.to_thread(self._request_close, client, job_id, mine.index)
@@ -495,7 +496,8 @@ def _write_costs(home: Path, seat: Seat) -> None:
         ],
         "pid": os.getpid(),
     }
-    (home / "costs.json").write_text(json.dumps(costs))
+    with suppress(OSError):  # a full disk must not keep this seat from its pay
+        (home / "costs.json").write_text(json.dumps(costs))
 
 
 async def announce(coordinator: CoordinatorClient, message: Endpoint, signature: bytes) -> None:

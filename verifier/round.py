@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from sentinel_market.agreement.entries import Entry, RoundWork, update_of
@@ -221,7 +222,8 @@ class Round:
         await state.signal.until(lambda: claimant in state.stops)
         stop = state.stops[claimant]
         if stop.reason == pb.Stop.DIVERGED and self.context.me not in state.stops:
-            await driver.require_finite(state.step, stop.microbatch)
+            with suppress(PeerGone):  # a claim that cannot be checked is no reason to give up
+                await driver.require_finite(state.step, stop.microbatch)
         elif stop.reason == pb.Stop.NO_WORKERS:
             await driver.choice.pick(stop.stage, ())
 

@@ -90,13 +90,11 @@ class Scene:
         self.market.start_verb(name, name, ("worker", "start", name, "--job", str(self.run.job_id)), more)
 
     def close_job(self) -> None:
-        """What the submitter does with a job that nobody can finish: close it, and settle it when that is due."""
-        from sentinel_market.chain.duties import settle_job
+        """The submitter closes a job that has stopped, unless its verifiers were faster, and settles it."""
+        from sentinel_market.chain.duties import attempt, settle_job
 
-        name, job_id = self.run.cast.submitter, self.run.job_id
-        if self.market.reader.market.job(job_id).state == "active":
-            self.sentinel(name, "job", "close", name, str(job_id))
-        client = self.market.client(name)
+        client, job_id = self.market.client(self.run.cast.submitter), self.run.job_id
+        attempt(client.market.close_job, job_id)
         self.until("the settlement", lambda: settle_job(client, job_id) or None)
 
     def sentinel(self, name: str, *arguments: str) -> None:

@@ -27,7 +27,11 @@ def claims(scene: Scene) -> Iterable[Claim]:
     paid = [reader.token.balance_of(scene.worker(stage).account) for stage in stages]
     yield Claim(f"every worker holds the full pay of the first {ONSET} steps", paid == earned)
     yield Claim("the submitter got one step for nothing, and no more", len(run.losses) == ONSET + 1)
-    yield Claim("the job paid nothing else", reader.escrow.money(run.job_id).paid == sum(earned))
+    last = max(reader.escrow.records(run.job_id), key=lambda record: record.total)
+    to_seats = sum(last.amounts.get(scene.verifier(seat).account, 0) for seat in range(4))
+    yield Claim(
+        "nobody else was paid but the verifiers", reader.escrow.money(run.job_id).paid == sum(earned) + to_seats
+    )
 
 
 SCENARIO = Scenario(

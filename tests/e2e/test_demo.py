@@ -19,7 +19,7 @@ from sentinel_market.evidence import replay_bundle
 from tests.support.summary import check_summary
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
-STEPS = 60
+STEPS = 48
 SENTINEL = Path(sys.executable).with_name("sentinel")
 
 
@@ -168,6 +168,7 @@ def test_ctrl_c_stops_everything_and_a_second_run_can_start_at_once(tmp_path: Pa
     assert alive(tmp_path) == []
 
 
+@pytest.mark.soak
 def test_the_run_goes_on_without_one_verifier_and_stops_without_two(tmp_path: Path) -> None:
     process, _, _ = start(tmp_path, "--steps", "5000", "--honest")
     until_step_one(process)

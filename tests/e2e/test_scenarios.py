@@ -16,6 +16,8 @@ from sentinel_market.chain.local import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 LAB = Path(sys.executable).with_name("sentinel-lab")
+ALWAYS = ("bad-aggregate", "false-record")
+"""The others run in `make soak`."""
 Done = subprocess.CompletedProcess[str]
 
 
@@ -43,7 +45,9 @@ def played(
             run.cancel()
 
 
-@pytest.mark.parametrize("name", scenarios())
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=() if one in ALWAYS else pytest.mark.soak) for one in scenarios()]
+)
 def test_all_that_a_scenario_says_is_true_on_the_chain(name: str, played: Mapping[str, Future[Done]]) -> None:
     done = played[name].result()
     assert done.returncode == 0, (done.stdout + done.stderr)[-3000:]

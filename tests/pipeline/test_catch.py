@@ -27,7 +27,9 @@ def quarantined(mesh: Mesh) -> dict[int, int]:
     ("attacks"),
     [
         {4: ("sign_flip", 0), 8: ("noise:direction=backward", 12), 0: ("identity", 16)},
-        {1: ("sign_flip", 15), 9: ("noise:direction=backward", 0), 7: ("identity", 8)},
+        pytest.param(
+            {1: ("sign_flip", 15), 9: ("noise:direction=backward", 0), 7: ("identity", 8)}, marks=pytest.mark.soak
+        ),
     ],
 )
 def test_the_three_attacks_are_caught_within_three_steps(tmp_path: Path, attacks: dict[int, tuple[str, int]]) -> None:
@@ -119,6 +121,7 @@ def test_without_confirmation_nothing_is_caught(tmp_path: Path) -> None:
     assert mesh.court.reports == []
 
 
+@pytest.mark.soak
 def test_honest_workers_stay(tmp_path: Path) -> None:
     mesh = Mesh(job_toml(steps=20, dim=64, seq_len=64), tmp_path)
     asyncio.run(mesh.train())

@@ -40,6 +40,7 @@ def relative(a: torch.Tensor, b: torch.Tensor) -> float:
     return float((a - b).norm() / b.norm())
 
 
+@pytest.mark.soak
 def test_one_replica_without_verification_equals_a_plain_loop(tmp_path: Path) -> None:
     """50 steps, losses to 1e-4 relative."""
     mesh = Mesh(job_toml(steps=50, replicas=1, policy="none"), tmp_path)

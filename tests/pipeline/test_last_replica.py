@@ -101,7 +101,7 @@ def hangs_up(sent: list[int]) -> Tamper:
     return change
 
 
-@pytest.mark.parametrize("fault", [garbles, hangs_up])
+@pytest.mark.parametrize("fault", [garbles, pytest.param(hangs_up, marks=pytest.mark.soak)])
 def test_two_of_three_are_of_no_use_and_recomputes_fail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: Callable[[list[int]], Tamper]
 ) -> None:

@@ -32,12 +32,19 @@ NO_AUDITS: dict[str, Any] = {"policy": "screen+confirm"}
 MOMENTS = ("done", "update", "proposal", "prevote", "precommit", "record")
 
 
+def moments(*always: str) -> list[Any]:
+    """The others run in `make soak`."""
+    return [pytest.param(one, marks=() if one in always else pytest.mark.soak) for one in MOMENTS]
+
+
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_client, "GONE_SECONDS", 0.2)
     monkeypatch.setattr(peer_client, "SLOW_SECONDS", 0.5)
     monkeypatch.setattr(gossip, "PULL_SECONDS", 0.3)
     monkeypatch.setattr(gossip, "RETRY_SECONDS", 0.1)
+    monkeypatch.setattr(gossip, "FIRST_SECONDS", 3600.0)
+    monkeypatch.setattr("verifier.cheques.LOOK_SECONDS", 0.05)
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +65,7 @@ def seat_pay(mesh: Outages, *seats: int) -> list[int]:
     return [mesh.state.pay[mesh.state.accounts[seat]] for seat in seats]
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("moment", moments("done", "proposal"))
 def test_the_run_ends_without_a_seat_that_is_killed(tmp_path: Path, undisturbed: Outages, moment: str) -> None:
     mesh, victim = Outages(tmp_path), MOMENTS.index(moment) % 4
 
@@ -72,7 +79,7 @@ def test_the_run_ends_without_a_seat_that_is_killed(tmp_path: Path, undisturbed:
     assert max(one.head.round for one in mesh.said) <= 2
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("moment", moments("update", "precommit", "record"))
 def test_a_seat_that_starts_again_at_once_signs_nothing_twice(
     tmp_path: Path, undisturbed: Outages, moment: str
 ) -> None:
@@ -236,6 +243,20 @@ def test_silence_to_one_seat_changes_nothing(tmp_path: Path, undisturbed: Outage
     assert seat_pay(mesh, 1, 2, 3) == seat_pay(undisturbed, 1, 2, 3)
 
 
+def test_two_seats_that_take_each_other_for_dead_do_not_stop_the_run(tmp_path: Path, undisturbed: Outages) -> None:
+    mesh = Outages(tmp_path)
+    mesh.escrow.allowance = most_pay(mesh.spec, STEPS - 2)
+
+    async def story() -> None:
+        await mesh.until(lambda: mesh.state.step == STEPS - 2)
+        mesh.cut_off(0, [1])
+        await mesh.until(lambda: mesh.seats[0].unfit and mesh.seats[1].unfit)
+        mesh.escrow.allowance = 2**95
+
+    mesh.play(story)
+    same_training(mesh, undisturbed)
+
+
 class StoppingRound(Round):
     """Says that the training has diverged, and works no more."""
 
@@ -289,7 +310,7 @@ def test_a_huge_gradient_of_a_liar_does_not_count_as_divergence(
     async def poisoned(updater: Updater, step: int, *more: Any) -> Inputs:
         """As if a driver had given a worker a huge gradient in one round."""
         found = await inputs(updater, step, *more)
-        first = step == 2 and not any(one.head.round for one in mesh.said)
+        first = step == 2 and not any(one.head.round for one in mesh.said if one.head.step == 2)
         return replace(found, sums=tuple(1e28 * one for one in found.sums)) if first else found
 
     monkeypatch.setattr(Updater, "inputs", poisoned)

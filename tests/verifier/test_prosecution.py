@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
+from pathlib import Path
 
 import pytest
 
@@ -75,6 +76,14 @@ def test_expired_votes_are_given_anew(table: Table, certificate: pb.Quarantine) 
     table.away = {3}
     assert to_court(table, certificate, [1]) == [("executed", "upheld")]
     assert table.mesh.court.reports == [(LAST, 3)]
+
+
+def test_seats_that_were_started_again_give_their_expired_votes_anew(
+    tmp_path: Path, certificate: pb.Quarantine
+) -> None:
+    restarted = Table(tmp_path / "restarted")
+    restarted.mesh.court.now = count(certificate.deadline).__next__  # type: ignore[method-assign]
+    assert to_court(restarted, certificate, SEATS) == [("executed", "upheld")]
 
 
 def test_a_signer_complains_where_too_few_votes_are_left(table: Table, certificate: pb.Quarantine) -> None:

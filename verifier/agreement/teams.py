@@ -37,7 +37,7 @@ def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: Ab
     # Where either of two may be the liar, they take turns. So the honest one does not miss three steps in a row.
     turn = (consensus.state.step + failed) % 2
     if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
-        return {one.seat if turn else one.body.give_up for one in gave_up}
+        return {one.seat if turn else one.body.give_up for one in gave_up if turn or one.seat != one.body.give_up}
     if late := set(team) - {one.seat for one in pool.find("done", failed)}:
         return late
     excluded = {(one.body.exclude.slot, one.body.exclude.session) for one in pool.find("exclude", failed)}

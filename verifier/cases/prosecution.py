@@ -99,6 +99,9 @@ class Prosecution:
         vote = partial(SignedReport, evidence_hash=quarantine.evidence_hash, deadline=quarantine.deadline)
         votes = [vote(seat=index[one.verifier], signature=one.signature) for one in quarantine.signatures]
         accused = accused_worker(self._context.job_id, quarantine)
+        if any(one.seat == self._context.me for one in votes):  # a restarted seat knows its verdict by its signature
+            own = Conviction(accused, int(quarantine.keep), quarantine.evidence_hash, sure=False)
+            self._convictions.setdefault(self.court.case_id(*accused), own)
         return await self.report(accused, int(quarantine.keep), votes, told, TURN_SECONDS)
 
     async def report(self, accused: Accused, keep: int, votes: list[SignedReport], told: Told, turn: float) -> CaseInfo:
