@@ -316,7 +316,8 @@ class Seat:
         state, cheques, checkpoints = self.consensus.state, self.cheques, self.checkpoints
         if not state.training:
             with suppress(TimeoutError):  # a liar can keep this seat busy with claims
-                await asyncio.wait_for(self.audits.settled(), AUDIT_SECONDS + self.context.pace.step)
+                async with asyncio.timeout(AUDIT_SECONDS + self.context.pace.step):
+                    await self.audits.settled()
             await self.accusations.settled()
             # The last record completes the seats' pay. So the submitter must have the result by then.
             while state.step == state.final_step and checkpoints.pending and not cheques.job_closed:

@@ -183,7 +183,7 @@ def dies_in(step: int, died: threading.Event) -> Tamper:
 
 
 def ended_without_a_worker(mesh: Mesh, steps: int) -> None:
-    why = f"Training ended after {steps} steps, because stage 1 has no live worker left."
+    why = "stage 1 has no live worker left"
     assert all({"step": steps, "stopped": why} in events.steps for events in mesh.events)
     assert mesh.escrow.closed
 

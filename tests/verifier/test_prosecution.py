@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
-from pathlib import Path
 
 import pytest
 

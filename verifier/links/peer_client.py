@@ -115,6 +115,8 @@ class PeerClient:
     async def _call(self, account: str, message: pb.SeatMessage, boot: bytes, time_limit: float) -> pb.SeatMessage:
         body = message.SerializeToString()
         announced = pb.Part(data=self._announce(account, message, body, boot))
+        task = asyncio.current_task()
+        cancellations = task.cancelling() if task else 0
         try:
             call = self._channel(account).stream_stream(
                 TELL, request_serializer=pb.Part.SerializeToString, response_deserializer=pb.Part.FromString
@@ -131,6 +133,9 @@ class PeerClient:
             raise kind(f"seat {account}: {error.code().name}") from error
         except DecodeError as error:
             raise ProtocolError("message", f"seat {account} answered with no message of this protocol") from error
+        finally:
+            if task and task.cancelling() > cancellations:  # gRPC swallows one that comes just as the call ends
+                raise asyncio.CancelledError
         raise PeerGone(f"seat {account} gave no answer")
 
     def _announce(self, recipient: str, message: pb.SeatMessage, body: bytes, boot: bytes) -> bytes:
