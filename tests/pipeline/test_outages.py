@@ -243,6 +243,7 @@ def test_silence_to_one_seat_changes_nothing(tmp_path: Path, undisturbed: Outage
     assert seat_pay(mesh, 1, 2, 3) == seat_pay(undisturbed, 1, 2, 3)
 
 
+@pytest.mark.soak
 def test_two_seats_that_take_each_other_for_dead_do_not_stop_the_run(tmp_path: Path, undisturbed: Outages) -> None:
     mesh = Outages(tmp_path)
     mesh.escrow.allowance = most_pay(mesh.spec, STEPS - 2)

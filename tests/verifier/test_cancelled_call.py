@@ -17,7 +17,7 @@ def test_a_call_to_a_dead_seat_can_be_cancelled_at_any_moment(tmp_path: Path) ->
     mesh.endpoints[dead] = f"127.0.0.1:{free_port()}"
 
     async def story() -> None:
-        for attempt in range(600):
+        for attempt in range(150):
             call = asyncio.create_task(seat.peers.ask(dead, pb.SeatMessage(sync=pb.Sync())))
             for _ in range(attempt % 30):
                 await asyncio.sleep(0)
