@@ -88,6 +88,8 @@ def test_a_job_ends_and_pays_behind_a_faulty_endpoint(tmp_path: Path, monkeypatc
             assert results.claim_and_unbond(market, run) == []
             claims = results.check(market, run, results.summarize(market, run))
             assert [claim.text for claim in claims if not claim.holds] == []
+            # A node that is behind rightly refuses a withdrawal that has only just become due.
+            time.sleep(market.reader.params.get().unbonding + 2 * FAULT_SECONDS)
             assert results.withdraw(market, run) == []
         assert [name for name, code in run.exit_codes.items() if code != 0] == [cast.workers[CHEAT.slot]]
         assert (arbitrator.exit_code, watcher.exit_code) == (None, 0)
