@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from sentinel_market.domain.cross_audit import Fault
-from sentinel_market.domain.pay import Payroll, most_stage_pay
+from sentinel_market.domain.pay import Payroll, last_step, most_stage_pay
 from sentinel_market.domain.step_record import WorkDone
 
 ONSET = 4
-"""The first step in which they cheat."""
+"""The first step whose pay is withheld."""
 
 
 class WithholdingPayroll(Payroll):
@@ -26,7 +26,7 @@ class WithholdingPayroll(Payroll):
 
 
 class OverpayingPayroll(Payroll):
-    """Gives a worker of the first stage the pay of one whole step of that stage, beyond what it has earned."""
+    """In the last record, it gives the best-paid worker one step of the first stage beyond what it has earned."""
 
     def take(
         self,
@@ -35,6 +35,7 @@ class OverpayingPayroll(Payroll):
         faults: Collection[Fault],
         away: Collection[int] = (),
     ) -> dict[str, int]:
-        if self._step + 1 == ONSET:
-            self._worker_pay[min(work, key=lambda one: one.slot).account] += most_stage_pay(self._spec, 0, 0)
+        if self._step + 1 == last_step(self._spec):
+            ((friend, _),) = self._worker_pay.most_common(1)
+            self._worker_pay[friend] += most_stage_pay(self._spec, 0, 0)
         return super().take(work, audited, faults, away)

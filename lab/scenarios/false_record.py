@@ -1,30 +1,28 @@
-"""Three verifiers, a quorum, sign a record that overpays a friend. The fourth does not sign it, and the run stops. Its
-owner watches the job, and that program complains. The arbitrators rule it false, and its signers are slashed."""
+"""Three verifiers, a quorum, overpay a friend in the last record of a job. The fourth does not sign it. The programs
+that watch the job complain. The arbitrators find the record false, and its signers are slashed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
 
-from lab.demo.scenario import SMALL, Scenario, Scene
+from lab.demo.scenario import SHORT, Scenario, Scene
 from sentinel_market.demo.claim import Claim
 from sentinel_market.domain.violations import ViolationKind
 
 LIARS, HONEST = range(3), 3
 
 
-def close(scene: Scene) -> None:
-    """The slash closes the job."""
+def watch(scene: Scene) -> None:
+    """The owner of the fourth verifier keeps watch, because its program may end when it sees the lie."""
     name = scene.verifier(HONEST).name
     scene.market.start_verb(name, f"{name}-watch", ("job", "watch", str(scene.run.job_id), "--complain", name))
-    scene.until("the end of a case", lambda: next((one for one in scene.cases() if one.state == "executed"), None))
-    scene.close_job()
 
 
 def claims(scene: Scene) -> Iterable[Claim]:
     """The signers lose far more than the record would have paid."""
     reader, run, liars = scene.market.reader, scene.run, [scene.verifier(number).name for number in LIARS]
-    case = scene.cases()[0]
+    (case,) = scene.cases()
     yield Claim("a program complained of a false record by itself", case.kind is ViolationKind.FALSE_RECORD)
     yield Claim("the arbitrators upheld it", case.ruling == "upheld")
     lost = {run.stake_before[name] - run.stake_after[name] for name in liars}
@@ -36,10 +34,10 @@ def claims(scene: Scene) -> Iterable[Claim]:
 SCENARIO = Scenario(
     name="false-record",
     summary="a quorum of verifiers overpays a friend; somebody complains: the record is void, its signers are slashed",
-    settings=replace(SMALL, replicas=1),
+    settings=replace(SHORT, replicas=1),
     params={"objectionWindow": 300, "arbitration": 60},
     panel=3,
     verifiers=dict.fromkeys(LIARS, ("--attack", "false-record")),
-    stopped=close,
+    meanwhile=watch,
     claims=claims,
 )

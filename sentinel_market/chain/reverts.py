@@ -160,7 +160,7 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     "WrongSlotState": "slot {slot} of job {jobId} is {had:slot}, which does not allow this",
     "WrongNonce": "slot {slot} of job {jobId} is under nonce {had}, not {asked}",
     "TooLate": "the time for this ended at {until:at}",
-    "TooEarly": "this is possible from {from:in} on",
+    "TooEarly": "this is possible from {from:in}",
     "CasesOpen": "{openCases} case(s) of job {jobId} are still open; see `sentinel case list`",
     "QuorumMissing": "{had} signature(s) of seats are not enough, {needed} are needed",
     "BadSeatSignature": "the signature of seat {seat} is of {recovered}, not of its hot key {expected}",

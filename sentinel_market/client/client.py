@@ -33,7 +33,7 @@ _RECENT_JOBS = 200
 class Progress:
     """A job after ``step`` of its ``steps``; ``saved`` of them are in a checkpoint. Losses are in nats a token, the
     held-out one is that of the checkpoint. ``money_left`` is an estimate in base units. ``notes``: sentences on who was
-    caught or is away, on false pay records, and on what the job waits for."""
+    caught or is away, on false step records, and on what the job waits for."""
 
     steps: int
     money_left: int

@@ -58,7 +58,7 @@ class RecordWatch:
         case = client.court.case(client.court.case_id(*accused))
         signers, state = client.escrow.standing(record_id)
         record = replace(records[record_id], signers=frozenset(case.accused_seats or signers))
-        name = f"the pay record of step {record.step} of job {self._job_id}"
+        name = f"the record of step {record.step} of job {self._job_id}"
         if case.state not in ("none", "arbitrating"):
             case, ended = end_case(client, case)
             if ended:
