@@ -14,7 +14,7 @@ from sentinel_market.domain import assignment
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.agreement import blocks
-from verifier.agreement.round_state import RoundState, SlotSession, TrainingStops
+from verifier.agreement.round_state import RoundState, TrainingStops
 from verifier.agreement.teams import choose_team, team_of
 from verifier.links import timeouts
 from verifier.tasks import first_of
@@ -153,7 +153,7 @@ class Round:
                 if c.me == primary:
                     group.create_task(self._reduce(stage))
                 elif c.me in others:
-                    group.create_task(self._guarded(self._repeat_update(stage, primary), primary))
+                    group.create_task(self._guarded(self._repeat_update(stage), primary))
 
     async def _drive(self) -> None:
         """Say Done. Say it again whenever a worker's sum is dropped, after others have repeated that work."""
@@ -188,6 +188,11 @@ class Round:
             self.say(pb.EntryBody(update=update.aggregate))
         await self._require_finite(update)
 
+    async def _repeat_update(self, stage: int) -> None:
+        update = await self.seat.reducer_type(self, stage).repeat()
+        await self._require_finite(update)
+        self.say(pb.EntryBody(update=update.aggregate))
+
     async def _require_finite(self, update: Update) -> None:
         """AdamW's step is bounded, so only the job's settings make the weights overflow. But a liar can make the
         moments overflow with a huge gradient. So that counts as divergence only if the job's own data cause it."""
@@ -197,24 +202,6 @@ class Round:
             for microbatch in range(self.context.spec.training.microbatches):
                 await self.seat.driver.require_finite(self.state.step, microbatch)
             raise ProtocolError("aggregate", "the sums are far larger than the job's data give")
-
-    def exclude(self, key: SlotSession, reason: str) -> None:
-        """As a primary, drop a worker's sum for all seats."""
-        if self.state.exclude(*key, reason):
-            log.info("step %d: the sum of slot %d is dropped: %s", self.state.step, key[0], reason)
-            self.say(pb.EntryBody(exclude=pb.SlotSession(slot=key[0], session=key[1], reason=reason)))
-
-    async def _repeat_update(self, stage: int, primary: int) -> None:
-        state = self.state
-        await state.signal.until(lambda: (stage, primary) in state.updates)
-        given = state.updates[stage, primary]
-        await state.signal.until(lambda: blocks.dones_behind(state, given) is not None)
-        blocks.check_inputs(self.context, self.job, state, given)
-        for one in given.sums:
-            await self.seat.holders.account_of(state.step, one)
-        update = await self.seat.updater.update(self.job, stage, given.sums, given.revisions, primary)
-        await self._require_finite(update)
-        self.say(pb.EntryBody(update=update.aggregate))
 
     async def _confirm_stop(self, claimant: int) -> None:
         """Only one driver may come upon a reason to stop. The others then look for themselves."""

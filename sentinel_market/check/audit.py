@@ -102,11 +102,11 @@ def most_backward_replays(policy: Policy, *, frames: int, in_warmup: bool) -> in
 
 
 def gradient_share_ppm(policy: Policy, *, in_warmup: bool) -> int:
-    """p_g, the share of (replica, step) gradients that the primary recomputes whole."""
+    """p_g, the share of (replica, step) gradients that the keepers together recompute whole."""
     return audit_share_ppm(policy, in_warmup=in_warmup) // GRADIENT_DIVISOR
 
 
 def is_gradient_audited(secret: bytes, commitment_hash: bytes, share_ppm: int) -> bool:
     """Whether the stage gradient under this commitment (digest of a ``StageGradient``) owes a whole recompute within
-    its step. ``secret``: the primary's. Independent of the draws of frames."""
+    its step. ``secret``: a keeper's. Independent of the draws of frames."""
     return _below(_GRADIENT, secret, commitment_hash, share_ppm)

@@ -41,7 +41,9 @@ from tests.verifier.test_seats import Council, council
 from verifier.agreement.consensus import block_of
 from verifier.agreement.log import Log
 from verifier.cases.cosigner import BAD_COMPUTE
+from verifier.seat import Seat
 from verifier.work.answers import Held
+from verifier.work.reducer import Reducer
 from worker.session import SeatLink
 from worker.worker import Worker
 
@@ -140,6 +142,22 @@ def test_a_lie_that_no_sketch_sees_is_found_by_an_audit_of_the_whole(
         assert quarantined(mesh) == ({4: told[0]} if drawn else {})
         if drawn:
             equals_plain(mesh)
+
+
+class TrustingReducer(Reducer):
+    """Accepts every sum."""
+
+    async def _examined(self, sums: object) -> bool:
+        return True
+
+
+def test_a_false_sum_that_its_primary_accepts_is_refused_by_the_other_keeper(tmp_path: Path) -> None:
+    mesh, told = small(tmp_path, policy=CONFIRM, steps=3, seats=4), list[int]()
+    mesh.seat_types[1] = type("TrustingSeat", (Seat,), {"reducer_type": TrustingReducer})  # the primary of stage 1
+    liar(mesh, 3, in_sum(1, flip, told))
+    asyncio.run(mesh.train())
+    assert quarantined(mesh) == {3: told[0]}
+    equals_plain(mesh)
 
 
 def _sees_nothing(baseline: object, sums: dict[int, object], policy: Policy) -> dict[int, Screening]:

@@ -1,12 +1,15 @@
-"""The primary of a stage: collects the replicas' sums, judges them, and has the update computed.
+"""A keeper's work at one stage: get the replicas' sums, judge them, and have the update computed.
 
-A sum that contradicts its sketches, one that the screen suspects and one that is drawn for an audit is recomputed
-whole. Only that convicts; a sum that merely cannot be got is left out, and its work is done again elsewhere.
+Every keeper judges for itself, so no single seat can let a false sum through. A sum is recomputed whole if it
+contradicts its sketches, if the screen suspects it, or if it is drawn for an audit. Only a recompute convicts.
+A sum that does not come is left out, and other workers repeat its work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -23,9 +26,9 @@ from sentinel_market.domain.messages import Signed, StageGradient
 from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.signed import from_wire
+from sentinel_market.wire.signed import from_wire, to_wire
 from sentinel_market.wire.tensors import all_finite, decode, encoded_hash
-from verifier.agreement.blocks import parts_of, sessions_in
+from verifier.agreement.blocks import check_inputs, dones_behind, parts_of, sessions_in
 from verifier.agreement.round_state import SlotSession
 from verifier.links.worker_server import WorkerSession
 from verifier.work.stage_gradient import GradientOffence, Whole
@@ -34,11 +37,13 @@ from verifier.work.updates import Update
 if TYPE_CHECKING:
     from verifier.round import Round
 
+log = logging.getLogger("verifier")
+
 SUM_SECONDS = 20.0
 
 
 @dataclass(frozen=True)
-class Handed:
+class ReplicaSum:
     """A replica's sum, tied to its signature; not judged yet. ``problem``: how it contradicts itself, or ""."""
 
     entry: pb.StageSum
@@ -69,32 +74,63 @@ class Reducer:
     def __init__(self, round_: Round, stage: int) -> None:
         self.context, self.stage = round_.context, stage
         self._round, self._seat, self._state = round_, round_.seat, round_.state
+        self._keepers = self.context.keepers(stage, self._state.team)
         self._weights_hash = round_.job.weights[stage]
         self._sketch = Sketch(self.context.job_id, self._state.step)
         self._cleared_sums: set[tuple[int, int, bytes, bytes]] = set()
-        """By ``Handed.content``."""
+        """By ``ReplicaSum.content``."""
         self._screenings: dict[int, Screening] = {}
 
     async def reduce(self) -> Update:
-        """Waits for every driver, asks every replica, drops what fails and waits again, then updates."""
-        c, seat, state = self.context, self._seat, self._state
+        """As the primary: wait for every driver, ask every replica, drop what fails and wait again, then update."""
+        state = self._state
         while True:
             while (revisions := self._agreed()) is None:
                 await state.signal.wait()
             dones = {one: state.dones[one][revision] for one, revision in zip(state.team, revisions, strict=True)}
-            wanted = sessions_in(c, dones, self.stage)
+            wanted = sessions_in(self.context, dones, self.stage)
             found = await asyncio.gather(*(self._sum(dones, key) for key in wanted))
             for key, one in zip(wanted, found, strict=True):
                 if isinstance(one, str):
-                    self._round.exclude(key, one)
-            handed = [one for one in found if isinstance(one, Handed)]
-            if len(handed) == len(wanted) and await self._examined(handed) and self._agreed() == revisions:
-                break
-        update = await seat.updater.update(self._round.job, self.stage, [one.entry for one in handed], revisions, c.me)
+                    self._drop(key, one)
+            sums = [one for one in found if isinstance(one, ReplicaSum)]
+            if len(sums) == len(wanted) and await self._examined(sums) and self._agreed() == revisions:
+                return await self._update(sums, revisions)
+
+    async def repeat(self) -> Update:
+        """As a further keeper: judge the sums that the primary has chosen, and compute the same update.
+
+        Raises ProtocolError if one of them must not count, and PeerGone."""
+        seat, state, primary = self._seat, self._state, self._keepers[0]
+        await state.signal.until(lambda: (self.stage, primary) in state.updates)
+        given = state.updates[self.stage, primary]
+        while (dones := dones_behind(state, given)) is None:
+            await state.signal.wait()
+        check_inputs(self.context, self._round.job, state, given)
+        sums = []
+        for entry in given.sums:
+            await seat.holders.account_of(state.step, entry)
+            signed = from_wire(self.context.domain, entry.signed, StageGradient)
+            data = await seat.weights.fetch(signed.message.gradient_hash, state.step, [primary])
+            sums.append(self._with_parts(dones, signed, seat.weights.as_flat(self.stage, data)))
+        if not await self._examined(sums):
+            raise ProtocolError("aggregate", f"seat {primary} has accepted a sum that this seat refuses")
+        return await self._update(sums, given.revisions)
+
+    async def _update(self, sums: list[ReplicaSum], revisions: Sequence[int]) -> Update:
+        seat, entries = self._seat, [one.entry for one in sums]
+        update = await seat.updater.update(self._round.job, self.stage, entries, revisions, self._keepers[0])
         with seat.meter.section("check"):
             for slot, screening in self._screenings.items():
                 seat.driver.engine.accept_gradient(self.stage, slot, screening, update.gradient)
         return update
+
+    def _drop(self, key: SlotSession, reason: str) -> None:
+        """Only the primary can drop a sum for all seats. Another keeper refuses the update, and the round fails."""
+        state, (slot, session) = self._state, key
+        log.info("step %d: the sum of slot %d is refused: %s", state.step, slot, reason)
+        if self.context.me == self._keepers[0] and state.exclude(slot, session, reason):
+            self._round.say(pb.EntryBody(exclude=pb.SlotSession(slot=slot, session=session, reason=reason)))
 
     def _agreed(self) -> list[int] | None:
         """The newest revision of each driver's Done, once none of them counts on work that this stage has lost."""
@@ -105,10 +141,10 @@ class Reducer:
             return None
         return [max(state.dones[seat]) for seat in state.team]
 
-    async def _sum(self, dones: dict[int, pb.Done], key: SlotSession) -> Handed | str:
+    async def _sum(self, dones: dict[int, pb.Done], key: SlotSession) -> ReplicaSum | str:
         """One replica's sum, or why there is none."""
         slot, session_id = key
-        parts = tuple((self.context.seats[seat].account, part) for seat, part in parts_of(dones, *key))
+        parts = parts_of(dones, *key)
         commitments = [c for _, part in parts for c in part.commitments]
         session = self._seat.worker_server.sessions.get(slot)
         if session is None or session.closed or session.session != session_id:
@@ -121,7 +157,6 @@ class Reducer:
             answer = await session.gradient(request, SUM_SECONDS + self.context.pace.step + self.context.pace.transfer)
             with self._seat.meter.section("crypto"):
                 signed, flat = self._open(answer, session)
-            sketches = [decode(part.sketch, shape=(64,), dtype=torch.float32) for _, part in parts]
         except (PeerGone, ProtocolError, ValueError) as error:
             return str(error)[:200]
         message = signed.message
@@ -130,10 +165,16 @@ class Reducer:
         due = (step_record.accepted_set_digest(commitments), len(commitments), self._weights_hash)
         if (message.accepted_set, message.count, message.weights_hash) != due:
             return "a signed sum over another set, or from other weights, than asked for"
+        return self._with_parts(dones, signed, flat)
+
+    def _with_parts(self, dones: dict[int, pb.Done], signed: Signed[StageGradient], flat: torch.Tensor) -> ReplicaSum:
+        """A sum beside what the drivers accepted of its worker."""
+        found = parts_of(dones, signed.message.slot, signed.message.session)
+        parts = tuple((self.context.seats[seat].account, part) for seat, part in found)
+        entry = pb.StageSum(signed=to_wire(signed), microbatches=[m for _, part in parts for m in part.microbatches])
         with self._seat.meter.section("check"):
-            problem = self._problem(flat, sketches)
-        entry = pb.StageSum(signed=answer.signed, microbatches=[m for _, part in parts for m in part.microbatches])
-        return Handed(entry, flat, signed, parts, problem)
+            problem = self._problem(flat, [part.sketch for _, part in parts])
+        return ReplicaSum(entry, flat, signed, parts, problem)
 
     def _open(self, answer: pb.GradientSum, session: WorkerSession) -> tuple[Signed[StageGradient], torch.Tensor]:
         data = answer.gradient  # each access is a copy
@@ -148,21 +189,22 @@ class Reducer:
 
     # ---- judging
 
-    async def _examined(self, handed: list[Handed]) -> bool:
-        """Whether every sum may be added up. Else one of them is dropped by now, and the sums are asked for again."""
+    async def _examined(self, sums: list[ReplicaSum]) -> bool:
+        """Whether every sum may be added up. If not, one of them has been dropped."""
         policy = self.context.policy
         if not policy.confirms:
             # Nobody recomputes under this policy: what contradicts itself is left out.
-            wrong = [one for one in handed if one.problem]
+            wrong = [one for one in sums if one.problem]
             for one in wrong:
-                self._round.exclude(one.key, one.problem)
+                self._drop(one.key, one.problem)
             return not wrong
         with self._seat.meter.section("check"):
-            sums = {one.slot: (one.flat, one.signed.message.count) for one in handed}
-            self._screenings = self._seat.driver.engine.screen_gradients(self.stage, sums)
+            by_slot = {one.slot: (one.flat, one.signed.message.count) for one in sums}
+            self._screenings = self._seat.driver.engine.screen_gradients(self.stage, by_slot)
         share = audit.gradient_share_ppm(policy, in_warmup=self.context.in_warmup(self._state.step))
+        share //= len(self._keepers)  # each draws with its own secret
         # The worst first: when it is out, the others' mean says more about the rest.
-        for one in sorted(handed, key=self._order):
+        for one in sorted(sums, key=self._order):
             verdict = self._screenings[one.slot].verdict
             suspect = bool(one.problem) or verdict.kind is not VerdictKind.ACCEPT
             drawn = audit.is_gradient_audited(self._seat.driver.secret, one.signed.digest, share)
@@ -173,12 +215,12 @@ class Reducer:
             self._cleared_sums.add(one.content)
         return True
 
-    def _order(self, one: Handed) -> tuple[bool, bool, float, int]:
+    def _order(self, one: ReplicaSum) -> tuple[bool, bool, float, int]:
         """Sums that contradict themselves, then suspects by how far they lie outside their fences."""
         verdict = self._screenings[one.slot].verdict
         return not one.problem, verdict.kind is VerdictKind.ACCEPT, -_outside(verdict), one.slot
 
-    async def _cleared(self, one: Handed, screened: Verdict, suspect: bool) -> bool:
+    async def _cleared(self, one: ReplicaSum, screened: Verdict, suspect: bool) -> bool:
         """Recompute a sum whole. False: it was wrong, or suspect and nobody could say, and is dropped."""
         if one.problem:
             screened = Verdict(VerdictKind.SUSPECT, one.problem, screened.scores)
@@ -188,25 +230,29 @@ class Reducer:
             return True
         if whole.verdict.kind is VerdictKind.INCONCLUSIVE:
             if suspect:
-                self._round.exclude(one.key, f"{screened.reason}; {whole.verdict.reason}"[:300])
+                self._drop(one.key, f"{screened.reason}; {whole.verdict.reason}"[:300])
             return not suspect
         await self._convict(one, screened, whole)
         return False
 
-    async def _convict(self, one: Handed, screened: Verdict, whole: Whole) -> None:
+    async def _convict(self, one: ReplicaSum, screened: Verdict, whole: Whole) -> None:
         reason = whole.verdict.reason[:200]
         if whole.backwards is None:
             # Nobody else can be shown it, so nobody is accused; the lie is not paid.
-            self._round.exclude(one.key, f"{reason}; too large for evidence")
+            self._drop(one.key, f"{reason}; too large for evidence")
             return
         offence = GradientOffence(one.signed, whole.backwards, one.flat, screened, whole.verdict, self._state.step)
         if await self._seat.accusations.charge(offence):
             self._seat.driver.engine.convict(one.slot)
         else:
-            self._round.exclude(one.key, f"{reason}; no quorum agreed")
+            self._drop(one.key, f"{reason}; no quorum agreed")
 
-    def _problem(self, flat: torch.Tensor, sketches: list[torch.Tensor]) -> str:
-        """Finite, and its sketch is the sum of the accepted sketches."""
+    def _problem(self, flat: torch.Tensor, accepted: list[bytes]) -> str:
+        """A sum must be finite, and its sketch must be the sum of the ``accepted`` sketches."""
+        try:
+            sketches = [decode(one, shape=(64,), dtype=torch.float32) for one in accepted]
+        except ProtocolError as error:
+            return f"a driver gave no sketch: {error}"[:200]
         claimed = self._sketch.sketch(flat)
         # Each element is in one form, with weight +-1: one that is not finite makes that form not finite.
         if not all_finite(claimed) and not all_finite(flat):
