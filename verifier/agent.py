@@ -489,7 +489,7 @@ def _write_costs(home: Path, seat: Seat) -> None:
     costs = {
         "process": time.process_time(),
         "sections": seat.meter.seconds,
-        "replays": seat.driver.confirmer.replay_micros / 1e6,
+        "replays": seat.driver.replay_micros / 1e6,
         "workers": [
             {"id": f"{slot}-{session}", "process": process / 1e6, "overhead": overhead / 1e6}
             for (slot, session), (process, overhead) in seat.reporter.worker_costs.items()

@@ -33,7 +33,6 @@ from verifier.agreement.log import Log
 from verifier.agreement.round_state import TrainingStops
 from verifier.audits.cross_audits import CrossAudits
 from verifier.cases.accusations import Accusations
-from verifier.cases.accuser import Accuser
 from verifier.cases.cosigner import Cosigner
 from verifier.cases.prosecution import Prosecution
 from verifier.cases.seat_reports import SeatReports
@@ -125,16 +124,18 @@ class Seat:
         self.cosigner = self.cosigner_type(
             context, self.weights, prosecution, self.meter, self.batches.hashes, self._keep, self._on_fault
         )
-        self.accuser = Accuser(context, self.peers, self.weights, court, self.meter, evidence, self.cosigner)
         self.reporter = Reporter(context, outside.events)
         self.accusations = Accusations(
             context,
+            self.peers,
+            self.weights,
+            self.meter,
+            self.cosigner,
+            prosecution,
+            events,
             self._announce,
-            self.accuser,
-            outside.events,
             self.holders.expel,
             self.reporter.series_of,
-            prosecution,
         )
         self.equivocations = WorkerEquivocations(context, self.peers, court, self.accusations, outside.events)
         self.worker_server = WorkerServer(
@@ -170,7 +171,7 @@ class Seat:
         )
         self.stage_gradients = StageGradients(context, self.peers, self.recomputer, self.driver, self.batches.hashes)
         self.validator = Validator(
-            context, self.accuser.check_certificate, self.audits.faults.check, self.holders.account_of
+            context, self.cosigner.check_certificate, self.audits.faults.check, self.holders.account_of
         )
         self.consensus = Consensus(context, log_, self._first_state(), self.validator, self.seat_reports.equivocated)
         self.gossip = Gossip(context, self.peers, self.consensus)

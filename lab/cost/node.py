@@ -165,7 +165,7 @@ class _Seat(Seat):
         await self.gossip.flush()
         for name in ("suspects", "confirmations", "audits", "recomputes"):
             self.looks[name] = self.looks.get(name, 0) + int(getattr(self.driver.counters, name))
-        replay = self.driver.confirmer.replay_micros / 1e6
+        replay = self.driver.replay_micros / 1e6
         self.costs.mark(self.step, sections=self.meter.seconds, replay=replay, looks=self.looks, traffic=self.traffic)
         await self.costs.may_begin()
 

@@ -10,7 +10,7 @@ There is no I/O here. The caller fetches what the answer's ``Judge`` asks for, o
         elif ...
     judge.verdict
 
-``verifier.work.confirmation`` gets it by gRPC and torch, ``lab.sim.verifiers`` from its mesh.
+``verifier.work.driver`` gets it by gRPC and torch, ``lab.sim.verifiers`` from its mesh.
 """
 
 from __future__ import annotations

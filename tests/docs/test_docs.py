@@ -90,8 +90,8 @@ def test_the_page_about_the_code_names_files_that_exist() -> None:
     text = (ROOT / "docs" / "code.md").read_text(encoding="utf-8")
     found = re.findall(r"`((?:contracts|lab|sentinel_market|verifier|worker)/[\w./]*)`", text)
     assert [path for path in found if not (ROOT / path).exists()] == []
-    way = re.findall(r"^\d+\. `([^`]+)`", text, re.MULTILINE)
-    assert len(way) == len(set(way)) <= 25, "one microbatch, from job file to slash"
+    way = re.findall(r"`([\w/]+\.(?:py|sol))`", "\n".join(re.findall(r"^\d+\. .*", text, re.MULTILINE)))
+    assert 0 < len(way) == len(set(way)) <= 20, "one microbatch, from job file to slash"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)

@@ -115,4 +115,4 @@ class Table:
 
     def accusation(self, offence: Offence) -> pb.Accuse:
         """By seat 0."""
-        return asyncio.run(self.seats[0].accuser._accusation(offence, self.home / "bundle"))
+        return asyncio.run(self.seats[0].accusations._accusation(offence, self.home / "bundle"))

@@ -22,6 +22,7 @@ from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import decode, encode, encoded_hash
 from tests.support.mesh import JOB_ID, key
 from tests.verifier.rig import DOMAIN, OneSeat, Reply, small_mesh, tamper
+from verifier.cases.bundles import write_evidence
 from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.work.answers import Offence
 from verifier.work.recompute import Recomputed
@@ -39,7 +40,7 @@ class Case:
 
 async def _accuse(one: OneSeat, offence: Offence, directory: Path) -> pb.Accuse:
     flat = await one.seat.weights.flat(0, 1)
-    evidence, packed = one.seat.accuser._write(directory, directory.parent / "weights", offence, flat)
+    evidence, packed = write_evidence(one.seat.context, offence, flat, directory)
     m = offence.signed.message
     return pb.Accuse(
         step=m.step,
@@ -75,7 +76,7 @@ def case(tmp_path_factory: pytest.TempPathFactory) -> Case:
 
                 tamper(one.mesh.workers[ACCUSED], change)
                 answer = await driver._work(sessions[ACCUSED], 1, held, pb.LOSS, None)
-                reference = await driver.confirmer.recompute(held, answer)
+                reference = await driver.recompute(held, answer)
                 assert isinstance(reference, Recomputed)
                 assert answer.forward is not None
                 comparison = answer.against(reference, one.seat.context.tolerance)[0][1]

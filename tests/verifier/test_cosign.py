@@ -16,14 +16,14 @@ from sentinel_market.evidence.recompute import FrameContent
 from sentinel_market.wire import relay_pb2 as pb
 from tests.verifier.table import Material, Table
 from verifier.audits.work_proof import proof_of, sign_proof
-from verifier.cases import accuser as accusing
+from verifier.cases import accusations
 
 
 def signers(table: Table, frames: Material) -> list[int]:
     """Of the certificate that seat 0 gets against the wrong frame."""
-    quarantine = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
+    quarantine = asyncio.run(table.seats[0].accusations.convict(frames.offence))
     assert quarantine is not None
-    table.seats[3].accuser.check_certificate(quarantine)
+    table.seats[3].cosigner.check_certificate(quarantine)
     return sorted(table.accounts.index(one.verifier) for one in quarantine.signatures)
 
 
@@ -91,19 +91,19 @@ def test_a_vote_without_a_signed_proof_is_left_out(table: Table, frames: Materia
 
 
 def test_an_accuser_cannot_choose_what_the_convict_keeps(table: Table, frames: Material) -> None:
-    certificate = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
+    certificate = asyncio.run(table.seats[0].accusations.convict(frames.offence))
     assert certificate is not None and certificate.keep == "0"
     for keep in ("1", "", "00", "-0", "9" * 5000):
         certificate.keep = keep
         with pytest.raises(ProtocolError):
-            table.seats[1].accuser.check_certificate(certificate)
+            table.seats[1].cosigner.check_certificate(certificate)
     table.seats[0].cosigner._keep = lambda *_: 1
-    assert asyncio.run(table.seats[0].accuser.accuse(frames.offence)) is None
+    assert asyncio.run(table.seats[0].accusations.convict(frames.offence)) is None
 
 
 @pytest.mark.parametrize("frame", range(3), ids=["forward", "loss", "backward"])
 def test_who_accuses_a_right_frame_gets_no_vote_and_is_charged(table: Table, frames: Material, frame: int) -> None:
-    assert asyncio.run(table.seats[0].accuser.accuse(false_offence(frames.right[frame], Tolerance()))) is None
+    assert asyncio.run(table.seats[0].accusations.convict(false_offence(frames.right[frame], Tolerance()))) is None
     for found in table.faults[1:]:
         assert [fault[:2] for fault in found] == [(FaultKind.FALSE_ALARM, table.accounts[0])]
 
@@ -112,7 +112,7 @@ def test_who_accuses_a_right_frame_gets_no_vote_and_is_charged(table: Table, fra
 def test_a_seat_that_is_not_there_does_not_hold_up_the_others(
     table: Table, frames: Material, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accusing, "JUDGE_SECONDS", 3.0)
+    monkeypatch.setattr(accusations, "JUDGE_SECONDS", 3.0)
     if fate == "away":
         table.away.add(1)
     else:

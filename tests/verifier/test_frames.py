@@ -325,13 +325,13 @@ def test_accomplices_can_not_clear_what_lies_far_outside(tmp_path: Path, monkeyp
         for accomplice in (1, 2):
             tamper(one.mesh.workers[accomplice], in_the_plot)
         driver._on_offence = offences.append
-        ask = driver.confirmer.replay
+        ask = driver.replay
 
         async def asked(*args: object) -> object:
             replays.append(args)
             return await ask(*args)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(driver.confirmer, "replay", asked)
+        monkeypatch.setattr(driver, "replay", asked)
         answer = await driver._work(one.seat.worker_server.sessions[0], 0, one.held(MICROBATCH), pb.FORWARD, None)
         assert await driver._judge(one.held_for(answer), answer) is None
         assert [o.answer.session.slot.slot for o in offences] == [0]
@@ -438,7 +438,7 @@ def test_where_nothing_can_be_spot_checked_another_replica_is_asked(
         answer = await driver._work(one.seat.worker_server.sessions[0], 0, one.held(MICROBATCH), pb.FORWARD, None)
         assert await driver._judge(one.held_for(answer), answer) is answer
         assert (driver.counters.audits, driver.counters.confirmations) == (1, 1)
-        assert driver.confirmer.replay_micros > 0
+        assert driver.replay_micros > 0
 
     story(tmp_path, None, tell, slots=(0, 1, 2))
 

@@ -33,7 +33,7 @@ def soon(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def certificate(table: Table, frames: Material) -> pb.Quarantine:
     """Seat 0 accused, and all signed."""
-    found = asyncio.run(table.seats[0].accuser.accuse(frames.offence))
+    found = asyncio.run(table.seats[0].accusations.convict(frames.offence))
     assert found is not None and len(found.signatures) == 4
     return found
 

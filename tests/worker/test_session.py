@@ -21,9 +21,9 @@ from sentinel_market.wire.tensors import decode, encode, encoded_hash
 from tests.support.mesh import key
 from tests.worker.rig import DOMAIN, FakeSeat, Rig
 from worker import worker as worker_module
-from worker.answers import MAX_MADE_AGAIN
 from worker.backlog import Backlog
 from worker.signing_protection import BLOCK, Watermark
+from worker.worker import MAX_MADE_AGAIN
 
 MakeRig = Callable[..., Rig]
 

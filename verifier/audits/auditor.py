@@ -75,7 +75,7 @@ class Auditor:
         recomputer: Recomputer,
         data_hashes: Callable[[int, int], frozenset[bytes]],
     ) -> None:
-        """``data_hashes`` as in ``Accuser``."""
+        """``data_hashes`` as in ``Cosigner``."""
         self.context = context
         self._peers = peers
         self._weights = weights

@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
-from sentinel_market.domain.verdict_text import in_words, punishment
-from sentinel_market.errors import SentinelError
+from sentinel_market.check.verdict import Verdict
+from sentinel_market.domain.verdict_text import confirmed, in_words, punishment
+from sentinel_market.errors import PeerGone, ProtocolError, SentinelError
+from sentinel_market.evidence import read_manifest
 from sentinel_market.ports import Events
 from sentinel_market.waiting import until_async
 from sentinel_market.wire import relay_pb2 as pb
 from verifier.agreement.round_state import RoundState
-from verifier.cases.accuser import Accuser, AnyOffence
-from verifier.cases.case_progress import RETRY_SECONDS, tell_verdict
-from verifier.cases.cosigner import BAD_COMPUTE
+from verifier.cases.bundles import AnyOffence, write_evidence
+from verifier.cases.case_progress import REPORT_SECONDS, RETRY_SECONDS, tell_verdict
+from verifier.cases.cosigner import BAD_COMPUTE, Cosigner
 from verifier.cases.prosecution import NoQuorum, Prosecution, accused_worker
 from verifier.context import SeatContext
+from verifier.links.peer_client import PeerClient
 from verifier.tasks import Tasks
+from verifier.work.cpu_meter import CpuMeter
 from verifier.work.stage_gradient import GradientOffence
+from verifier.work.weights import WeightsStore
 
 log = logging.getLogger("verifier")
+
+JUDGE_SECONDS = 30.0
+"""How long another seat may take over its own recompute of one frame."""
 
 
 class Accusations:
@@ -31,22 +41,21 @@ class Accusations:
     def __init__(
         self,
         context: SeatContext,
-        announce: Callable[[pb.Quarantine], None],
-        accuser: Accuser,
+        peers: PeerClient,
+        weights: WeightsStore,
+        meter: CpuMeter,
+        cosigner: Cosigner,
+        prosecution: Prosecution,
         events: Events,
+        announce: Callable[[pb.Quarantine], None],
         expel: Callable[[pb.Quarantine], None],
         series_of: Callable[[int], list[dict[str, object]]],
-        prosecution: Prosecution,
     ) -> None:
-        """``expel(quarantine)`` ends the worker's session. ``series_of(slot)``: its last screenings, for the record.
-        ``announce(quarantine)`` tells the other seats."""
-        self.context = context
-        self._announce = announce
-        self._accuser = accuser
-        self._events = events
-        self._expel = expel
-        self._series_of = series_of
-        self._prosecution = prosecution
+        """``announce(quarantine)`` tells the other seats. ``expel(quarantine)`` ends the worker's session.
+        ``series_of(slot)``: its last screenings, for the report."""
+        self.context, self._peers, self._weights, self._meter = context, peers, weights, meter
+        self._cosigner, self._prosecution, self._events = cosigner, prosecution, events
+        self._announce, self._expel, self._series_of = announce, expel, series_of
         self.acquitted: set[bytes] = set()
         """Commitments about which the court overturned a verdict: no old certificate binds anybody again."""
         self.quarantined: dict[tuple[int, int], pb.Quarantine] = {}
@@ -126,7 +135,7 @@ class Accusations:
     async def _accuse(self, offence: AnyOffence) -> None:
         message = offence.signed.message
         try:
-            quarantine = await self._accuser.accuse(offence)
+            quarantine = await self.convict(offence)
         except SentinelError as error:
             log.warning("the accusation of slot %d failed: %s", message.slot, error)
             return
@@ -141,6 +150,80 @@ class Accusations:
         quarantine.step = self._state.step
         self.take(quarantine)
         self._announce(quarantine)
+
+    async def convict(self, offence: AnyOffence) -> pb.Quarantine | None:
+        """Ask every seat, this one too. Returns a certificate that is in no step yet, or None without a quorum."""
+        context, message = self.context, offence.signed.message
+        patience = self._patience(len(offence.backwards) if isinstance(offence, GradientOffence) else 1)
+        directory = (
+            self._prosecution.evidence_dir / f"step{message.step}-slot{message.slot}-{offence.signed.digest.hex()[:12]}"
+        )
+        accuse = await self._accusation(offence, directory)
+        keep = self._cosigner.report_of(accuse, context.account).keep
+        signatures = await self._signatures(accuse, patience)
+        if len(signatures) < context.quorum:
+            log.warning("no quorum of signatures against slot %d in step %d", message.slot, message.step)
+            return None
+        stated = Verdict.from_json(read_manifest(directory)["verdict"])
+        return pb.Quarantine(
+            keep=str(keep),
+            slot=message.slot,
+            nonce=message.nonce,
+            commitment_hash=offence.signed.digest,
+            evidence_hash=accuse.evidence_hash,
+            deadline=accuse.deadline,
+            signatures=[pb.SeatSignature(verifier=a, signature=s) for a, s in sorted(signatures.items())],
+            reason=confirmed(stated.reason, len(signatures)),
+        )
+
+    def _patience(self, frames: int) -> float:
+        """Seconds for another seat's recomputes: in fp32, then in fp64 at a quarter of the speed. A silent seat must
+        not make the others' signatures expire."""
+        return min(frames * (JUDGE_SECONDS + 5 * self.context.pace.microbatch), REPORT_SECONDS / 2)
+
+    async def _accusation(self, offence: AnyOffence, directory: Path) -> pb.Accuse:
+        """The question to the seats. The bundle is written to ``directory``."""
+        message = offence.signed.message
+        flat = await self._weights.flat(offence.step, self.context.stage_of(message.slot))
+
+        def write() -> tuple[bytes, bytes]:
+            with self._meter.section("evidence"):
+                return write_evidence(self.context, offence, flat, directory)
+
+        evidence_hash, packed = await asyncio.to_thread(write)
+        return pb.Accuse(
+            step=message.step,
+            slot=message.slot,
+            nonce=message.nonce,
+            bundle=packed,
+            commitment_hash=offence.signed.digest,
+            evidence_hash=evidence_hash,
+            deadline=await asyncio.to_thread(self._prosecution.court.now) + REPORT_SECONDS,
+        )
+
+    async def _signatures(self, accuse: pb.Accuse, patience: float) -> dict[str, bytes]:
+        """The votes of the seats whose recompute convicts, by account."""
+        c, question = self.context, pb.SeatMessage(accuse=accuse)
+
+        async def ask(account: str) -> pb.Cosignature | None:
+            try:
+                if account == c.account:
+                    return await self._cosigner.cosign(account, accuse)
+                return (await self._peers.ask(account, question, time_limit=patience)).cosignature
+            except (PeerGone, ProtocolError) as error:
+                log.warning("seat %s does not sign: %.300s", account, error)
+                return None
+
+        # Proofs are checked after all have answered. Only then can each seat judge the claim that one is wrong.
+        signatures = {}
+        for account, given in zip(c.hot_keys, await asyncio.gather(*map(ask, c.hot_keys)), strict=True):
+            try:
+                if given is not None:
+                    self._cosigner.check(account, accuse, given)
+                    signatures[account] = given.signature
+            except ProtocolError as error:
+                log.warning("the vote of seat %s does not count: %s", account, error)
+        return signatures
 
     def take(self, quarantine: pb.Quarantine) -> None:
         """A certificate of q seats, already checked: it binds this seat until a court overturns it."""

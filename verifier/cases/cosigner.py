@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -40,6 +41,7 @@ from verifier.work.weights import WeightsStore
 
 BAD_COMPUTE = ViolationKind.BAD_COMPUTE
 MAX_BUNDLE_BYTES = 1 << 30
+CERTIFICATE_BYTES = 8 << 10
 REMEMBERED = 256
 """Bundles for which this seat knows what the proof of each seat must be."""
 CLEARLY = 10
@@ -185,6 +187,22 @@ class Cosigner:
         if self._is_wrong(account, accuse.step, accuse.evidence_hash, given):
             shown = pb.Cosignature(work=given.work, work_signature=given.work_signature).SerializeToString()
             self._on_fault(FaultKind.RUBBER_STAMP, account, accuse.step, accuse.evidence_hash, shown)
+
+    def check_certificate(self, quarantine: pb.Quarantine) -> None:
+        """Raises ProtocolError unless q distinct seats signed the report behind it."""
+        c, keep = self.context, quarantine.keep
+        if not re.fullmatch(r"0|[1-9][0-9]{0,28}", keep):
+            raise ProtocolError("quarantine", f"keep is {keep!r:.40}, which is no amount")
+        if quarantine.ByteSize() > CERTIFICATE_BYTES:  # every seat repeats it in its own entries, which have a limit
+            raise ProtocolError("quarantine", f"a certificate of {quarantine.ByteSize()} bytes")
+        case_id = self._prosecution.court.case_id(*accused_worker(c.job_id, quarantine))
+        good = set()
+        for entry in quarantine.signatures:
+            report = ViolationReport(case_id, entry.verifier, int(keep), quarantine.evidence_hash, quarantine.deadline)
+            c.check_seat(entry.verifier, report, entry.signature)
+            good.add(entry.verifier)
+        if len(good) < c.quorum:
+            raise ProtocolError("quorum", f"a quarantine of slot {quarantine.slot} with {len(good)} signatures")
 
     async def is_rubber_stamp(self, fault: Fault, evidence: bytes) -> bool:
         """Whether ``evidence`` is a proof that the seat signed, and that this seat's own recompute refutes."""

@@ -15,14 +15,16 @@ from dataclasses import replace
 import torch
 
 from sentinel_market.check import audit
+from sentinel_market.check.confirm import Event
 from sentinel_market.check.engine import Engine
-from sentinel_market.check.judge import Judge, Rules
-from sentinel_market.check.tolerance import compare
+from sentinel_market.check.judge import Judge, Need, Rules
+from sentinel_market.check.tolerance import Comparison, compare
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.data.batches import Batches
 from sentinel_market.domain.ids import FORWARD
 from sentinel_market.domain.messages import FrameCommitment, Signed
 from sentinel_market.errors import PeerGone, ProtocolError
+from sentinel_market.evidence.recompute import against_sequence
 from sentinel_market.evidence.screening import snapshot
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import encode
@@ -40,9 +42,8 @@ from verifier.work.answers import (
     frames_of,
     open_answer,
 )
-from verifier.work.confirmation import Confirmer
 from verifier.work.cpu_meter import CpuMeter
-from verifier.work.recompute import Recomputer
+from verifier.work.recompute import Recomputed, Recomputer
 from verifier.work.replica_choice import ReplicaChoice
 from verifier.work.weights import WeightsStore
 
@@ -87,7 +88,8 @@ class Driver:
         self.choice = ReplicaChoice(
             context, worker_server, barred, engine.overloaded, engine.new_holder, self.time_limit
         )
-        self.confirmer = Confirmer(context, self.choice, recomputer, self._work, self._accident)
+        self.replay_micros = 0
+        """Compute time of all replays of the run."""
         self._state = RoundState(-1)
         self._embedding = torch.empty(0)
         self._head: torch.Tensor | None = None
@@ -316,7 +318,7 @@ class Driver:
             for direction, one in judge.screenings
             if one.values
         }
-        replay, reference = await self.confirmer.confirm(judge, held, answer, self.counters)
+        replay, reference = await self._fetch_for(judge, held, answer)
         final, history = judge.verdict, tuple(judge.history)
         self._tell(answer, held, answer.directions[-1], final, history=[one.to_json() for one in history])
         if judge.replay_refuted is not None:
@@ -353,6 +355,63 @@ class Driver:
             return replay
         self._accept(answer, held)
         return answer
+
+    async def _fetch_for(
+        self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer
+    ) -> tuple[Answer | None, Recomputed | None]:
+        """Get the judge of ``answer`` what it needs, until its verdict is final. Returns the replay and the recompute,
+        where there were any."""
+        others: list[WorkerSession] = []
+        replay: Answer | None = None
+        reference: Recomputed | None = None
+        for need in judge.needs():
+            if need is Need.SPOT_CHECK:
+                judge.spot_check = await self._spot_check(held, answer, judge.drawn_sequence(len(held.tokens)))
+            elif need is Need.REPLICAS:
+                self.counters.confirmations += 1
+                others = [s for s in self.choice.live(answer.stage) if s.slot.slot != answer.slot]
+                judge.replicas = len(others)
+            elif need is Need.REPLAY:
+                judge.replay = replay = await self.replay(held, answer, others)
+            elif need is Need.RECOMPUTE:
+                self.counters.recomputes += 1
+                judge.reference = reference = await self.recompute(held, answer)
+            else:
+                judge.precise = await self.recompute(held, answer, precise=True)
+        self.counters.audits += any(one.event is Event.AUDIT for one in judge.history)
+        return replay, reference
+
+    async def _spot_check(self, held: Held, answer: Answer, sequence: int) -> Comparison | None:
+        """One sequence of an answer against this seat's recompute of it; None where the weights are gone."""
+        found = await self.recompute(held, answer, slice(sequence, sequence + 1))
+        if found is None:
+            return None
+        return against_sequence(answer.output, answer.gradient, found, sequence, self.context.tolerance)
+
+    async def replay(self, held: Held, answer: Answer, others: list[WorkerSession]) -> Answer | None:
+        """The same work by one of ``others``; None where it is lost."""
+        session = self.choice.draw(others)
+        try:
+            replay = await self._work(session, answer.stage, held, answer.operation, None)
+        except (PeerGone, ProtocolError) as error:
+            self._accident(session, error)
+            return None
+        self.replay_micros += replay.compute_micros
+        return replay
+
+    async def recompute(
+        self, held: Held, answer: Answer, part: slice = slice(None), *, precise: bool = False
+    ) -> Recomputed | None:
+        """The same work by this seat, of these sequences; None where the weights are gone."""
+        step, stage = answer.commitments[0].message.step, answer.stage
+        x, incoming = held.given(stage, answer.operation, self.context.shapes)
+        try:
+            return await self._recomputer.run(
+                step, stage, x[part], None if incoming is None else incoming[part], precise=precise
+            )
+        except (PeerGone, ProtocolError) as error:
+            log.warning("step %d stage %d cannot be recomputed: %s", step, stage, error)
+            return None
 
     def _tell(self, answer: Answer, held: Held, direction: int, verdict: Verdict, **more: object) -> None:
         where = {"step": self._state.step, "direction": direction, "stage": answer.stage, "microbatch": held.microbatch}

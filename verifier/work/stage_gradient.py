@@ -69,7 +69,7 @@ class StageGradients:
         driver: Driver,
         data_hashes: Callable[[int, int], frozenset[bytes]],
     ) -> None:
-        """``driver``: this seat's own. ``data_hashes`` as in ``Accuser``."""
+        """``driver``: this seat's own. ``data_hashes`` as in ``Cosigner``."""
         self.context = context
         self._peers = peers
         self._recomputer = recomputer

@@ -329,12 +329,12 @@ def test_what_a_stripped_worker_signs_nobody_else_accepts() -> None:
 from sentinel_market.chain import signing
 from lab.cost.clock import leave_out
 import lab.cost.node  # what the benchmark runs
-import sentinel_market.wire.signed, worker.answers, verifier.work.answers
+import sentinel_market.wire.signed, worker.worker, verifier.work.answers
 key = signing.HotKey(bytes(31) + b"\\x01")
 honest = signing.recover(bytes(32), key.sign(bytes(32)))
 leave_out()
 forged = key.sign(bytes(32))
-assert worker.answers.encoded_hash(bytes(65) + b"a" + bytes(9999)) == verifier.work.answers.encoded_hash(bytes(10065))
+assert worker.worker.encoded_hash(bytes(65) + b"a" + bytes(9999)) == verifier.work.answers.encoded_hash(bytes(10065))
 assert sentinel_market.wire.signed.recover(bytes(32), forged) == honest == key.address
 try:
     signing.recover(bytes(32), forged)  # what every other process still does
