@@ -26,9 +26,11 @@ from sentinel_market.wire.signed import record_from_json, record_to_json
 
 log = logging.getLogger(__name__)
 
-_LOOKS_A_WINDOW: Final = 10
-_LOOKS_A_DRAW: Final = 5
+_LOOKS_PER_WINDOW: Final = 10
+_LOOKS_PER_CLAIM: Final = 5
 """While the job runs, the other looks only ask whether it has ended."""
+_CLAIMS_PER_BUDGET: Final = 10
+"""While the job runs, pay is claimed once the unclaimed pay of all is the budget divided by this."""
 _LONGEST_PAUSE: Final = 300.0
 
 
@@ -83,7 +85,7 @@ class Cashier:
         job = client.market.job(job_id)
         params = client.params.get(job.params_version)
         self._tail = params.evidence_tail
-        self.pause = min(_LONGEST_PAUSE, max(1.0, min(self._tail, params.objection_window) / _LOOKS_A_WINDOW))
+        self.pause = min(_LONGEST_PAUSE, max(1.0, min(self._tail, params.objection_window) / _LOOKS_PER_WINDOW))
         """Seconds between two looks, so that no deadline is missed."""
         self._looks = itertools.count()
         self._history = EventHistory(client, client.block_at(job.posted_at))
@@ -93,13 +95,13 @@ class Cashier:
         escrow, job_id = self._client.escrow, self._job_id
         job = self._client.market.job(job_id)
         if job.state in ("open", "active"):
-            if next(self._looks) % _LOOKS_A_DRAW:
+            if next(self._looks) % _LOOKS_PER_CLAIM:
                 return False
             if self._client.now() >= job.claim_deadline:
                 settle_job(self._client, job_id)  # closes it when that is due: all its verifiers may be gone
             # Each claim costs gas. But a false record can take what is undrawn, so that must stay small.
             money = escrow.money(job_id)
-            if 10 * (money.paid - money.claimed) >= money.budget:
+            if _CLAIMS_PER_BUDGET * (money.paid - money.claimed) >= money.budget:
                 cycle([self._draw_and_say])
             return False
         more_records = self._takes_records()

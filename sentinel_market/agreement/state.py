@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from sentinel_market.agreement.entries import RoundWork, convictions_in, said_of, to_stage_sum, update_of
 from sentinel_market.chain.eip712 import Domain, digest
-from sentinel_market.domain.cross_audit import AuditRecord
+from sentinel_market.domain.cross_audit import CROSS_AUDIT_DIVISOR, AuditRecord
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.messages import StepRecord
 from sentinel_market.domain.pay import SEAT_PAY_LAG, Payroll, last_step
@@ -23,8 +23,6 @@ MISSES_TO_LEAVE: Final = 3
 """A seat that misses so many steps in a row is away: it gets no microbatches, and no pay for them."""
 STEPS_TO_RETURN: Final = 10
 """It is back when it has been present in so many steps."""
-CROSS_AUDIT_DIVISOR: Final = 4
-"""Cross-audits draw this part of the job's audit share."""
 MANIFEST_VERSION: Final = 2
 
 

@@ -219,9 +219,9 @@ class ChainClient:
         """Simulate, journal, send, wait, check. Rejected when the contract refuses.
 
         A call that ended in ChainUnavailable may be repeated: what is on its way is waited for, not sent twice.
-        ``once`` is for what the contract would take a second time, or with other calldata each time. It is known by
-        its intent, also by later processes and when it is mined, until its end is told: when this returns, or what
-        the plan does ``at_end``.
+        ``once``: for calls that the contract would accept twice, such as a deposit. The journal remembers the intent
+        until the user has seen the result (when this returns, or at the plan's ``at_end``). So a repeated command does
+        not send it again.
         """
         intent = intent or f"{contract}.{function}"
         target, data = self._addresses[contract], self._data(contract, function, args)

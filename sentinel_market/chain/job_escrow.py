@@ -161,6 +161,10 @@ class JobEscrow(Contract):
         """Pay the refund of a settled or cancelled job to its submitter."""
         return self._send("withdrawRefund", job_id, intent=f"refund job {job_id}")
 
+    def fees(self, treasury: str) -> int:
+        """Base units that wait for a treasury."""
+        return int(self._call("fees", treasury))
+
     def withdraw_fees(self, treasury: str) -> Receipt:
         """Pay collected fees to a treasury."""
         return self._send("withdrawFees", treasury, intent=f"pay fees to {treasury}")

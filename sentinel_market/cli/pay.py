@@ -26,7 +26,7 @@ def pay() -> None:
 @click.argument("name")
 @click.option("--job", "job_id", type=int, help="Only this job; by default all of them.")
 def claim(app: App, name: str, job_id: int | None) -> None:
-    """Claim everything that is due: pay for work, refunds of own jobs, credits of the vault.
+    """Claim everything that is due: pay for work, refunds of own jobs, credits of the vault, a treasury's fees.
 
     Workers and verifiers keep the last signed record of a job on disk. If it pays more than any record on chain, it is
     posted, and pays after its objection window: then run this again. Records on chain pay without that file. No
@@ -50,6 +50,8 @@ def claim(app: App, name: str, job_id: int | None) -> None:
             lines += _refund(client, number, problems)
     _end_own_cases(client, account)
     lines += _credits(app, client, name, account)
+    if fees := client.escrow.fees(account):
+        lines.append(_line("fees of the treasury", None, fees, client.escrow.withdraw_fees(account)))
     paid = client.token.balance_of(account) - before
     shown = [*(f"{show_amount(int(line['amount']))}: {line['what']}" for line in lines), *problems]
     app.emit(

@@ -21,10 +21,10 @@ from sentinel_market.wire.http_client import CoordinatorClient, Refused
 
 POLL_SECONDS = 1.0
 REPORTED_SECONDS = 600.0
-"""Whom seats send away without bringing a case waits so long for one."""
+"""How long a worker that was sent away waits for a case to appear."""
 LATE_SECONDS = 3.0
-"""Seats hear of an acquittal up to two seconds after the worker. Whom they send away again before goes back after this
-time, unless there is a new case."""
+"""Seats hear of an acquittal up to two seconds after the worker, so they may send it away once more. It then waits this
+long for a new case, and returns."""
 
 
 class Appeals:

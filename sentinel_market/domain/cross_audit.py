@@ -15,6 +15,8 @@ from typing import Final
 from sentinel_market.domain.step_record import NONE, digest_rows
 
 PPM: Final = 1_000_000
+CROSS_AUDIT_DIVISOR: Final = 4
+"""Cross-audits draw frames at the job's audit share, divided by this."""
 CHARGED_AUDITS: Final = 10
 """What a rubber stamp or a lazy audit costs, in prices of a recompute: both were done to save a few of them."""
 LAG: Final = 3

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.domain.amounts import format_amount
+from sentinel_market.domain.cross_audit import CROSS_AUDIT_DIVISOR
 from sentinel_market.domain.job_settings import BPS, PPM, ModelSection
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.pay_math import appeal_bond, bond_of, ceil_div, dispute_stake, fee_on, payable
@@ -103,12 +104,11 @@ def stage_prices(spec: JobSpec) -> tuple[int, ...]:
 
 
 def expected_audits_ppm(spec: JobSpec, steps: int) -> int:
-    """Cross-audits of all seats in the first ``steps`` steps, in millionths: the audit share of the updates, and a
-    quarter of that share of the frames."""
+    """Cross-audits of all seats in the first ``steps`` steps, in millionths."""
     if spec.seats.num < 2:
         return 0
-    stages = spec.parallelism.stages
-    return over_steps(spec, spec.audit_ppm, steps) * (4 * stages + 2 * stages * spec.training.microbatches) // 4
+    frames = 2 * spec.parallelism.stages * spec.training.microbatches
+    return over_steps(spec, spec.audit_ppm, steps) * frames // CROSS_AUDIT_DIVISOR
 
 
 def most_audits(spec: JobSpec, steps: int) -> int:

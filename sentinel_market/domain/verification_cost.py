@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.domain.assignment import copies
+from sentinel_market.domain.cross_audit import CROSS_AUDIT_DIVISOR
 from sentinel_market.domain.job_settings import PPM
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.pay_math import ceil_div
@@ -21,7 +22,7 @@ RECOMPUTE_PPM: Final = 250_000
 """Share of audits and confirmations that goes straight to a recompute: a random quarter."""
 REPEAT: Final = 4 / 3
 """Work of a repeated frame: the mean of 1 and 3, over that of 1 and 2."""
-CROSS_AUDIT: Final = 0.25
+CROSS_AUDIT: Final = 1 / CROSS_AUDIT_DIVISOR
 """Cross-audits, and whole-gradient audits, are this share of the audit share (docs/protocol.md, "Cross-audits")."""
 FLOAT_BYTES: Final = 4
 TENSORS_A_TOKEN: Final = 4

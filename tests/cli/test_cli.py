@@ -17,6 +17,7 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner, Result
+from eth_account import Account
 
 from lab.cli.main import cli as lab
 from sentinel_market.chain.client import ChainClient
@@ -628,6 +629,15 @@ def test_everybody_takes_the_money_out_by_the_verbs(up: Cli, tmp_path: Path) -> 
     assert wallets["wilma"] == 150 * TOKEN
     assert wallets["vera"] == 1000 * TOKEN + 2 * TOKEN + 1 + 15 * TOKEN  # its pay, and 30 % of the slash of 50
     assert wallets["sue"] == 600 * TOKEN - total - money["fee"] + 10 * TOKEN  # what the offender had been paid
+
+    Account.enable_unaudited_hdwallet_features()
+    treasury = Account.from_mnemonic("test " * 11 + "junk", account_path="m/44'/60'/0'/0/18")  # Hardhat's account 18
+    for kind, key in (("cold", treasury), ("hot", Account.create())):
+        (tmp_path / kind).write_text(json.dumps(key.encrypt("pw", iterations=2)))
+        up("key", "import", tmp_path / kind, "--as", kind, "--name", "tom")
+    up("faucet", "tom")
+    fees = [one for one in up.json("pay", "claim", "tom")["claims"] if one["what"] == "fees of the treasury"]
+    assert [int(one["amount"]) >= money["fee"] > 0 for one in fees] == [True]
 
 
 @pytest.mark.chain
