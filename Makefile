@@ -45,11 +45,12 @@ $(VENV)/.made:
 	@"$(PYTHON)" -m venv $(VENV) || { echo "The venv module of this Python does not work (on Debian: install python3-venv)." >&2; exit 1; }
 	@echo '$(CURDIR)' > $@
 
-$(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock
+$(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock requirements/torch.lock
 	@echo "Installing the pinned runtime set into $(VENV): about 500 MB of wheels to download (torch is 200 MB, Node"
 	@echo "comes as a wheel too), 2 GB on disk. Where the package index offers torch with CUDA only, several GB more:"
 	@echo "see docs/troubleshooting.md. Takes some minutes; later calls skip it."
-	@$(PIP) -r requirements/runtime.lock
+	@$(PIP) --no-deps -r requirements/runtime.lock
+	@$(PIP) -r requirements/torch.lock
 	@touch $@
 
 # The command `sentinel`, run from this checkout.
@@ -133,7 +134,7 @@ gas: setup ## measure anew what transactions cost, and keep it in tests/vectors/
 	@git diff --stat -- tests/vectors/gas.json
 
 slither: setup requirements/slither.lock ## static analysis of the contracts; each finding is explained in contracts/slither.toml
-	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check -r requirements/slither.lock; }
+	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -r requirements/slither.lock; }
 	@$(BIN)/python scripts/slither.py $(VENV)/slither/bin/slither
 
 soak: setup-dev ## the invariant campaigns, 100,000 calls each, long runs, and random histories on a real chain; about an hour

@@ -3,7 +3,7 @@
 - no absolute path of somebody's machine,
 - no host of a package registry, and no URL outside a short list of hosts,
 - the npm lock file names no host and has a digest for every package,
-- every requirement of the lock files is pinned, and nothing else is in them.
+- every requirement of the lock files is pinned with its hashes, and nothing else is in them.
 """
 
 from __future__ import annotations
@@ -26,8 +26,11 @@ HOSTS = {
     "www.apache.org",  # the licence
     "www.w3.org",  # the name of the SVG namespace
 }
-MARKER = r"""[a-z_]+ (?:==|<) "[A-Za-z0-9._]+\""""
-PIN = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]*==[A-Za-z0-9.+!]+(?:; {MARKER}(?: and {MARKER})*)?")
+MARKER = r"[a-z_]+ (?:==|<) '[A-Za-z0-9._]+'"
+PIN = rf"[A-Za-z0-9][A-Za-z0-9._-]*==[A-Za-z0-9.+!]+(?: ; {MARKER}(?: and {MARKER})*)?"
+HASHES = r"(?: +--hash=sha256:[0-9a-f]{64})+"
+WITHOUT_HASHES = "requirements/torch.lock"
+"""Each package index has its own builds of torch (docs/decisions/0010-installation.md)."""
 
 
 def tracked(root: Path = ROOT) -> list[Path]:
@@ -71,9 +74,11 @@ def problems_of_npm_lock(text: str) -> Iterator[str]:
 
 
 def problems_of_pip_lock(name: str, text: str) -> Iterator[str]:
-    """What is wrong with a requirements/*.lock: exact versions only, each once; some for certain machines only."""
-    lines = text.split("\n")[:-1]
-    yield from (f"{name}: {line!r} is not NAME==VERSION" for line in lines if not PIN.fullmatch(line))
+    """What is wrong with a requirements/*.lock: exact versions with hashes, each once; some for certain machines."""
+    lines, due = text.replace("\\\n", "").splitlines(), PIN if name == WITHOUT_HASHES else PIN + HASHES
+    yield from (
+        f"{name}: {line!r:.80} is not NAME==VERSION with hashes" for line in lines if not re.fullmatch(due, line)
+    )
     names = [re.sub(r"[-_.]+", "-", line.split("==")[0]).lower() for line in lines]
     yield from (f"{name}: {twice} is in it twice" for twice in sorted({n for n in names if names.count(n) > 1}))
 

@@ -73,24 +73,26 @@ def test_what_may_be_in_a_file_is_let_through(line: str) -> None:
 
 
 def test_lock_files_with_faults_are_found() -> None:
-    assert list(check_tree.problems_of_pip_lock("x.lock", "a==1\nb>=2\n"))
-    assert list(check_tree.problems_of_pip_lock("x.lock", "a_b==1\na-b==2\n"))
-    assert not list(check_tree.problems_of_pip_lock("x.lock", "a==1\nb==2.0+cpu\n"))
-    for marker, wrong in [('python_version < "3.14"', False), ('extra == "x" and a < "1"', False), ("anything", True)]:
-        assert bool(list(check_tree.problems_of_pip_lock("x.lock", f"a==1; {marker}\n"))) == wrong
+    def faults(*pins: str) -> list[str]:
+        text = "".join(f"{pin} \\\n    --hash=sha256:{'0' * 64}\n" for pin in pins)
+        return list(check_tree.problems_of_pip_lock("x.lock", text))
+
+    assert faults("a==1", "b>=2") and faults("a_b==1", "a-b==2") and faults("a==1 ; anything")
+    assert not faults("a==1", "b==2.0+cpu", "c==1 ; python_version < '3.14'", "d==1 ; extra == 'x' and a < '1'")
+    assert list(check_tree.problems_of_pip_lock("x.lock", "a==1\n"))
     lock = '{"packages": {"": {}, "node_modules/a": {"version": "1", "resolved": "https://r.example/a.tgz"}}}'
     assert len(list(check_tree.problems_of_npm_lock(lock))) == 2
 
 
 def test_torch_is_pinned_without_a_suffix() -> None:
-    lock = (ROOT / "requirements" / "runtime.lock").read_text(encoding="utf-8").splitlines()
+    lock = (ROOT / "requirements" / "torch.lock").read_text(encoding="utf-8").splitlines()
     assert "torch==2.13.0" in lock
 
 
 @pytest.mark.parametrize("kind", ["runtime", "dev"])
 def test_what_is_required_is_locked(kind: str) -> None:
     wanted = names((ROOT / "requirements" / f"{kind}.in").read_text(encoding="utf-8"))
-    assert wanted <= names((ROOT / "requirements" / f"{kind}.lock").read_text(encoding="utf-8"))
+    assert wanted - {"torch"} <= names((ROOT / "requirements" / f"{kind}.lock").read_text(encoding="utf-8"))
 
 
 def test_the_runtime_lock_holds_no_test_tool() -> None:
