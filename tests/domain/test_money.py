@@ -82,10 +82,10 @@ def test_all_stages_together_cost_the_price(price: int) -> None:
 def test_the_terms_of_a_quote() -> None:
     result = quote(SPEC, PARAMS)
     market = SPEC.market
-    # 16 draws a step at a full share; 10 steps at 10 % and 590 at 1 % make 110.4, and a seat gets twice its part and 4.
-    parts = [3600 * market.price_per_microbatch, 3600 * market.relay_price, 4 * 60 * market.audit_price]
+    # 12 draws a step at a full share; 10 steps at 10 % and 590 at 1 % make 82.8, and a seat gets twice its part and 4.
+    parts = [3600 * market.price_per_microbatch, 3600 * market.relay_price, 4 * 46 * market.audit_price]
     assert [term.amount for term in result.lines] == [*parts, fee_on(sum(parts), 200)]
-    expected = sum(parts[:2]) + 1104 * market.audit_price // 10
+    expected = sum(parts[:2]) + 828 * market.audit_price // 10
     assert result.expected == expected + fee_on(expected, 200)
     assert sum(term.amount for term in result.lines) == result.minimum
     assert [term.name for term in result.terms()[-3:]] == ["minimum budget", "budget", "surplus"]
