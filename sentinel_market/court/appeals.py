@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.duties import end_case
-from sentinel_market.chain.job_escrow import NO_CAP
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.examine import Examiner
 from sentinel_market.court.examined import UNSERVED, UPHELD
@@ -57,7 +56,7 @@ class Appeals:
 
     def look_at_slot(self, job_id: int, slot: SlotInfo) -> None:
         """Do what is due now in the reports against a worker. Lying seats can report it without sending it away."""
-        if self._client.escrow.keep_of(job_id, slot.account).keep < NO_CAP:  # cheaper than reading the log
+        if self._client.market.job(job_id).open_cases:  # cheaper than reading the log
             self._examiner.log.poll()
             for case_id in self._examiner.log.against((job_id, slot.slot, slot.nonce)):
                 self._follow(case_id)

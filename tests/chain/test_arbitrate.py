@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from sentinel_market.chain.job_escrow import NO_CAP
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.arbitrator import Arbitrator
@@ -192,9 +193,10 @@ def test_a_member_on_watch_ends_what_is_never_served(
 def test_a_worker_appeals_a_report_that_no_seat_told_it_of(
     panel_net: LocalNet, coordinator: CoordinatorClient, tmp_path: Path
 ) -> None:
+    """The report caps no pay, so the escrow shows nothing of it."""
     trial = Trial(panel_net, 5500)
     evidence, commitment = trial.evidence(tmp_path / "one", step=1, wrong=False)
     publish(tmp_path / "one", tmp_path / "weights", coordinator)
-    case_id = trial.report(evidence, commitment)
+    case_id = trial.report(evidence, commitment, keep=NO_CAP)
     Appeals(trial.accused.hot, coordinator, print).look_at_slot(trial.job_id, trial.slots[ACCUSED])
     assert case_of(trial, case_id).state == "arbitrating"
