@@ -381,7 +381,10 @@ def checked_count(value: object) -> int:
 
 
 def load_tensor(path: Path, expected: str, max_bytes: int) -> torch.Tensor:
-    return decode(_checked_bytes(path, expected, max_bytes), max_bytes=max_bytes)
+    tensor = decode(_checked_bytes(path, expected, max_bytes), max_bytes=max_bytes)
+    if not tensor.numel():  # its size would put no bound on its shape
+        raise ProtocolError("evidence", f"{path.name} is empty")
+    return tensor
 
 
 def _checked_bytes(path: Path, expected: str, max_bytes: int) -> bytes:

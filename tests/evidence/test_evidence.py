@@ -354,6 +354,13 @@ def rewrite(directory: Path, change: Callable[[dict[str, object]], object]) -> N
     path.write_text(json.dumps(manifest))
 
 
+def test_an_empty_input_of_a_huge_shape_is_no_bomb(world: World, tmp_path: Path) -> None:
+    """It has 64 bytes, and its document borders would have gigabytes."""
+    write_bundle(tmp_path, replace(world.bundle(1, FORWARD), input=torch.empty(2**15, 2**16, 0)))
+    with pytest.raises(ProtocolError, match="is empty"):
+        read_bundle(tmp_path)
+
+
 def test_a_huge_model_is_refused_before_it_is_built(world: World, tmp_path: Path) -> None:
     """Sizes that would fill the memory: the weights are held against them first."""
     huge = {name: {name: 1 << 40} for name in ("seq_len", "vocab_size", "num_layers")}
