@@ -298,6 +298,7 @@ class Service:
             jobs=jobs,
             unreadable_events=unreadable,
             blob_bytes=self.blobs.total_bytes,
+            blobs_full=self.blobs.total_bytes + self.blobs.max_bytes > self.blobs.max_total_bytes,
         )
 
 

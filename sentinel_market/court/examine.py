@@ -61,6 +61,10 @@ class Examiner:
         if case.kind is ViolationKind.FALSE_RECORD:
             return self._record(case, opened.commitment_hash)
         found = [self.bundle(case, opened.commitment_hash, one, handed) for one in dict.fromkeys(opened.evidence)]
+        rulings = {one.ruling for one in found}
+        if UNSERVED in rulings and UPHELD not in rulings and self.coordinator.health().blobs_full:
+            # Any seat can fill it, and its friend would win the reporters' bonds.
+            raise PeerGone("the evidence is not served, and the coordinator has no room for it; ask a reporter for it")
         # One bundle that convicts is enough. So a bundle that proves nothing acquits only when no other can still come.
         rest = (UNSERVED, OVERTURNED) if self.client.now() < case.serve_until else (OVERTURNED, UNSERVED)
         return min(found, key=lambda one: (UPHELD, None, *rest).index(one.ruling))

@@ -482,3 +482,5 @@ class Health(Answer):
     unreadable_events: int = 0
     """Passed over, such as jobs posted with a ``uri`` that is no text."""
     blob_bytes: int
+    blobs_full: bool = False
+    """Whether a seat's blob may be refused for lack of room."""

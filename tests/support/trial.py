@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
 import uvicorn
@@ -195,7 +196,7 @@ class Trial:
 
 
 @contextmanager
-def coordinator_of(net: LocalNet, folder: Path) -> Iterator[CoordinatorClient]:
+def coordinator_of(net: LocalNet, folder: Path, **limits: Any) -> Iterator[CoordinatorClient]:
     """A coordinator that listens, in a thread of this process, with the job's spec."""
     port = free_port()
     settings = CoordinatorSettings(
@@ -205,6 +206,7 @@ def coordinator_of(net: LocalNet, folder: Path) -> Iterator[CoordinatorClient]:
         contracts=net.network.contracts,
         events=net.client(),
         first_block=net.network.deployed_block,
+        **limits,
     )
     server = uvicorn.Server(uvicorn.Config(create_app(settings), port=port, log_level="warning", ws="none"))
     thread = threading.Thread(target=server.run, daemon=True)
