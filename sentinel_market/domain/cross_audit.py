@@ -57,7 +57,7 @@ class Outcome(IntEnum):
 
     AGREES = 0
     UNCLEAR = 1
-    """At a numeric edge, or the slot has changed hands."""
+    """At a numeric edge, or the auditor cannot get the weights."""
     UNSERVED = 2
     WRONG = 3
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from sentinel_market.evidence.recompute import FrameContent
 from sentinel_market.evidence.update import KnownUpdate, read_update_bundle, replay_update
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.wire import relay_pb2 as pb
+from sentinel_market.wire.signed import to_wire
 from sentinel_market.wire.tensors import tensor_hash
 from tests.support.mesh import JOB_ID, Mesh, job_toml
 from tests.support.outages import Outages
@@ -30,6 +32,7 @@ from tests.verifier.table import Material, Table
 from verifier.audits import work_proof
 from verifier.seat import Seat
 from verifier.work.answers import Answer, Held
+from verifier.work.stage_gradient import read_frame
 
 HOSTILE = 2
 WORD = b"w" * 32
@@ -170,8 +173,23 @@ def shows_what_would_be_right(seat: Seat) -> None:
     material.frame = frame  # type: ignore[method-assign]
 
 
+def names_a_stranger(seat: Seat) -> None:
+    """It says that the input came from somebody who never held the slot."""
+    material, honest = seat.audits.material, seat.audits.material.frame
+
+    def frame(query: pb.AuditQuery) -> pb.AuditAnswer:
+        shown = honest(query)
+        if shown.upstream:
+            signed = read_frame(seat.context, shown.upstream)
+            shown.upstream = to_wire(replace(signed, message=replace(signed.message, nonce=99)))
+        return shown
+
+    material.frame = frame  # type: ignore[method-assign]
+
+
 @pytest.mark.parametrize(
-    ("change", "steps"), [(hides, MOST_MISSES + 1), (shows_another, 2), (shows_what_would_be_right, 2)]
+    ("change", "steps"),
+    [(hides, MOST_MISSES + 1), (shows_another, 2), (shows_what_would_be_right, 2), (names_a_stranger, 2)],
 )
 @pytest.mark.usefixtures("all_drawn")
 def test_a_driver_that_does_not_show_what_it_accepted_loses_pay_and_then_its_work(

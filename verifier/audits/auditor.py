@@ -98,9 +98,6 @@ class Auditor:
         shown = await self._ask(draw, pb.AuditQuery(step=draw.step, commitment=draw.subject))
         bundle = self._shown(draw, shown)
         message = bundle.commitment.message
-        unknown = [slot for slot, nonce in signing_slots(bundle) if c.holder(slot, nonce) is None]
-        if unknown:
-            return Found(Outcome.UNCLEAR, f"who held slot {unknown[0]} then is not known here")
         if message.weights_hash != hashes[bundle.stage]:
             raise ProtocolError("audit", "the frame was made from other weights than the record's")
         try:
