@@ -14,7 +14,7 @@ from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.ports import SlotInfo
 from sentinel_market.waiting import until_async
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.signed import from_wire
+from sentinel_market.wire.signed import from_wire, message_of
 from verifier.agreement.round_state import RoundState, SlotSession
 from verifier.links import timeouts
 from verifier.links.worker_server import WorkerSession
@@ -28,6 +28,8 @@ log = logging.getLogger("verifier")
 START_SECONDS = 10.0
 NODE_LAG_SECONDS = 30.0
 """How far this seat's node may be behind that of a seat which knows a new worker already."""
+LEFT_SECONDS = 60.0
+"""So long after a worker has left its slot, every honest seat knows it."""
 
 
 class SlotHolders:
@@ -40,6 +42,8 @@ class SlotHolders:
         self._refreshed = 0.0
         self._refreshing = asyncio.Lock()
         self._covered_since = 0.0
+        self._left: dict[tuple[int, int], float] = {}
+        """(slot, nonce) of a former holder -> when a primary first listed it as such."""
         self.sending = Tasks()
 
     async def slot_of(self, slot: int, nonce: int) -> SlotInfo | None:
@@ -156,6 +160,15 @@ class SlotHolders:
         if held is None or (signed.signer, m.job_id, m.step) != (held.hot_key, c.job_id, step):
             raise ProtocolError("aggregate", f"no holder of slot {m.slot} signed its sum of step {step}")
         return held.account
+
+    def require_recent(self, entry: pb.StageSum) -> None:
+        """ProtocolError for the sum of a holder that left long ago: its stake may be free, so it could lie for nothing.
+
+        Seats can differ on this. So only keepers ask it, and it never makes a block invalid."""
+        m, now = message_of(entry.signed, StageGradient), timeouts.now()
+        left = m.nonce < self._seat.context.slots[m.slot].nonce
+        if left and now > self._left.setdefault((m.slot, m.nonce), now) + LEFT_SECONDS:
+            raise ProtocolError("aggregate", f"the worker whose sum is listed for slot {m.slot} has left")
 
     def let_begin_anew(self, state: RoundState, key: SlotSession) -> None:
         """Where its sum is dropped, as everybody knows by now: with a new session it may do more of the step."""

@@ -287,6 +287,34 @@ def test_who_has_left_its_slot_answers_for_what_it_did_there_and_its_successor_d
     assert m.escrow.posted[-1].amounts[m.holders[1].account] > 0 and m.worker_errors == {}
 
 
+def test_a_primary_cannot_go_on_paying_a_friend_that_has_left_its_slot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The friend's stake is free by then, so nothing answers for its work. The hostile seat is primary of stage 2."""
+    monkeypatch.setattr("verifier.slot_holders.LEFT_SECONDS", 0.0)
+    m, slot = mesh(tmp_path, stages=3, layers=3, replicas=2, audit_ppm=1, warmup_audit_ppm=1), 5
+    friend = m.holders[slot]
+
+    def change(seat: Seat) -> None:
+        prefers(seat, slot)
+        seat.holders.read_slots = dict
+        ready = seat.ready_for_step
+
+        async def after_leaving() -> None:
+            if seat.step == 1 and m.holders[slot] == friend:
+                m.hand_over(slot)
+                for other in (one for one in m.seats if one is not seat):
+                    other.context.slots[slot], other.context.former[slot, friend.nonce] = m.holders[slot], friend
+                    other.accusations.distrusted[slot, m.holders[slot].nonce] = b""
+            await ready()
+
+        seat.ready_for_step = after_leaving  # type: ignore[method-assign]
+
+    assert train(m, change) == [None] * 4
+    payroll = m.seats[0].consensus.state.payroll
+    assert 0 < payroll.keep(friend.account, 2) == payroll.keep(friend.account, 3), "nothing for step 2"
+
+
 class Nobody(dict[Any, Any]):
     """Whom a seat distrusts that does not believe its own accusations."""
 

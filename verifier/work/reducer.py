@@ -110,6 +110,7 @@ class Reducer:
         sums = []
         for entry in given.sums:
             await seat.holders.account_of(state.step, entry)
+            seat.holders.require_recent(entry)
             signed = from_wire(self.context.domain, entry.signed, StageGradient)
             data = await seat.weights.fetch(signed.message.gradient_hash, state.step, [primary])
             sums.append(self._with_parts(dones, signed, seat.weights.as_flat(self.stage, data)))
