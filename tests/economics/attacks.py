@@ -118,7 +118,7 @@ LOSING = (
     false_record,
 )
 
-# --- the pay of a few steps
+# --- pay that a smaller group can take
 
 
 def equivocation_before_report(job: Job) -> Price:
@@ -138,7 +138,22 @@ def run_stopped(job: Job) -> Price:
     return _sum(job.pay(1 + SEAT_PAY_LAG))
 
 
-FEW_STEPS = (equivocation_before_report, votes_withheld, run_stopped)
+def frames_hidden(job: Job) -> Price:
+    """One verifier and a worker | book work that was not done; the verifier shows none of it to an auditor (1)"""
+    return _sum(job.pay(job.steps) // job.seats)
+
+
+WITHOUT_QUORUM = (equivocation_before_report, votes_withheld, run_stopped, frames_hidden)
+
+# --- the coordinator
+
+
+def evidence_hidden(job: Job) -> Price:
+    """The coordinator and a worker | cheat and appeal; the coordinator hides the evidence"""
+    return _sum(job.slot.appeal_won(job.quorum).accused)
+
+
+COORDINATOR = (evidence_hidden,)
 
 # --- a quorum and the budget
 

@@ -17,7 +17,8 @@ PAGE = Path(__file__).parents[2] / "docs" / "economics.md"
 GROUPS: dict[Sequence[Attack], tuple[str, Callable[[Job, Price], int]]] = {
     # The attacks of each table, and what their result is compared with.
     attacks.LOSING: ("the cost", lambda _, price: price.cost),
-    attacks.FEW_STEPS: ("the budget", lambda job, _: job.budget),
+    attacks.WITHOUT_QUORUM: ("the budget", lambda job, _: job.budget),
+    attacks.COORDINATOR: ("the voters' bonds", lambda job, _: job.quorum * job.slot.vote_bond),
     attacks.ON_BUDGET: ("the quorum's locks", lambda job, _: job.quorum_locks),
     attacks.ON_STAKES: ("the quorum's locks", lambda job, _: job.quorum_locks),
     attacks.STOLEN_KEY: ("the limit", lambda job, _: attacks.key_limit(job)),
