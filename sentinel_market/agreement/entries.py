@@ -24,7 +24,9 @@ class Entry:
     @classmethod
     def of(cls, wire: pb.Entry) -> Entry:
         """Raises ProtocolError, DecodeError."""
-        return cls(wire, message_of(wire.signed, RoundMessage), pb.EntryBody.FromString(wire.body))
+        body = pb.EntryBody.FromString(wire.body)
+        body.DiscardUnknownFields()  # seats repeat parts of it, and nobody has checked these
+        return cls(wire, message_of(wire.signed, RoundMessage), body)
 
     @property
     def seat(self) -> int:

@@ -16,6 +16,7 @@ import pytest
 from sentinel_market.agreement.entries import Entry
 from sentinel_market.agreement.rounds import NIL, NO_ROUND
 from sentinel_market.agreement.state import apply, block_hash
+from sentinel_market.domain.messages import ViolationReport
 from sentinel_market.errors import Fatal, ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.records import signed_record
@@ -23,6 +24,7 @@ from sentinel_market.wire.signed import to_wire
 from tests.verifier.first_step import WORD, FirstStep
 from tests.verifier.rig import small_mesh
 from verifier.agreement.consensus import ROUNDS_AHEAD, Consensus, NoHonestQuorum
+from verifier.cases.prosecution import accused_worker
 
 
 def hear(consensus: Consensus, *entries: Entry) -> dict[str, bytes]:
@@ -103,6 +105,24 @@ def test_entries_of_far_steps_and_rounds_are_not_kept(step: FirstStep, consensus
     near = step.entry(1, ROUNDS_AHEAD, step=1, prevote=NIL)
     hear(consensus, near, step.entry(1, ROUNDS_AHEAD + 1, prevote=NIL), step.entry(1, step=2, prevote=NIL))
     assert [one for pool in consensus._pools.values() for one in pool.entries] == [near]
+
+
+# ---- what a seat repeats of a liar
+
+
+def test_unknown_fields_in_a_certificate_are_not_repeated(step: FirstStep, consensus: Consensus) -> None:
+    """Groups in groups, as deep as protobuf reads. In a Done they would lie one level deeper."""
+    certificate = pb.Quarantine(keep="0", commitment_hash=WORD, evidence_hash=WORD)
+    case_id = step.mesh.court.case_id(*accused_worker(step.context.job_id, certificate))
+    for c in (seat.context for seat in step.seats):
+        vote = c.sign(ViolationReport(case_id, c.account, 0, WORD, 0))
+        certificate.signatures.add(verifier=c.account, signature=vote.signature)
+    nested = pb.Quarantine.FromString(certificate.SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)
+    hear(consensus, step.entry(1, quarantine=nested))
+    done = step.done(3)
+    done.quarantines.append(consensus.pool.entries[0].body.quarantine)
+    consensus.say(0, pb.EntryBody(done=done))
+    assert list(consensus.pool.entries[1].body.done.quarantines) == [certificate]
 
 
 # ---- restarts
