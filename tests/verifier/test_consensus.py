@@ -24,6 +24,7 @@ from sentinel_market.wire.signed import to_wire
 from tests.verifier.first_step import WORD, FirstStep
 from tests.verifier.rig import small_mesh
 from verifier.agreement.consensus import ROUNDS_AHEAD, Consensus, NoHonestQuorum
+from verifier.agreement.entry_pool import limits_of
 from verifier.cases.prosecution import accused_worker
 
 
@@ -123,6 +124,16 @@ def test_unknown_fields_in_a_certificate_are_not_repeated(step: FirstStep, conse
     done.quarantines.append(consensus.pool.entries[0].body.quarantine)
     consensus.say(0, pb.EntryBody(done=done))
     assert list(consensus.pool.entries[1].body.done.quarantines) == [certificate]
+
+
+def test_a_block_gets_votes_only_if_it_can_be_proposed_again(step: FirstStep, consensus: Consensus) -> None:
+    """The liar leaves out the valid round and fills the room. An honest proposer would need two bytes more."""
+    block, most = step.block(1, (0, 1, 2)).SerializeToString(), limits_of(step.context, "proposal")[1]
+    block += pb.SignedRecord(checkpoint=bytes(most - len(block) - 15)).SerializeToString()  # unknown in a block
+    largest = step.entry(1, 1, proposal=pb.Proposal(block=block))
+    assert len(largest.wire.body) == most
+    with pytest.raises(ProtocolError, match="too large"):
+        consensus.receive(largest.wire)
 
 
 # ---- restarts

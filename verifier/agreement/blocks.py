@@ -15,10 +15,13 @@ from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import message_of
 from verifier.context import SeatContext
+from verifier.links.message_sizes import block_bytes
 
 MOST_AUDITED = 4096
 MOST_FAULTS = 64
 """Rows of one Done."""
+AROUND_BYTES = 32
+"""The most that an honest proposal adds to its block."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,8 @@ class Validator:
             raise ProtocolError("entry", str(error)[:200]) from error
         if entry.kind == "update":
             check_update(c, account, entry.head.step, body.update)
+        elif entry.kind == "proposal":
+            _require(len(body.proposal.block) + AROUND_BYTES <= block_bytes(c), "it is too large to be proposed again")
         elif entry.kind == "record":
             c.from_seat(account, body.record, StepRecord)
         elif entry.kind == "team":
