@@ -136,6 +136,16 @@ def test_a_block_gets_votes_only_if_it_can_be_proposed_again(step: FirstStep, co
         consensus.receive(largest.wire)
 
 
+def test_a_seat_says_nothing_that_the_others_would_refuse(step: FirstStep, consensus: Consensus) -> None:
+    """It would serve that entry for the rest of the step, and they would take it for dead for as long."""
+    done, sent = step.done(3), list[pb.Entry]()
+    done.sets.extend([done.sets[0]] * 2)
+    consensus.send = sent.append
+    consensus.say(0, pb.EntryBody(done=done))
+    consensus.say(0, pb.EntryBody(exclude=pb.SlotSession(reason="long" * 1000)))
+    assert not sent and not consensus.pool.entries and not consensus.log.entries()
+
+
 # ---- restarts
 
 

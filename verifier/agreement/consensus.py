@@ -107,6 +107,11 @@ class Consensus:
         if self.abstains or index >= limits_of(self._context, kind)[0]:
             return
         entry = sign_entry(self._context, self.state.step, round_, index, body)
+        try:
+            self._validator.check_entry(open_entry(self._context, entry.wire))
+        except ProtocolError as error:  # whoever serves such an entry counts as dead until the step ends
+            log.error("step %d: this seat's %s is not valid, and is not sent: %s", self.state.step, kind, error)
+            return
         # The others' entries are stored too: after a restart they prove why this seat is locked.
         self.log.add(self.state.step, [one.wire for one in (*self.pool.entries[self._stored :], entry)])
         self.pool.add(entry)
