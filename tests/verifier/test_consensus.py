@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import shutil
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -261,6 +262,32 @@ def test_a_damaged_row_stops_the_seat(
         data[place] ^= 7
         db.execute(f"UPDATE {name} SET data = ?", (data,))
     with pytest.raises(Fatal, match="is damaged"):
+        step.start(tmp_path)
+
+
+def test_no_second_file_holds_what_a_seat_has_signed(step: FirstStep, consensus: Consensus, tmp_path: Path) -> None:
+    """SQLite passes over a write-ahead file that is lost or damaged, and shows an older log without a word."""
+    consensus.log._db.execute("PRAGMA wal_checkpoint")  # as when the seat was taken
+    consensus.say(0, pb.EntryBody(prevote=WORD))
+    (tmp_path / "alone").mkdir()
+    shutil.copy(consensus.log.path, tmp_path / "alone")
+    assert step.start(tmp_path / "alone").pool.entries == consensus.pool.entries
+
+
+@pytest.mark.parametrize("damage", ["number of rows", "name of a table"])
+def test_a_log_that_has_lost_rows_stops_the_seat(
+    step: FirstStep, consensus: Consensus, tmp_path: Path, damage: str
+) -> None:
+    consensus.say(0, pb.EntryBody(prevote=WORD))
+    consensus.say(0, pb.EntryBody(precommit=WORD))
+    consensus.log.close()
+    data = bytearray(consensus.log.path.read_bytes())
+    if damage == "number of rows":
+        data[2 * 4096 + 4] -= 1  # in the header of the third page
+    else:
+        data = data.replace(b"entries", b"entrier")
+    consensus.log.path.write_bytes(data)
+    with pytest.raises((Fatal, OSError), match=r"log\.sqlite"):
         step.start(tmp_path)
 
 

@@ -14,12 +14,14 @@ from sentinel_market.errors import Fatal
 from sentinel_market.wire import relay_pb2 as pb
 
 FILE_NAME = "log.sqlite"
+_SETTINGS = "PRAGMA journal_mode = TRUNCATE; PRAGMA synchronous = FULL;"
+"""No write-ahead file: if that is lost or damaged, SQLite shows an older log, and the seat would vote again."""
 _SCHEMA = """
-PRAGMA journal_mode = WAL;
-PRAGMA synchronous = FULL;
-CREATE TABLE IF NOT EXISTS decided (step INTEGER PRIMARY KEY, data BLOB NOT NULL);
-CREATE TABLE IF NOT EXISTS entries (step INTEGER NOT NULL, data BLOB NOT NULL);
-CREATE TABLE IF NOT EXISTS complete_from (step INTEGER NOT NULL);
+BEGIN;
+CREATE TABLE decided (step INTEGER PRIMARY KEY, data BLOB NOT NULL);
+CREATE TABLE entries (step INTEGER NOT NULL, data BLOB NOT NULL);
+CREATE TABLE complete_from (step INTEGER NOT NULL);
+COMMIT;
 """
 
 
@@ -31,7 +33,11 @@ class Log:
         home.mkdir(parents=True, exist_ok=True)
         with self._errors():
             self._db = sqlite3.connect(self.path, check_same_thread=False)
-            self._db.executescript(_SCHEMA)
+            self._db.executescript(_SETTINGS)
+            if self._db.execute("PRAGMA quick_check").fetchall() != [("ok",)]:
+                raise sqlite3.DatabaseError("its pages do not fit together")
+            if not self._db.execute("SELECT name FROM sqlite_master").fetchall():
+                self._db.executescript(_SCHEMA)
 
     def complete_from(self) -> int | None:
         """From this step on the log has all that the seat signed. None while that is not known."""
