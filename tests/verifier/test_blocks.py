@@ -17,7 +17,7 @@ from sentinel_market.wire.signed import to_wire
 from tests.support.mesh import JOB_ID
 from tests.support.signed import signed_anew
 from tests.verifier.first_step import ALL, WORD, FirstStep
-from verifier.agreement.blocks import MOST_AUDITED, MOST_FAULTS
+from verifier.agreement.blocks import MOST_AUDITED, MOST_FAULTS, check_update
 
 OTHER = b"o" * 32
 DONE, PRIMARY, KEEPER = 1, 4, 5
@@ -106,6 +106,22 @@ def test_an_update_of_something_else_is_refused(step: FirstStep, changes: dict[s
     refuses_entry(step, why, update=step.update(1, 1, **changes))
 
 
+def test_an_update_has_at_most_one_sum_for_each_replica(step: FirstStep) -> None:
+    """A keeper that disputes an update fetches all its sums to disk."""
+    refuses_entry(step, "2 sums", update=step.update(1, 1, sums=[step.stage_sum(1), step.stage_sum(1, session=8)]))
+
+
+def test_a_padded_update_can_still_be_shown_to_the_others(step: FirstStep, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A claim has no more room than an update, and must hold it as evidence."""
+    update, audits, evidence = step.update(0, 2), step.seats[0].audits, list[bytes]()
+    monkeypatch.setattr(audits.faults, "look_into", lambda _fault, shown: evidence.append(shown))
+    update.revisions.extend([0] * 10_000)
+    update.sums[0].microbatches.extend([0] * 10_000)
+    audits.dispute(update)
+    check_update(step.context, step.state.accounts[2], 0, pb.Aggregate.FromString(evidence[0]))
+    assert len(evidence[0]) < 1000
+
+
 def test_a_seat_cannot_pass_off_the_update_or_record_of_another_as_its_own(step: FirstStep) -> None:
     refuses_entry(step, "signature", update=step.update(1, 3))
     refuses_entry(step, "signature", record=to_wire(step.context.sign(StepRecord(JOB_ID, 0, 0, WORD, 0, False, WORD))))
@@ -186,7 +202,7 @@ def test_keepers_cannot_repeat_forge_or_relabel_a_sum(step: FirstStep) -> None:
     honest, c = step.stage_sum(0), step.context
     forged = signed_anew(c.key, c.domain, honest.signed, StageGradient)
     for why, sums in (
-        ("other workers", [honest, honest]),
+        ("2 sums", [honest, honest]),
         ("no holder of slot 0", [pb.StageSum(signed=forged, microbatches=honest.microbatches)]),
         ("not that of the accepted work", [pb.StageSum(signed=honest.signed, microbatches=[0, 0, 0, 0])]),
     ):

@@ -102,6 +102,7 @@ def check_update(context: SeatContext, account: str, step: int, aggregate: pb.Ag
     due = (context.job_id, step, account, step_record.gradient_set_digest(map(to_stage_sum, aggregate.sums)))
     _require((m.job_id, m.step, m.verifier, m.gradient_set) == due, "an update of another step, or of other sums")
     _require(m.stage < context.num_stages and len(aggregate.sums) > 0, f"an update of nothing at stage {m.stage}")
+    _require(len(aggregate.sums) <= context.num_replicas, f"an update of {len(aggregate.sums)} sums")
 
 
 def check_work(context: SeatContext, state: JobState, work: RoundWork) -> None:

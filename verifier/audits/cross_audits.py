@@ -113,7 +113,8 @@ class CrossAudits:
 
     def dispute(self, update: pb.Aggregate) -> None:
         """Another keeper has signed another update than this seat. If it is wrong, the others hear of it."""
-        message, evidence = update_of(update), update.SerializeToString()
+        sums = [pb.StageSum(signed=one.signed) for one in update.sums]  # the rest may be too large for a claim
+        message, evidence = update_of(update), pb.Aggregate(signed=update.signed, sums=sums).SerializeToString()
         subject = self.context.from_seat(message.verifier, update.signed, AggregateCommitment).digest
         self.faults.look_into(Fault(FaultKind.WRONG_UPDATE, message.verifier, message.step, subject), evidence)
 
