@@ -207,9 +207,16 @@ class Seat:
         return self.consensus.state.step
 
     @property
+    def liars(self) -> set[int]:
+        """Seats against which this process holds a proof, or the log has one."""
+        state = self.consensus.state
+        recorded = {seat for seat, account in enumerate(state.accounts) if state.audits.proven_lie(account)}
+        return recorded | self.seat_reports.liars
+
+    @property
     def unfit(self) -> set[int]:
         """Seats that this one does not wait for: they are missing, or have lied."""
-        return self.gossip.missing | self.seat_reports.liars
+        return self.gossip.missing | self.liars
 
     # ---- life
 
@@ -338,7 +345,7 @@ class Seat:
         return self.cheques.job_closed and (no_quorum or timeouts.now() > began + len(c.seats) * self.round_seconds())
 
     def _require_honest_quorum(self) -> None:
-        c, liars = self.context, self.seat_reports.liars
+        c, liars = self.context, self.liars
         if lie := self.audits.ledger.proven_lie(c.account):
             raise Fatal(f"this seat has lost its place in job {c.job_id}: {lie.kind.name} in step {lie.step}")
         if len(c.seats) - len(liars) < c.quorum:

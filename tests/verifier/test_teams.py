@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from sentinel_market.agreement.state import MISSES_TO_LEAVE, Absence
+from sentinel_market.domain.cross_audit import Fault, FaultKind
 from sentinel_market.wire import relay_pb2 as pb
-from tests.verifier.first_step import ALL, SESSION, FirstStep
+from tests.verifier.first_step import ALL, SESSION, WORD, FirstStep
+from tests.verifier.rig import small_mesh
 from verifier.agreement.consensus import Consensus
 from verifier.agreement.teams import choose_team, team_of
 
@@ -21,6 +24,15 @@ def teams(step: FirstStep, consensus: Consensus, *unfit: int, round_: int = 1) -
 def test_unfit_seats_are_left_out_as_long_as_a_quorum_remains(step: FirstStep, consensus: Consensus) -> None:
     assert teams(step, consensus, 2) == teams(step, consensus, 2, round_=2) == {(0, 1, 3)}
     assert teams(step, consensus, 1, 2) == {(0, 1, 3), (0, 2, 3)}
+
+
+def test_a_lie_in_the_log_makes_a_seat_unfit_also_after_a_restart(tmp_path: Path) -> None:
+    """A new process holds no proof of its own. It must not draw the liar into a team, nor wait for it."""
+    seat = small_mesh(tmp_path, seats=4).seat(0)
+    state = seat.consensus.state
+    state.audits.faults[Fault(FaultKind.WRONG_UPDATE, state.accounts[2], 0, WORD)] = 0
+    state.audits.faults[Fault(FaultKind.UNSERVED_FRAME, state.accounts[3], 0, WORD)] = 0
+    assert seat.unfit == {2}
 
 
 @pytest.mark.parametrize(
