@@ -162,6 +162,9 @@ class Worker:
             link.send(message)
 
     def _park(self, link: SeatLink, stream: Stream, message: pb.ToWorker) -> None:
+        shapes = self.context.shapes
+        if message.ByteSize() > shapes.max_message_bytes - 4 * shapes.largest_stage:
+            raise ProtocolError("size", f"{message.ByteSize()} bytes are too many for a message without weights")
         self._parked = [item for item in self._parked if item[0].lives(item[1])]
         most = min(MAX_PARKED, self.context.passes_a_step)
         if sum(parked is link for parked, _, _ in self._parked) >= most:

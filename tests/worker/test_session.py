@@ -380,6 +380,13 @@ def test_parked_tasks_are_bounded_for_each_seat(rig: Rig, monkeypatch: pytest.Mo
     assert honest.hear().WhichOneof("kind") == "result"
 
 
+def test_a_task_as_large_as_the_weights_is_not_parked(rig: Rig) -> None:
+    """Some hundred of them would fill the memory of every worker."""
+    hostile = rig.seats[0]
+    padding = bytes(rig.shapes.max_message_bytes - 2 * rig.shapes.largest_stage)
+    assert refused(hostile, rig.loss(hostile, step=1, input=padding)) == "size"
+
+
 # ---- sums
 
 
