@@ -192,6 +192,10 @@ class Worker:
         if task.operation != pb.FORWARD and link.lives(stream):
             link.unlisted.microbatches.add(task.microbatch)
         self._answer(link, stream, pb.ToSeat(result=result))
+        # Each round repeats the work, so honest seats reach their limit too. One seat alone cannot cause this.
+        near_limit = sum(2 * one.passes > self.context.passes_a_step for one in self.links)
+        if near_limit >= assignment.copies(len(self.links)):
+            self._begin_anew()
 
     def _sum(self, link: SeatLink, stream: Stream, message: pb.ToWorker) -> None:
         request = message.sum

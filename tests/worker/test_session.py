@@ -461,6 +461,15 @@ def test_a_seat_that_asks_for_more_than_it_can_need_is_refused_until_the_next_st
     served(hostile, rig.loss(hostile, step=1))
 
 
+def test_a_step_with_very_many_rounds_begins_anew(rig: Rig) -> None:
+    """Each round repeats the work. Honest seats that were refused until the next step could never get there."""
+    object.__setattr__(rig.worker.context, "passes_a_step", 4)
+    session = rig.worker.session
+    for seat in rig.seats * 2:
+        served(seat, rig.loss(seat))
+    eventually(lambda: rig.worker.session != session and not any(link.passes for link in rig.worker.links))
+
+
 def test_a_seat_that_sends_faster_than_it_is_answered_has_to_wait() -> None:
     backlog, through = Backlog(10), list[int]()
     backlog.add(12)  # alone, however large
