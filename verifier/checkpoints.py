@@ -39,6 +39,7 @@ class Checkpoints:
         """``state`` is that after a record with a checkpoint. Each keeper uploads its stages, and each seat of the team
         announces the record, so no single seat can hide the result. They take turns to measure the held-out loss."""
         c, team, tensors = self._seat.context, state.last_team, self._seat.weights.tensors
+        self._count += 1
         if c.me not in team:
             return
         blobs: list[Data] = [state.manifest]
@@ -46,7 +47,6 @@ class Checkpoints:
             if c.me in c.keepers(stage, team) and (pair := tensors.get(state.moments[stage])):
                 digests = (state.moments[stage], bytes(pair[:32]), bytes(pair[32:]), state.weights[stage])
                 blobs += filter(None, map(tensors.get, digests))
-        self._count += 1
         self.pending.start(self._upload(self._count, state, record, blobs))
         # The last one matters most, so it is measured twice: one of the two may vanish.
         turn = (state.step - 1) // c.spec.training.epoch_steps

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -58,6 +59,20 @@ def test_a_checkpoint_waits_for_the_coordinator(tmp_path: Path, monkeypatch: pyt
     asyncio.run(story())
     assert all(one.hex() in mesh.blobs.blobs for one in (*state.weights, *state.moments))
     assert sum("checkpoint" in one for one in mesh.events[0].steps) == 1
+
+
+def test_any_newer_checkpoint_ends_the_wait_for_an_old_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also one that was made without this seat. The old one's other keepers have given up, so it never gets whole."""
+    monkeypatch.setattr(checkpoints, "PATIENCE_SECONDS", -math.inf)
+    seat = small_mesh(tmp_path, seats=4).seat(1)
+
+    async def story() -> None:
+        for step, team in ((1, (0, 1, 2, 3)), (2, (0, 2, 3))):
+            seat.checkpoints.publish(replace(seat.consensus.state, step=step, last_team=team), pb.SignedRecord())
+        await seat.checkpoints.pending.ended(60)
+        assert not seat.checkpoints.pending
+
+    asyncio.run(story())
 
 
 def test_evidence_is_served_again_until_it_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
