@@ -186,11 +186,10 @@ class AuditRecord:
         if step != self.step + 1:
             raise ValueError(f"the record of step {step} comes after that of step {self.step}")
         self._reveal(step, said, share_ppm)
-        known = {draw.subject: draw for draws in self.draws.values() for draw in draws}
+        due = {(draw.auditor, draw.step, draw.subject) for draws in self.draws.values() for draw in draws}
         for account, one in said.items():
             for at, subject, outcome in one.audited:
-                draw = known.get(subject)
-                if draw is None or draw.auditor != account or draw.step != at or (account, subject) in self._answered:
+                if (account, at, subject) not in due or (account, subject) in self._answered:
                     continue
                 self._answered.add((account, subject))
                 if outcome != Outcome.UNSERVED:

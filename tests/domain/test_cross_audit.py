@@ -113,6 +113,15 @@ def test_a_secret_that_was_not_told_or_is_another_is_a_fault(told: bytes) -> Non
     assert book.draws[0], "the seed is made of the rest"
 
 
+def test_a_seat_that_lists_the_frames_of_another_takes_no_pay_from_their_auditors() -> None:
+    book = ledger()
+    run(book, range(2), c={"leaves": said(SEATS[0], 0).leaves})
+    true = [draw for draw in book.draws[0] if draw.accused == SEATS[0]]
+    told = {seat[-1]: {"audited": [(0, one.subject, 0) for one in true if one.auditor == seat]} for seat in SEATS}
+    run(book, range(2, 3), **told)  # type: ignore[arg-type]
+    assert sum(book.audited.values()) == len(true) == 4
+
+
 def test_only_the_drawn_auditor_is_paid_and_only_once() -> None:
     book = ledger()
     run(book, range(2))

@@ -141,6 +141,12 @@ def test_a_driver_keeps_only_the_frames_that_may_still_be_asked_for(table: Table
         material.leaf(0, drawn)
 
 
+def test_a_seat_that_lists_the_frame_of_another_answers_for_it(table: Table) -> None:
+    audits, (_, owner, auditor, liar) = table.seats[0].audits, table.accounts
+    audits.ledger.step, audits.ledger.draws[0] = 1, (Draw(0, WORD, owner, liar), Draw(0, WORD, liar, auditor))
+    assert asyncio.run(audits._verify(Fault(FaultKind.UNSERVED_FRAME, liar, 0, WORD), b""))
+
+
 def hides(seat: Seat) -> None:
     def frame(query: pb.AuditQuery) -> pb.AuditAnswer:
         raise ProtocolError("held", "gone")

@@ -130,13 +130,13 @@ class CrossAudits:
             log.warning("seat %s did not serve a frame: %s", draw.accused, found.reason)
             self.faults.claim(Fault(FaultKind.UNSERVED_FRAME, draw.accused, draw.step, draw.subject))
 
-    async def _drawn(self, fault: Fault, subject: bytes) -> Draw | None:
-        """What this seat knows as drawn under that name; waits for the step that draws it."""
+    async def _drawn(self, fault: Fault) -> list[Draw]:
+        """The draws of its subject; waits for the step that draws it. A liar can list another seat's frame too."""
         for _ in range(int(LEDGER_SECONDS / 0.1)):
             if self.ledger.step > fault.step:
                 break
             await asyncio.sleep(0.1)
-        return next((draw for draw in self.ledger.draws.get(fault.step, ()) if draw.subject == subject), None)
+        return [draw for draw in self.ledger.draws.get(fault.step, ()) if draw.subject == fault.subject]
 
     async def _verify(self, fault: Fault, evidence: bytes) -> bool:
         verifier = self.verifiers.get(fault.kind)
@@ -148,8 +148,8 @@ class CrossAudits:
 
     async def _look_again(self, fault: Fault, _evidence: bytes) -> bool:
         """An auditor says that it was not served, or served wrong: this seat asks for itself."""
-        draw = await self._drawn(fault, fault.subject)
-        if draw is None or draw.accused != fault.seat:
+        draw = next((one for one in await self._drawn(fault) if one.accused == fault.seat), None)
+        if draw is None:
             return False
         found = await self.auditor.look(draw)
         if found.offence is not None:
@@ -214,8 +214,8 @@ class CrossAudits:
         query = pb.AuditQuery.FromString(evidence)
         if (query.step, query.commitment) != (fault.step, fault.subject):
             return False
-        draw = await self._drawn(fault, fault.subject)
-        if draw is None or draw.auditor != fault.seat:
+        draw = next((one for one in await self._drawn(fault) if one.auditor == fault.seat), None)
+        if draw is None:
             return False
         found = await self.auditor.look(draw)
         return (
