@@ -393,15 +393,14 @@ def test_a_wrong_update_goes_to_the_arbitrators_where_the_others_are_no_quorum(t
 
 
 @pytest.mark.usefixtures("all_drawn")
-def test_a_lazy_cosigner_is_named_in_the_records_and_the_cheat_is_convicted(tmp_path: Path) -> None:
+def test_a_lazy_cosigner_is_named_in_the_records_and_the_cheat_is_convicted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Seat 1 audits what seat 0 has waved through, and accuses."""
+    monkeypatch.setattr("sentinel_market.domain.cross_audit.auditor_of", lambda _seed, _subject, others: others[0])
     m = mesh(tmp_path, attacks={1: ("sign_flip", 1)}, steps=5)
     m.grudges = {HOSTILE: Grudge(attack="vouch", slot=1)}
-
-    def change(seat: Seat) -> None:
-        only_slot_1(m, m.seats[0])
-        seat.audits._accuse = m.seats[3].audits._accuse = lambda _: None
-
-    assert train(m, change) == [None] * 4
+    assert train(m, lambda _: only_slot_1(m, m.seats[0])) == [None] * 4
     assert faults(m) == {FaultKind.RUBBER_STAMP}
     assert m.court.reports == [(1, 4)]
 
