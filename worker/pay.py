@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
@@ -22,6 +23,8 @@ UNPAID_STEPS: Final = 4
 """The worker counts unpaid steps for each seat. Above this count it does not serve that seat."""
 STEPS_TO_FORGIVE: Final = 8
 """The count falls by one after this many steps without unpaid work."""
+REFUSAL_SECONDS: Final = 60.0
+"""A refusal ends after this time, plus that of a slow step. The step may be unable to end without this worker."""
 
 
 class PayCheck:
@@ -89,14 +92,16 @@ class UnlistedWork:
     microbatches: set[int] = field(default_factory=set)
     """Those of this step whose backward pass the seat has received."""
     _debt: int = 0
+    _step_began: float = 0.0
 
-    @property
-    def too_much(self) -> bool:
-        """Whether the seat is not served in this step."""
-        return self._debt > UNPAID_STEPS * STEPS_TO_FORGIVE
+    def is_refused(self, step_seconds: float) -> bool:
+        """Whether the seat is not served now. ``step_seconds``: how long a step may take."""
+        lapsed = time.monotonic() >= self._step_began + REFUSAL_SECONDS + step_seconds
+        return self._debt > UNPAID_STEPS * STEPS_TO_FORGIVE and not lapsed
 
     def end_step(self, listed: Collection[int]) -> None:
         """``listed``: this worker's microbatches in the step's record. With fewer than half, the step is unpaid."""
         unpaid = 2 * len(self.microbatches.intersection(listed)) < len(self.microbatches)
         self._debt = max(0, self._debt + (STEPS_TO_FORGIVE if unpaid else -1))
         self.microbatches.clear()
+        self._step_began = time.monotonic()

@@ -19,6 +19,7 @@ from sentinel_market.chain.signing import sign
 from sentinel_market.domain import assignment
 from sentinel_market.domain.ids import BACKWARD, FORWARD
 from sentinel_market.domain.messages import FrameCommitment, StageGradient
+from sentinel_market.domain.pace import Pace
 from sentinel_market.domain.step_record import accepted_set_digest
 from sentinel_market.errors import Fatal, ProtocolError, SentinelError
 from sentinel_market.machine import disk_trouble
@@ -66,6 +67,7 @@ class Worker:
         self._parked: list[tuple[SeatLink, Stream, pb.ToWorker]] = []
         self._stopping = threading.Event()
         self._pay = PayCheck(context, self._stopping)
+        self._step_seconds = Pace.of(context.spec).step
         self._done_links: set[str] = set()
         self._turned_away: set[str] = set()
         self._dropped_by: set[str] = set()
@@ -180,10 +182,8 @@ class Worker:
             return
         if task.step < self.runner.step or task.weights_hash != self.runner.weights_hash:
             raise ProtocolError("weights", f"a task for step {task.step}; this worker is at {self.runner.step}")
-        if link.unlisted.too_much:
-            raise ProtocolError(
-                "unpaid", "the records leave out the work for this seat; it is not served for some steps"
-            )
+        if link.unlisted.is_refused(self._step_seconds):
+            raise ProtocolError("unpaid", "the records leave out the work for this seat; it is not served for a while")
         passes = 2 if task.operation == pb.LOSS else 1
         if link.passes + passes > self.context.passes_a_step:
             raise ProtocolError("tasks", f"{link.passes} passes of step {task.step} are more than a seat can need")

@@ -30,6 +30,7 @@ from sentinel_market.cli.main import NOUNS, cli
 from sentinel_market.cli.reference import commands, render
 from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.config import SETTINGS
+from sentinel_market.domain.amounts import show_amount
 from sentinel_market.domain.job_spec import template
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import Fatal
@@ -372,6 +373,8 @@ def test_job(up: Cli, tmp_path: Path) -> None:
     quote = up.json("job", "quote", file)
     assert quote["enough"]
     assert sum(int(line["amount"]) for line in quote["lines"][:4]) == int(quote["minimum"])
+    hourly = [show_amount(int(quote["pay_per_cpu_hour"][role])) for role in ("worker", "verifier")]
+    assert all(one in " ".join(up("job", "quote", file).output.split()) for one in hourly)
     posted = up.json("job", "post", "sam", file)
     job_id = posted["job_id"]
     assert posted["budget"] == str(500 * TOKEN)

@@ -121,6 +121,13 @@ def test_a_slow_seat_does_not_hide_that_another_is_gone(table: Table, monkeypatc
     assert seat.unfit == {2}
 
 
+def test_a_seat_that_ends_does_not_wait_for_ever_to_send(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gossip, "FLUSH_SECONDS", 0.0)
+    seat = table.seats[0]
+    seat.consensus.say(0, pb.EntryBody(prevote=b""))
+    asyncio.run(asyncio.wait_for(seat.gossip.flush(), 60))
+
+
 def test_silence_begins_with_the_first_failure_and_is_shorter_where_nobody_listens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -119,3 +119,14 @@ def test_a_seat_whose_work_is_never_listed_is_served_less_and_the_others_as_befo
             served(unlisted, task)
         served(honest, rig.loss(honest, step=step, microbatch=1))
         step_on(rig, step + 1, (step + 1) * PRICE, 1)
+
+
+def test_a_refusal_ends_in_a_step_that_does_not_end(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A liar can spoil rounds until the workers refuse the honest seats. The run must not stand still for that."""
+    unlisted, step = rig.seats[0], UNPAID_STEPS + 1
+    for earlier in range(step):
+        served(unlisted, rig.loss(unlisted, step=earlier, microbatch=0))
+        step_on(rig, earlier + 1, (earlier + 1) * PRICE, 1)
+    assert refused(unlisted, rig.loss(unlisted, step=step, microbatch=0)) == "unpaid"
+    monkeypatch.setattr(pay, "REFUSAL_SECONDS", 0.0)
+    served(unlisted, rig.loss(unlisted, step=step, microbatch=0))

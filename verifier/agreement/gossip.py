@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
 
@@ -25,6 +26,7 @@ PULL_SECONDS = 2.0
 RETRY_SECONDS = 0.5
 FIRST_SECONDS = 120.0
 """How long the first step waits for a seat that was never heard."""
+FLUSH_SECONDS = 60.0
 STEPS_AT_ONCE = 256
 
 
@@ -55,7 +57,11 @@ class Gossip:
 
     async def flush(self) -> None:
         """Wait until all own entries are sent, or could not be."""
-        await self._signal.until(lambda: not any(self._unsent[one] for one in self._unsent.keys() - self.missing))
+        with suppress(TimeoutError):  # a loop that has fetched steps waits for this seat to take them
+            async with asyncio.timeout(FLUSH_SECONDS):
+                await self._signal.until(
+                    lambda: not any(self._unsent[one] for one in self._unsent.keys() - self.missing)
+                )
 
     def answer(self, sender: int, question: pb.Sync) -> pb.Sync:
         """Take another seat's entries, and give it what it lacks. Raises ProtocolError."""
