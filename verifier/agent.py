@@ -211,7 +211,7 @@ class _Agent:
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
         corpus = await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
         start = await asyncio.to_thread(fetch_start, spec, coordinator)
-        # Seats sign only when all of them are taken.
+        # No run begins before all seats are taken. Until then, this seat cannot have signed anything.
         nothing_signed = len(await asyncio.to_thread(roster.seats, job_id)) < job.num_seats
         seat = await self._take_seat(roster, job_id)
         # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
@@ -331,7 +331,7 @@ class _Agent:
                 await self._before_first_step(place, seat)
             await seat.run()
         except SentinelError as error:
-            self.accused = seat.audits.ledger.proven_lie(mine.account) is not None
+            self.accused = seat.audits.record.proven_lie(mine.account) is not None
             await seat.stop("stopped", str(error), end_cases=isinstance(error, NoHonestQuorum))
             _write_costs(place.home, seat)
             if isinstance(error, NoHonestQuorum):

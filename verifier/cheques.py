@@ -19,7 +19,7 @@ log = logging.getLogger("verifier")
 
 LOOK_SECONDS = 1.0
 IDLE_LOOKS = 3
-"""While the seat waits for nothing on the chain, it makes one of so many looks."""
+"""While nothing is due, the chain is read only once in this many looks."""
 TURN_SECONDS = 15.0
 """How long each seat has to post a record before the next one does. When it is urgent, it has ``LOOK_SECONDS``."""
 LAST_POST_SECONDS = 60.0

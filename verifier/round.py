@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("verifier")
 
 PAUSE_SECONDS = 1.0
-"""Before work that is probably in vain."""
+"""The pause before working in a round that will probably fail."""
 
 
 class Round:
@@ -35,9 +35,11 @@ class Round:
 
     def __init__(self, seat: Seat, number: int) -> None:
         self.seat, self.context, self.consensus = seat, seat.context, seat.consensus
-        self.job = seat.consensus.state
-        self.state = RoundState(self.job.step, number)
+        self.job_state = seat.consensus.state
+        self.state = RoundState(self.job_state.step, number)
         self.proposer = seat.consensus.rounds.proposer(number)
+        self._keeps_failing = number > len(self.context.seats)
+        """Whether every seat has been the proposer of a failed round."""
         self.began = math.inf
         """When this seat was ready for work."""
         self._failed = False
@@ -58,7 +60,7 @@ class Round:
             self._taken += 1
             self._take(entries[self._taken - 1])
         state.signal.fire()
-        if self.job.training and self.seat.cheques.job_closed and state.stops.keys() & set(state.team):
+        if self.job_state.training and self.seat.cheques.job_closed and state.stops.keys() & set(state.team):
             self.say(pb.EntryBody(stop=pb.Stop(reason=pb.Stop.CLOSED)))
         if not self._failed and (why := self._why_it_fails()):
             log.warning("step %d, round %d fails: %s", state.step, state.round, why)
@@ -67,13 +69,13 @@ class Round:
 
     def _take(self, entry: Entry) -> None:
         c, state, body = self.context, self.state, entry.body
-        for conviction in [body.quarantine] if entry.kind == "quarantine" else body.done.quarantines:
+        for conviction in entry.quarantines:
             self.seat.accusations.take(conviction)
         if entry.head.round != state.round:
             return
-        if entry.kind == "done" and blocks.fits_round(c, self.job, state.team, entry.seat, body.done):
+        if entry.kind == "done" and blocks.fits_round(c, self.job_state, state.team, entry.seat, body.done):
             state.add(entry)
-        elif not self.job.training:
+        elif not self.job_state.training:
             return
         elif entry.kind == "stop":
             state.add(entry)
@@ -140,9 +142,9 @@ class Round:
         finally:
             self.began = timeouts.now()
         await state.signal.until(lambda: len(state.team) >= c.quorum)
-        if self._failed or state.round > len(c.seats):
+        if self._failed or self._keeps_failing:
             await asyncio.sleep(PAUSE_SECONDS)  # if the others go on all the same, they need this seat's work
-        if not self.job.training or c.me not in state.team:
+        if not self.job_state.training or c.me not in state.team:
             self._say_done(pb.Done())
             return
         await seat.driver.begin(state, c.secret(state.step))
@@ -164,7 +166,7 @@ class Round:
 
         await seat.driver.drive()
         said = None
-        while len(state.aggregates()) < self.context.num_stages:
+        while len(state.primary_updates()) < self.context.num_stages:
             await seat.accusations.settled()
             await seat.driver.repair()
             if not seat.accusations.open:
@@ -221,7 +223,7 @@ class Round:
         if self.consensus.pool.find("proposal", state.round, c.me):
             return  # the block of an earlier round is proposed again
         if state.round > 0:
-            if state.round > len(c.seats):
+            if self._keeps_failing:
                 await asyncio.sleep(PAUSE_SECONDS)
             self.say(pb.EntryBody(team=pb.Team(seats=choose_team(c, self.consensus, state.round, self.seat.unfit))))
         while (work := self._complete_work()) is None:
@@ -233,14 +235,19 @@ class Round:
         c, state = self.context, self.state
         stops = state.agreed_stop(c.spec.seats) is not None
         work = RoundWork(state.step, state.round, state.team)
-        # Of each driver, only the revisions that the updates follow. Without updates, its first.
-        needed = {pair for one in state.aggregates() for pair in zip(state.team, one.revisions, strict=False)}
-        needed |= {(seat, min(known)) for seat, known in state.dones.items() if not (needed and seat in state.team)}
+        needed = self._needed_dones()
         for entry in state.entries:
             if (entry.kind == "stop") == stops and (entry.kind != "done" or (entry.seat, entry.head.index) in needed):
                 work.add(entry)
         try:
-            blocks.check_work(c, self.job, work)
+            blocks.check_work(c, self.job_state, work)
         except ProtocolError:
             return None
         return work
+
+    def _needed_dones(self) -> set[tuple[int, int]]:
+        """(seat, revision). For a seat of the team, the Dones that the updates used. For other seats, or without
+        updates, the first Done."""
+        state = self.state
+        used = {pair for one in state.primary_updates() for pair in zip(state.team, one.revisions, strict=False)}
+        return used | {(seat, min(known)) for seat, known in state.dones.items() if not (used and seat in state.team)}

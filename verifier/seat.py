@@ -176,7 +176,7 @@ class Seat:
         self.consensus = Consensus(context, log_, self._first_state(), self.validator, self.seat_reports.equivocated)
         self.gossip = Gossip(context, self.peers, self.consensus)
         self.weights.advance(self.consensus.state)
-        self.audits.ledger = self.consensus.state.audits
+        self.audits.record = self.consensus.state.audits
         self.round: Round | None = None
         self._step_seconds = float(context.pace.step)
         self._has_workers = False
@@ -243,6 +243,7 @@ class Seat:
                 await self.checkpoints.pending.ended(self.round_seconds())
                 for task in beside:
                     task.cancel()
+                # Convictions that no block has yet must still go to court.
                 self.accusations.prosecute(self.accusations.unrecorded())
                 await self.accusations.cases_ended()
                 await self.audits.ended()
@@ -258,7 +259,7 @@ class Seat:
             ) from None
         finally:
             self.accusations.open.cancel()
-            self.reporter.record(self.audits.ledger, last=True)
+            self.reporter.record(self.audits.record, last=True)
 
     async def stop(self, code: str, message: str, *, end_cases: bool = False) -> None:
         """Say goodbye to every worker, post the newest record, and close. ``end_cases``: stay until each worker that
@@ -346,12 +347,12 @@ class Seat:
 
     def _require_honest_quorum(self) -> None:
         c, liars = self.context, self.liars
-        if lie := self.audits.ledger.proven_lie(c.account):
+        if lie := self.audits.record.proven_lie(c.account):
             raise Fatal(f"this seat has lost its place in job {c.job_id}: {lie.kind.name} in step {lie.step}")
         if len(c.seats) - len(liars) < c.quorum:
             raise NoHonestQuorum(
-                f"seat {max(liars)} has lied, and the others are no quorum. The run stops: finished steps are paid, "
-                "the rest is refunded"
+                f"the others are no quorum without the seats that have lied ({', '.join(map(str, sorted(liars)))}). "
+                "The run stops: signed records are paid, the rest is refunded"
             )
 
     def _commit(self, decided: pb.Decided, after: JobState) -> None:

@@ -194,7 +194,7 @@ class Worker:
         self._answer(link, stream, pb.ToSeat(result=result))
         # Each round repeats the work, so honest seats reach their limit too. One seat alone cannot cause this.
         near_limit = sum(2 * one.passes > self.context.passes_a_step for one in self.links)
-        if near_limit >= assignment.copies(len(self.links)):
+        if near_limit >= assignment.enough_for_one_honest(len(self.links)):
             self._begin_anew()
 
     def _sum(self, link: SeatLink, stream: Stream, message: pb.ToWorker) -> None:
@@ -248,7 +248,7 @@ class Worker:
                 self.stop(goodbye.code)
         if goodbye.dropped == self.session:
             self._dropped_by.add(link.seat.account)
-            if len(self._dropped_by) >= assignment.copies(len(self.links)):
+            if len(self._dropped_by) >= assignment.enough_for_one_honest(len(self.links)):
                 self._begin_anew()
         if goodbye.retry:
             return

@@ -40,9 +40,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
     reader, run, liar = scene.market.reader, scene.run, scene.verifier(LIAR)
     terms = reader.params.get()
     case = case_of(scene)
-    yield Claim(
-        "the liar was accused of a false aggregate, and of nothing else", len(scene.cases()) == 1 and bool(case)
-    )
+    yield Claim("the liar was accused of a false update, and of nothing else", len(scene.cases()) == 1 and bool(case))
     if case is None:
         return
     said = said_in(liar.home)

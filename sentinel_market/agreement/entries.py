@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from sentinel_market.domain import assignment, step_record
@@ -37,6 +37,11 @@ class Entry:
         """The name of the field that ``body`` has; "" for none."""
         return self.body.WhichOneof("kind") or ""
 
+    @property
+    def quarantines(self) -> Sequence[pb.Quarantine]:
+        """The certificates that it carries: by itself, or in a Done."""
+        return [self.body.quarantine] if self.kind == "quarantine" else self.body.done.quarantines
+
 
 @dataclass
 class RoundWork:
@@ -51,7 +56,7 @@ class RoundWork:
     """(stage, seat) -> the update as that seat computed it."""
     stops: dict[int, pb.Stop] = field(default_factory=dict)
     entries: list[Entry] = field(default_factory=list)
-    """Those behind the three tables."""
+    """The signed entries from which ``dones``, ``updates`` and ``stops`` were filled."""
 
     @classmethod
     def of(cls, step: int, block: pb.Block) -> RoundWork:
@@ -77,21 +82,21 @@ class RoundWork:
         """By seat, in rising order."""
         return {seat: revisions[max(revisions)] for seat, revisions in sorted(self.dones.items())}
 
-    def aggregates(self) -> list[pb.Aggregate]:
+    def primary_updates(self) -> list[pb.Aggregate]:
         """The updates of the stages' primaries, by stage."""
         keys = sorted(key for key in self.updates if key[1] == assignment.primary_of(key[0], self.team))
         return [self.updates[key] for key in keys]
 
     def sums(self) -> list[pb.StageSum]:
         """The workers' sums in those updates."""
-        return [one for aggregate in self.aggregates() for one in aggregate.sums]
+        return [one for aggregate in self.primary_updates() for one in aggregate.sums]
 
     def agreed_stop(self, seats: SeatsSection) -> pb.Stop | None:
         """The reason to end the training that enough seats give. One honest seat knows that the job is closed or has
         diverged, so f + 1 are enough. But it may be the only one that reaches no worker, so that takes a quorum."""
         stops = [stop for _, stop in sorted(self.stops.items())]
         for one in stops:
-            needed = seats.quorum if one.reason == pb.Stop.NO_WORKERS else assignment.copies(seats.num)
+            needed = seats.quorum if one.reason == pb.Stop.NO_WORKERS else assignment.enough_for_one_honest(seats.num)
             if sum(one.reason == other.reason for other in stops) >= needed:
                 return one
         return None
@@ -133,5 +138,5 @@ def convictions_in(dones: Iterable[pb.Done]) -> list[pb.Quarantine]:
 
 
 def _report_of(certificate: pb.Quarantine) -> tuple[bytes, bytes, int]:
-    """What its signatures are under."""
+    """The fields that the votes sign."""
     return certificate.commitment_hash, certificate.evidence_hash, certificate.deadline

@@ -116,7 +116,7 @@ def apply(state: JobState, block_bytes: bytes) -> JobState:
         checkpoint = state.trained > 0 and state.body.checkpoint == NONE
     else:
         after = replace(after, absences=_absences(state, work))
-    if updates := [update_of(one) for one in work.aggregates()]:
+    if updates := [update_of(one) for one in work.primary_updates()]:
         weights, moments = tuple(one.new_weights for one in updates), tuple(one.new_state for one in updates)
         after = replace(after, trained=after.step, last_team=work.team, weights=weights, moments=moments)
         checkpoint = not after.training or after.trained % spec.training.epoch_steps == 0

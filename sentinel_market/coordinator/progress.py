@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from sentinel_market.coordinator.service import Service, merge_steps
-from sentinel_market.domain.assignment import copies
+from sentinel_market.domain.assignment import enough_for_one_honest
 from sentinel_market.store import UnitOfWork
 from sentinel_market.wire import dto
 
@@ -51,7 +51,7 @@ def status(unit: UnitOfWork, job: Mapping[str, Any], num_seats: int, now: float)
     """Whether the run goes on and what to do if not, and its last trained step. An end counts when f + 1 seats tell it.
 
     ``job``: as in ``dto.JobSummary``; ``now``: Unix seconds."""
-    job_id, last, needed = job["job_id"], job["last_step"], max(1, copies(num_seats))
+    job_id, last, needed = job["job_id"], job["last_step"], max(1, enough_for_one_honest(num_seats))
     pull, claim = f"`sentinel job pull {job_id} DIR`", "Get pay and refunds: `sentinel pay claim NAME`."
     # A liar can report a step far ahead. So look also where f + 1 seats stood at their last record.
     reached = sorted((row["step"] for row in unit.seat_records.of_job(job_id)), reverse=True)[needed - 1 : needed]

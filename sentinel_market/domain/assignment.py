@@ -24,14 +24,14 @@ def primary_of(stage: int, team: Sequence[int]) -> int:
     return team[stage % len(team)]
 
 
-def copies(num_seats: int) -> int:
+def enough_for_one_honest(num_seats: int) -> int:
     """f + 1: among so many seats one is honest. Where two seats exist, one alone is never believed."""
     return min(num_seats, max(2, (num_seats - 1) // 3 + 1))
 
 
 def keepers_of(stage: int, team: Sequence[int], num_seats: int) -> tuple[int, ...]:
     """The seats that compute and store a stage's update, the primary first. They are spread evenly over the team."""
-    number = copies(num_seats)
+    number = enough_for_one_honest(num_seats)
     return tuple(team[(stage + copy * len(team) // number) % len(team)] for copy in range(number))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.domain.assignment import copies
+from sentinel_market.domain.assignment import enough_for_one_honest
 from sentinel_market.domain.cross_audit import CROSS_AUDIT_DIVISOR
 from sentinel_market.domain.job_settings import PPM
 from sentinel_market.domain.job_spec import JobSpec
@@ -96,7 +96,7 @@ def cpu_seconds(spec: JobSpec) -> tuple[int, int]:
     tasks = microbatches * (2 * shape.stages - 1) + 2 * steps * shape.num_slots
     both_ends = tasks * MESSAGE_SECONDS + steps * (frames + 2 * shape.replicas * weights) / WIRE_BYTES
     # Seats also agree on each step, read each checkpoint back, recompute, and measure the held-out loss.
-    keepers = copies(seats)
+    keepers = enough_for_one_honest(seats)
     agreeing = 2 * steps * (seats - 1) * (4 * seats + keepers * shape.stages) * MESSAGE_SECONDS
     # Further keepers get all sums from the primary. Each keeper writes the weights and two moments.
     keeping = steps * (2 * (keepers - 1) * shape.replicas + 3 * keepers) * weights / WIRE_BYTES

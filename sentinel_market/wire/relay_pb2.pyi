@@ -153,10 +153,8 @@ class Challenge(_message.Message):
     def __init__(self, verifier_nonce: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("step",)
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    step: int
-    def __init__(self, step: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class Task(_message.Message):
     __slots__ = ("dispatch", "sequence", "step", "microbatch", "operation", "weights_hash", "input", "incoming", "forward")

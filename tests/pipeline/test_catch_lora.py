@@ -52,4 +52,4 @@ def test_honest_workers_stay_when_everything_is_audited(tmp_path: Path, stages: 
     mesh = trained(tmp_path, stages, {}, steps=3, audit_ppm=1_000_000, warmup_audit_ppm=1_000_000)
     assert quarantined(mesh) == {} and mesh.worker_errors == {}
     assert {one["verdict"] for events in mesh.events for one in events.verdicts if "history" in one} == {"ACCEPT"}
-    assert not any(seat.audits.ledger.faults for seat in mesh.seats)
+    assert not any(seat.audits.record.faults for seat in mesh.seats)

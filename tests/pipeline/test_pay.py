@@ -11,7 +11,7 @@ import pytest
 from sentinel_market.cashing import load_cheque
 from sentinel_market.domain.cheque import Cheque
 from sentinel_market.domain.pay import Payroll, last_step
-from sentinel_market.domain.quote import most_pay
+from sentinel_market.domain.quote import most_audits, most_pay
 from sentinel_market.errors import PeerGone
 from tests.pipeline.test_faults import small
 from tests.support.mesh import Mesh, key
@@ -34,7 +34,8 @@ def paid_in_full(mesh: Mesh, steps: int) -> Cheque:
     workers = [worker.context for worker in mesh.workers.values()]
     assert sum(cheque.amounts.get(one.account, 0) for one in workers) == steps * 6 * market.price_per_microbatch
     for seat in mesh.seats:
-        c, audits = seat.context, seat.audits.ledger.audited.get(seat.context.account, 0)
+        c = seat.context
+        audits = min(seat.audits.record.audited.get(c.account, 0), most_audits(mesh.spec, steps))  # they are drawn
         assert cheque.amounts[c.account] == steps * 2 * market.relay_price + audits * market.audit_price
     for holder in (*workers, *(seat.outside for seat in mesh.seats)):
         assert load_cheque(holder.cheque_path) == cheque
@@ -46,7 +47,7 @@ def test_replayed_work_pays_once_and_the_last_record_completes_the_pay(tmp_path:
     mesh = small(tmp_path, steps=2, audit_ppm=10**6, warmup_audit_ppm=10**6)
     asyncio.run(mesh.train())
     assert sum(len(one.microbatches) for one in mesh.records()[0].work) > 2 * 6, "nothing was replayed"
-    assert mesh.seats[0].audits.ledger.audited == mesh.seats[0].audits.ledger.due != {}
+    assert mesh.seats[0].audits.record.audited == mesh.seats[0].audits.record.due != {}
     record = paid_in_full(mesh, 2).record
     assert record.last and record.step == last_step(mesh.spec)
 

@@ -86,7 +86,7 @@ def train(m: Mesh, change: Callable[[Seat], None] | None = None) -> list[BaseExc
 
 
 def faults(m: Mesh, seat: int = 0) -> set[FaultKind]:
-    ledger = m.seats[seat].audits.ledger
+    ledger = m.seats[seat].audits.record
     accused = m.seats[HOSTILE].context.account
     assert all(fault.seat == accused for fault in ledger.faults), "nobody else is at fault"
     return {fault.kind for fault in ledger.faults}
@@ -105,7 +105,7 @@ def outcomes(m: Mesh) -> set[object]:
 def test_honest_seats_agree_on_all_that_was_drawn_and_are_paid_for_it(tmp_path: Path) -> None:
     m = mesh(tmp_path, steps=2)
     assert train(m) == [None] * 4
-    ledgers = [seat.audits.ledger for seat in m.seats]
+    ledgers = [seat.audits.record for seat in m.seats]
     assert all(book.faults == {} and book.audited == ledgers[0].audited for book in ledgers)
     told = [one for events in m.events for one in events.seats if one["kind"] == "cross-audit"]
     assert outcomes(m) == {"AGREES"}
@@ -143,7 +143,7 @@ def test_a_driver_keeps_only_the_frames_that_may_still_be_asked_for(table: Table
 
 def test_a_seat_that_lists_the_frame_of_another_answers_for_it(table: Table) -> None:
     audits, (_, owner, auditor, liar) = table.seats[0].audits, table.accounts
-    audits.ledger.step, audits.ledger.draws[0] = 1, (Draw(0, WORD, owner, liar), Draw(0, WORD, liar, auditor))
+    audits.record.step, audits.record.draws[0] = 1, (Draw(0, WORD, owner, liar), Draw(0, WORD, liar, auditor))
     assert asyncio.run(audits._verify(Fault(FaultKind.UNSERVED_FRAME, liar, 0, WORD), b""))
 
 
@@ -253,7 +253,7 @@ def test_a_wrong_frame_that_its_driver_waved_through_becomes_a_case(tmp_path: Pa
         seat.consensus.state.payroll.keep(cheat, step) for step in range(1, seat.accusations.quarantined[1, 1].step)
     ]
     assert 0 < m.court.keeps[1] < before[-1] and m.court.keeps[1] in before, "it keeps its pay before the offence"
-    assert not m.seats[0].audits.ledger.faults, "a driver may be fooled: a wrong frame alone is no fault of it"
+    assert not m.seats[0].audits.record.faults, "a driver may be fooled: a wrong frame alone is no fault of it"
 
 
 @pytest.mark.usefixtures("all_drawn")
@@ -387,7 +387,7 @@ def test_a_wrong_update_goes_to_the_arbitrators_where_the_others_are_no_quorum(t
         await m.kill(HOSTILE)
 
     m.play(story)
-    assert all(f"seat {HOSTILE} has lied, and the others are no quorum" in m.errors[seat] for seat in (0, 1))
+    assert all(f"no quorum without the seats that have lied ({HOSTILE})" in m.errors[seat] for seat in (0, 1))
     assert m.court.of_seats == []
     assert m.court.complaints == [(ViolationKind.BAD_AGGREGATE, HOSTILE)] * 2, "each of the two others, once"
 
@@ -439,7 +439,7 @@ def test_one_seat_alone_convicts_nobody_of_a_fault(tmp_path: Path) -> None:
         seat.audits.auditor.look = look  # type: ignore[method-assign]
 
     assert train(m, change) == [None] * 4
-    assert not m.seats[0].audits.ledger.faults
+    assert not m.seats[0].audits.record.faults
     claims = [one for one in m.events[0].seats if one["kind"] == "claim"]
     assert claims and {one["claimant"] for one in claims} == {m.seats[HOSTILE].context.account}
 

@@ -562,7 +562,7 @@ def test_every_rule_can_be_done_again_from_what_the_replicas_signed(tmp_path: Pa
         weights, mask = first_weights(mesh.spec, stage, {}).clone(), decay_mask(layout(mesh.spec.model, stage, 2))
         m, v = torch.zeros_like(weights), torch.zeros_like(weights)
         for step in range(2):
-            aggregate = RoundWork.of(step, blocks[step]).aggregates()[stage]
+            aggregate = RoundWork.of(step, blocks[step]).primary_updates()[stage]
             given = [to_stage_sum(one) for one in aggregate.sums]
             again = robust.aggregate(rule, [handed[one.gradient_hash] for one in given], [one.count for one in given])
             step_(weights, again, m, v, step, optimizer_config(mesh.spec), mask)

@@ -123,10 +123,10 @@ def test_a_certificate_goes_into_each_round_until_the_log_has_it(table: Table, c
     accusations, later = table.seats[1].accusations, RoundState(2)
     accusations.take(certificate)
     accusations.begin(before := RoundState(1))
-    assert before.barred == {LAST}
+    assert before.quarantined_slots == {LAST}
     to_court(table, certificate, [1])
     accusations.begin(later)
-    assert not later.quarantines and not later.barred
+    assert not later.quarantines and not later.quarantined_slots
 
 
 @pytest.mark.parametrize(

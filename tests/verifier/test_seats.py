@@ -331,10 +331,10 @@ def test_a_seat_that_is_a_step_ahead_is_told_to_ask_again(tmp_path: Path) -> Non
 def test_a_certificate_of_a_quorum_quarantines(tmp_path: Path) -> None:
     async def story(c: Council) -> None:
         await c.tell(c.entry(pb.EntryBody(quarantine=c.certificate(c.seats))))
-        assert c.look().barred == {4}
+        assert c.look().quarantined_slots == {4}
         assert set(c.hearer.accusations.quarantined) == {(4, 1)}
-        assert c.hearer.accusations.barred(4)
-        assert not c.hearer.accusations.barred(5)
+        assert c.hearer.accusations.quarantined_slots(4)
+        assert not c.hearer.accusations.quarantined_slots(5)
 
     council(tmp_path, story)
 
@@ -411,6 +411,6 @@ def test_an_old_certificate_cannot_be_used_again_in_a_later_step(tmp_path: Path)
         certificate.step = 2
         await c.tell(c.entry(pb.EntryBody(quarantine=certificate)))
         state = c.look()
-        assert not state.quarantines and not state.barred
+        assert not state.quarantines and not state.quarantined_slots
 
     council(tmp_path, story)

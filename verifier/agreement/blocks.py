@@ -41,7 +41,7 @@ class Validator:
                 check_done(c, entry.seat, body.done)
                 for fault in body.done.faults:
                     self.check_fault(fault)
-            for conviction in [body.quarantine] if entry.kind == "quarantine" else body.done.quarantines:
+            for conviction in entry.quarantines:
                 self.check_conviction(conviction)
         except (ValueError, TypeError, OverflowError) as error:  # a hash of 31 bytes, an address that is none
             raise ProtocolError("entry", str(error)[:200]) from error
@@ -120,7 +120,7 @@ def check_work(context: SeatContext, state: JobState, work: RoundWork) -> None:
     for seat, revisions in work.dones.items():
         for done in revisions.values():
             _require(fits_round(context, state, work.team, seat, done), f"seat {seat} worked in another team")
-    aggregates = work.aggregates()
+    aggregates = work.primary_updates()
     for (stage, seat), update in work.updates.items():
         _require(same_update(update, aggregates[stage]), f"seat {seat} has another result at stage {stage}")
     for aggregate in aggregates:

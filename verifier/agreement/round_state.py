@@ -19,13 +19,13 @@ class RoundState(RoundWork):
     """(slot, session) whose sum is dropped whole -> why"""
     quarantines: dict[tuple[int, int], pb.Quarantine] = field(default_factory=dict)
     """(slot, nonce) -> a quorum's certificate that no block has yet"""
-    barred: set[int] = field(default_factory=set)
-    """Slots whose present holder is among them: what is done there in this step is dropped"""
+    quarantined_slots: set[int] = field(default_factory=set)
+    """Slots whose present holder is quarantined. Their work in this step is dropped."""
     signal: Signal = field(default_factory=Signal)
 
     def void(self, slot: int, session: int) -> bool:
         """Whether what this worker did in this round is dropped."""
-        return slot in self.barred or (slot, session) in self.excluded
+        return slot in self.quarantined_slots or (slot, session) in self.excluded
 
     def dropped(self, slot: int) -> int:
         """How many sums of this slot were dropped in this round."""

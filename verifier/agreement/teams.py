@@ -34,10 +34,13 @@ def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: Ab
     pool, team = consensus.pool, team_of(consensus, failed)
     if not team or not unfit.isdisjoint(team):
         return set()
-    # Where either of two may be the liar, they take turns. So the honest one does not miss three steps in a row.
+    # Either the seat that gave up lies, or the seat that it blames. They are suspected in turn, so the honest one does
+    # not miss three steps in a row.
     turn = (consensus.state.step + failed) % 2
     if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
-        return {one.seat if turn else one.body.give_up for one in gave_up if turn or one.seat != one.body.give_up}
+        if turn:
+            return {one.seat for one in gave_up}
+        return {one.body.give_up for one in gave_up if one.body.give_up != one.seat}
     if late := set(team) - {one.seat for one in pool.find("done", failed)}:
         return late
     excluded = {(one.body.exclude.slot, one.body.exclude.session) for one in pool.find("exclude", failed)}

@@ -44,7 +44,7 @@ log = logging.getLogger("verifier")
 
 CLAIM_SECONDS = 10.0
 """How long a run that ends waits for what seats are just finding out about each other."""
-LEDGER_SECONDS = 20.0
+RECORD_SECONDS = 20.0
 """How long a claim waits for this seat to finish the step that draws what it is about."""
 
 
@@ -79,9 +79,9 @@ class CrossAudits:
         self.auditor = Auditor(context, peers, weights, recomputer, data_hashes)
         self.faults = SeatFaults(context, peers, self._verify, claimed)
         self._updater = updater
-        self.ledger = AuditRecord(context.job_id)
+        self.record = AuditRecord(context.job_id)
         """That of the job's state."""
-        self.verifiers: dict[FaultKind, Callable[[Fault, bytes], Awaitable[bool]]] = {
+        self._checks: dict[FaultKind, Callable[[Fault, bytes], Awaitable[bool]]] = {
             FaultKind.UNSERVED_FRAME: self._look_again,
             FaultKind.WRONG_UPDATE: self._is_wrong_update,
             FaultKind.LAZY_AUDIT: self._was_lazy,
@@ -95,16 +95,16 @@ class CrossAudits:
         """Put this seat's secrets, audits and certified faults into its Done of a step."""
         done.secret_hash, done.last_secret = secret_hash(self.context.secret(step)), self.context.secret(step - 1)
         done.audited.extend(list(self._untold.values())[:MOST_AUDITED])
-        done.faults.extend(self.faults.certified(self.ledger.faults)[:MOST_FAULTS])
+        done.faults.extend(self.faults.certified(self.record.faults)[:MOST_FAULTS])
 
-    def advance(self, ledger: AuditRecord) -> None:
+    def advance(self, record: AuditRecord) -> None:
         """One more record is final: look at what it draws of the step before."""
-        c, step, known, self.ledger = self.context, ledger.step, self.ledger.faults, ledger
+        c, step, known, self.record = self.context, record.step, self.record.faults, record
         # A finding is repeated for as long as it can count, because a block may lack this seat's Done.
-        self._untold = {subject: one for subject, one in self._untold.items() if one.step in ledger.draws}
-        draws = ledger.draws[step - 1]
+        self._untold = {subject: one for subject, one in self._untold.items() if one.step in record.draws}
+        draws = record.draws[step - 1]
         self.material.narrow(step - 1, {draw.subject for draw in draws if draw.accused == c.account})
-        for fault in ledger.faults.keys() - known.keys():
+        for fault in record.faults.keys() - known.keys():
             self._recorded(fault, step)
         self.faults.forget(step)
         for draw in draws:
@@ -132,16 +132,16 @@ class CrossAudits:
 
     async def _drawn(self, fault: Fault) -> list[Draw]:
         """The draws of its subject; waits for the step that draws it. A liar can list another seat's frame too."""
-        for _ in range(int(LEDGER_SECONDS / 0.1)):
-            if self.ledger.step > fault.step:
+        for _ in range(int(RECORD_SECONDS / 0.1)):
+            if self.record.step > fault.step:
                 break
             await asyncio.sleep(0.1)
-        return [draw for draw in self.ledger.draws.get(fault.step, ()) if draw.subject == fault.subject]
+        return [draw for draw in self.record.draws.get(fault.step, ()) if draw.subject == fault.subject]
 
     async def _verify(self, fault: Fault, evidence: bytes) -> bool:
-        verifier = self.verifiers.get(fault.kind)
+        check = self._checks.get(fault.kind)
         try:
-            return verifier is not None and await verifier(fault, evidence)
+            return check is not None and await check(fault, evidence)
         except (PeerGone, ProtocolError, DecodeError, ValueError) as error:
             log.info("the evidence against seat %s proves no %s: %s", fault.seat, fault.kind.name, error)
             return False

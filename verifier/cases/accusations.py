@@ -236,7 +236,7 @@ class Accusations:
             self._expel(quarantine)
         state.quarantines.setdefault(key, quarantine)
         if self.context.is_present(*key):
-            state.barred.add(quarantine.slot)
+            state.quarantined_slots.add(quarantine.slot)
         state.signal.fire()
 
     # ---- the court

@@ -149,7 +149,8 @@ class Reporter:
                 "team": list(work.team),
                 "away": [{"seat": seat, "since": one.since} for seat, one in after.absences.items()],
                 "multisets": [
-                    [[s.slot, list(s.microbatches)] for s in map(to_stage_sum, one.sums)] for one in work.aggregates()
+                    [[s.slot, list(s.microbatches)] for s in map(to_stage_sum, one.sums)]
+                    for one in work.primary_updates()
                 ],
             }
         )

@@ -175,7 +175,7 @@ def _view(data: bytes, shape: tuple[int, ...]) -> torch.Tensor:
 
 @dataclass(frozen=True)
 class Leaf:
-    """A commitment under this driver's root, and what it takes to check it again."""
+    """A commitment that this driver accepted, and what an auditor needs to check it."""
 
     signed: Signed[FrameCommitment]
     answer: Answer

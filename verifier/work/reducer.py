@@ -75,7 +75,7 @@ class Reducer:
         self.context, self.stage = round_.context, stage
         self._round, self._seat, self._state = round_, round_.seat, round_.state
         self._keepers = self.context.keepers(stage, self._state.team)
-        self._weights_hash = round_.job.weights[stage]
+        self._weights_hash = round_.job_state.weights[stage]
         self._sketch = Sketch(self.context.job_id, self._state.step)
         self._cleared_sums: set[tuple[int, int, bytes, bytes]] = set()
         """By ``ReplicaSum.content``."""
@@ -106,7 +106,7 @@ class Reducer:
         given = state.updates[self.stage, primary]
         while (dones := dones_behind(state, given)) is None:
             await state.signal.wait()
-        check_inputs(self.context, self._round.job, state, given)
+        check_inputs(self.context, self._round.job_state, state, given)
         sums = []
         for entry in given.sums:
             await seat.holders.account_of(state.step, entry)
@@ -120,7 +120,7 @@ class Reducer:
 
     async def _update(self, sums: list[ReplicaSum], revisions: Sequence[int]) -> Update:
         seat, entries = self._seat, [one.entry for one in sums]
-        update = await seat.updater.update(self._round.job, self.stage, entries, revisions, self._keepers[0])
+        update = await seat.updater.update(self._round.job_state, self.stage, entries, revisions, self._keepers[0])
         with seat.meter.section("check"):
             for slot, screening in self._screenings.items():
                 seat.driver.engine.accept_gradient(self.stage, slot, screening, update.gradient)
