@@ -17,7 +17,7 @@ from sentinel_market.domain.quote import most_pay
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import PeerGone
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import all_finite, decode
+from sentinel_market.wire.tensors import all_finite, decode, encode
 from tests.support.outages import STEPS, Outages
 from verifier.agreement import gossip
 from verifier.agreement.entry_pool import sign_entry
@@ -301,6 +301,37 @@ def test_a_liar_cannot_make_an_honest_primary_lose_its_pay(
     mesh.play()
     same_training(mesh, undisturbed)
     assert seat_pay(mesh, 1, 2, 3) == seat_pay(undisturbed, 1, 2, 3)
+
+
+class FalseSketchRound(Round):
+    """Makes the sums of stage 0 suspect."""
+
+    def _say_done(self, done: pb.Done) -> None:
+        for one in done.sets:
+            if self.context.stage_of(one.slot) == 0:
+                one.sketch = encode(decode(one.sketch) + 1.0)
+        super()._say_done(done)
+
+
+def test_a_keeper_blames_the_driver_that_hides_its_inputs(tmp_path: Path) -> None:
+    """Seat 3 serves seat 0, the primary, and not seat 2, the other keeper."""
+    mesh = Outages(tmp_path, steps=1, **NO_AUDITS)
+    mesh.seat_types[3] = type("FalseSketchSeat", (Seat,), {"round_type": FalseSketchRound})
+
+    async def story() -> None:
+        keeper, liar = mesh.seats[2].peers, mesh.state.accounts[3]
+        ask = keeper.ask
+
+        async def unserved(account: str, message: pb.SeatMessage, time_limit: float = 10.0) -> pb.SeatMessage:
+            if account == liar and message.HasField("held_query"):
+                raise PeerGone("not served")
+            return await ask(account, message, time_limit)
+
+        keeper.ask = unserved  # type: ignore[method-assign]
+
+    mesh.play(story)
+    mesh.require_sound()
+    assert {one.body.give_up for one in mesh.said if (one.seat, one.kind) == (2, "give_up")} == {3}
 
 
 def test_a_huge_gradient_of_a_liar_does_not_count_as_divergence(

@@ -126,11 +126,14 @@ class Reducer:
                 seat.driver.engine.accept_gradient(self.stage, slot, screening, update.gradient)
         return update
 
-    def _drop(self, key: SlotSession, reason: str) -> None:
-        """Only the primary can drop a sum for all seats. Another keeper refuses the update, and the round fails."""
-        state, (slot, session) = self._state, key
+    def _drop(self, key: SlotSession, reason: str, driver: str = "") -> None:
+        """Only the primary can drop a sum for all seats. Another keeper gives up, and the round fails. It blames the
+        primary, unless the account of a ``driver`` is at fault."""
+        c, state, (slot, session) = self.context, self._state, key
         log.info("step %d: the sum of slot %d is refused: %s", state.step, slot, reason)
-        if self.context.me == self._keepers[0] and state.exclude(slot, session, reason):
+        if c.me != self._keepers[0]:
+            self._round.say(pb.EntryBody(give_up=c.index_of(driver) if driver else self._keepers[0]))
+        elif state.exclude(slot, session, reason):
             self._round.say(pb.EntryBody(exclude=pb.SlotSession(slot=slot, session=session, reason=reason)))
 
     def _agreed(self) -> list[int] | None:
@@ -231,7 +234,7 @@ class Reducer:
             return True
         if whole.verdict.kind is VerdictKind.INCONCLUSIVE:
             if suspect:
-                self._drop(one.key, f"{screened.reason}; {whole.verdict.reason}"[:300])
+                self._drop(one.key, f"{screened.reason}; {whole.verdict.reason}"[:300], whole.unserved_by)
             return not suspect
         await self._convict(one, screened, whole)
         return False

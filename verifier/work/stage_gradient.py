@@ -56,6 +56,8 @@ class Whole:
 
     verdict: Verdict
     backwards: tuple[SummedBackward, ...] | None
+    unserved_by: str = ""
+    """The account of the driver whose inputs could not be recomputed."""
 
 
 class StageGradients:
@@ -94,7 +96,7 @@ class StageGradients:
                 except (PeerGone, ProtocolError, ValueError, RuntimeError, IndexError) as error:
                     log.warning("step %d slot %d: seat %s: %s", message.step, message.slot, account, error)
                     reason = f"the whole sum cannot be recomputed: seat {account}: {error}"[:300]
-                    return Whole(Verdict(VerdictKind.INCONCLUSIVE, reason), None)
+                    return Whole(Verdict(VerdictKind.INCONCLUSIVE, reason), None, account)
                 size += one.nbytes
                 if size <= MAX_BUNDLE_BYTES:
                     kept.append(one)
