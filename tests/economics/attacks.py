@@ -64,7 +64,7 @@ def reward_for_own_offence(job: Job) -> Price:
 
 
 def two_records(job: Job) -> Price:
-    """f+1 verifiers and the submitter | sign two records for one step and view, and report each other"""
+    """f+1 verifiers and the submitter | sign two records for one step, and report each other"""
     flow, seats = job.seat.equivocation(), job.seats - job.quorum + 1
     return _sum(seats * flow.accused, seats * flow.seats, seats * flow.submitter)
 

@@ -333,8 +333,8 @@ def test_a_certificate_of_a_quorum_quarantines(tmp_path: Path) -> None:
         await c.tell(c.entry(pb.EntryBody(quarantine=c.certificate(c.seats))))
         assert c.look().quarantined_slots == {4}
         assert set(c.hearer.accusations.quarantined) == {(4, 1)}
-        assert c.hearer.accusations.quarantined_slots(4)
-        assert not c.hearer.accusations.quarantined_slots(5)
+        assert c.hearer.accusations.barred(4)
+        assert not c.hearer.accusations.barred(5)
 
     council(tmp_path, story)
 
