@@ -143,11 +143,11 @@ soak: setup-dev ## the invariant campaigns, 100,000 calls each, long runs, and r
 	@echo "Python: the long runs that make test leaves out."
 	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m soak $(PYTEST_ARGS)"
 	@echo "Python: agreement in 20,000 random schedules."
-	@SENTINEL_SOAK=1 $(BIN)/python -m pytest -rfE tests/agreement/test_rounds.py $(PYTEST_ARGS)
+	@SOAK=1 $(BIN)/python -m pytest -rfE tests/agreement/test_rounds.py $(PYTEST_ARGS)
 	@echo "Python: random histories on a real chain."
-	@SENTINEL_SOAK=1 $(BIN)/python -m pytest -rfE tests/differential $(PYTEST_ARGS)
+	@SOAK=1 $(BIN)/python -m pytest -rfE tests/differential $(PYTEST_ARGS)
 	@echo "Python: a verifier is paused for a minute, then all programs are killed."
-	@SENTINEL_SOAK=1 $(BIN)/python -m pytest -rfE tests/e2e/test_all_killed.py $(PYTEST_ARGS)
+	@SOAK=1 $(BIN)/python -m pytest -rfE tests/e2e/test_all_killed.py $(PYTEST_ARGS)
 	@echo "Python: a job of 300 steps behind a faulty RPC endpoint."
 	@$(BIN)/python -m pytest -rfE tests/e2e/behind_faulty_node.py $(PYTEST_ARGS)
 

@@ -10,7 +10,7 @@ from sentinel_market.agreement.rounds import NIL, NO_ROUND, Message, Phase, Roun
 from tests.agreement.simulation import Simulation
 
 BATCH = 200
-SCHEDULES = 10_000 if os.environ.get("SENTINEL_SOAK") else BATCH
+SCHEDULES = 10_000 if os.environ.get("SOAK") else BATCH
 
 
 @pytest.mark.parametrize("first", range(0, SCHEDULES, BATCH))

@@ -1,6 +1,6 @@
 """Random histories on a real chain: balances, states and errors are those of books that Python keeps by itself.
 
-``make soak`` plays many more (``SENTINEL_SOAK=1``). To repeat a history, put its seed into ``SEEDS``.
+``make soak`` plays many more (``SOAK=1``). To repeat a history, put its seed into ``SEEDS``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 from tests.differential.history import History
 from tests.differential.world import world
 
-SOAK = bool(os.environ.get("SENTINEL_SOAK"))
+SOAK = bool(os.environ.get("SOAK"))
 SEEDS = random.sample(range(10**9), 500) if SOAK else [5, 21, 23, 30, 62, 186]
 """These few reach as much as 131 seeds together. Choose them anew when the moves change."""
 MOVES = 160

@@ -22,7 +22,7 @@ from sentinel_market.waiting import until
 from tests.e2e.live_run import Run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
-SOAK = bool(os.environ.get("SENTINEL_SOAK"))
+SOAK = bool(os.environ.get("SOAK"))
 STEPS, PAUSE_SECONDS = (300, 60) if SOAK else (30, 0)
 
 
