@@ -56,20 +56,22 @@ class LogReader:
     def fetch(self, from_block: int, to_block: int) -> list[ChainEvent]:
         """Events in [from_block, to_block], in chain order. Raises ChainUnavailable.
 
-        A node answers a range of blocks that it does not have with an empty list. So the last POOL_LAG blocks are
-        checked against their headers.
+        A node answers a range of blocks that it does not have with an empty list. So the first and the last
+        POOL_LAG blocks are checked against their headers.
         """
         blocks = range(from_block, to_block + 1)
-        checked = {*blocks[-POOL_LAG:], self._witness}
+        checked = {*blocks[:POOL_LAG], *blocks[-POOL_LAG:], self._witness}
         headers = {number: self._provider.header(number) for number in checked if number in blocks}
         if len(blocks) > POOL_LAG:
             self._fetch(blockHash=headers[to_block]["hash"])  # a node that is even further behind refuses this
         found = self._in_range(from_block, to_block)
         if any(one.block in headers and one.block_hash != headers[one.block]["hash"] for one in found):
             raise self._provider.wrong("its events are of blocks that were replaced")
-        for number in headers.keys() - {event.block for event in found}:
-            found += self._left_out(headers[number])
-        return sorted(found, key=lambda event: (event.block, event.log_index))
+        empty = headers.keys() - {event.block for event in found}
+        left_out = [event for number in empty for event in self._left_out(headers[number])]
+        if left_out and len(headers) < len(blocks):  # the blocks that were not checked may lack events too
+            raise self._provider.wrong(f"it leaves out the events of block {left_out[0].block}")
+        return sorted(found + left_out, key=lambda event: (event.block, event.log_index))
 
     def _left_out(self, header: Mapping[str, Any]) -> list[ChainEvent]:
         """Ask for a block by its hash, unless its Bloom filter rules out events of our contracts."""

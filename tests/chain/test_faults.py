@@ -14,13 +14,13 @@ from click.testing import CliRunner
 from fastapi.testclient import TestClient
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.logs import EventCursor, Reorganised
+from sentinel_market.chain.logs import EventCursor, EventHistory, Reorganised
 from sentinel_market.chain.rpc import POOL_LAG
 from sentinel_market.cli.main import cli
 from sentinel_market.court.log import CourtLog
 from sentinel_market.errors import ChainUnavailable, Rejected
 from tests.chain.test_strangers import coordinator, post
-from tests.support.faulty_node import MODES, SEND, Fault, FaultyNode, always, error, faulty_node, result
+from tests.support.faulty_node import MODES, SEND, Fault, FaultyNode, Request, always, error, faulty_node, result
 from tests.support.localnet import TOKEN, Actor, LocalNet
 
 pytestmark = pytest.mark.chain
@@ -166,6 +166,23 @@ def test_an_event_that_is_hidden_for_long_is_not_lost(rig: Rig, mode: str) -> No
             read()
     rig.node.fault = None
     assert [event.name for event in cursor.poll()] == ["Deposited"]
+
+
+def test_a_history_is_whole_though_the_node_recovers_while_it_is_read(rig: Rig) -> None:
+    """It begins where a job's does: at a block with events, long after the deployment."""
+    first, client = rig.actor.cold.vault.deposit(TOKEN).block, rig.client()
+    for _ in range(2):
+        rig.mine(POOL_LAG + 1)
+        rig.actor.cold.vault.deposit(TOKEN)
+    rig.mine(POOL_LAG + 1)
+    count = itertools.count()
+
+    def fault(asked: Request) -> object:
+        in_range = asked["method"] == "eth_getLogs" and "fromBlock" in asked["params"][0]
+        return result([]) if in_range and next(count) < 2 else None
+
+    rig.node.fault = fault
+    assert len(EventHistory(client, first).named("Deposited")) == 3
 
 
 def test_a_receipt_that_is_hidden_for_long_repeats_nothing(rig: Rig) -> None:
