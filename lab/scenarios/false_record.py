@@ -22,11 +22,14 @@ def watch(scene: Scene) -> None:
 def claims(scene: Scene) -> Iterable[Claim]:
     """The signers lose far more than the record would have paid."""
     reader, run, liars = scene.market.reader, scene.run, [scene.verifier(number).name for number in LIARS]
-    (case,) = scene.cases()
-    yield Claim("a program complained of a false record by itself", case.kind is ViolationKind.FALSE_RECORD)
-    yield Claim("the arbitrators upheld it", case.ruling == "upheld")
+    # An earlier record that only the liars signed contradicts the last one. So two programs can open two cases at once.
+    cases, stake = scene.cases(), run.spec.market.seat_stake
+    kinds, rulings = {one.kind for one in cases}, {one.ruling for one in cases}
+    yield Claim("a program complained of a false record by itself", kinds == {ViolationKind.FALSE_RECORD})
+    yield Claim("the arbitrators upheld it", rulings == {"upheld"})
     lost = {run.stake_before[name] - run.stake_after[name] for name in liars}
-    yield Claim("each signer lost the whole stake of its seat", lost == {run.spec.market.seat_stake})
+    slashes = [one.slashed // len(liars) for one in cases]
+    yield Claim("each signer lost the whole stake of its seat", stake in slashes and lost == {sum(slashes)})
     yield Claim("each signer is banned", all(run.banned[name] for name in liars))
     yield Claim("the record is void", reader.escrow.records(run.job_id)[-1].state == "void")
 
@@ -34,7 +37,7 @@ def claims(scene: Scene) -> Iterable[Claim]:
 SCENARIO = Scenario(
     name="false-record",
     summary="a quorum of verifiers overpays a friend; somebody complains: the record is void, its signers are slashed",
-    settings=replace(SHORT, replicas=1),
+    settings=replace(SHORT, epoch_steps=SHORT.steps, replicas=1),
     params={"objectionWindow": 300, "arbitration": 60},
     panel=3,
     verifiers=dict.fromkeys(LIARS, ("--attack", "false-record")),

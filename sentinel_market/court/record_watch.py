@@ -50,6 +50,7 @@ class RecordWatch:
                     return  # that case holds all records that do not pay yet, and its end voids them
             except Rejected as error:
                 self._say_once(f"the complaint about the record 0x{record_id.hex()} was refused: {error}")
+                return  # mostly somebody was faster; a second case would cost another fee
 
     def _check(self, record_id: bytes) -> bool:
         """Complain about a false record, or end its decided case. Returns True if it is false and not ruled on yet."""
