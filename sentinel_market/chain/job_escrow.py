@@ -18,9 +18,6 @@ from sentinel_market.domain.cheque import Cheque, pack_leaves, unpack_leaves
 from sentinel_market.domain.merkle import pay_tree
 from sentinel_market.domain.messages import StepRecord
 
-NO_CAP = 2**96 - 1
-"""``PayCap.keep`` of an account that no quorum has reported."""
-
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class JobMoney:

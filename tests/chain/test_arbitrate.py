@@ -12,7 +12,6 @@ from unittest import mock
 
 import pytest
 
-from sentinel_market.chain.job_escrow import NO_CAP
 from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.arbitrator import Arbitrator
@@ -22,6 +21,7 @@ from sentinel_market.evidence import publish
 from sentinel_market.models.base import HubUnreachable
 from sentinel_market.wire.http_client import CoordinatorClient
 from tests.chain.test_case_verbs import Home
+from tests.differential.pay import NO_CAP
 from tests.support.localnet import TOKEN, Actor, LocalNet
 from tests.support.trial import ACCUSED, Trial, coordinator_of
 

@@ -20,8 +20,8 @@ from verifier.links.message_sizes import block_bytes
 MOST_AUDITED = 4096
 MOST_FAULTS = 64
 """Rows of one Done."""
-AROUND_BYTES = 32
-"""The most that an honest proposal adds to its block."""
+PROPOSAL_OVERHEAD = 32
+"""The most bytes that an honest proposal adds to its block."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,9 @@ class Validator:
         if entry.kind == "update":
             check_update(c, account, entry.head.step, body.update)
         elif entry.kind == "proposal":
-            _require(len(body.proposal.block) + AROUND_BYTES <= block_bytes(c), "it is too large to be proposed again")
+            _require(
+                len(body.proposal.block) + PROPOSAL_OVERHEAD <= block_bytes(c), "it is too large to be proposed again"
+            )
         elif entry.kind == "record":
             c.from_seat(account, body.record, StepRecord)
         elif entry.kind == "team":

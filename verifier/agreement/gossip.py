@@ -27,6 +27,7 @@ RETRY_SECONDS = 0.5
 FIRST_SECONDS = 120.0
 """How long the first step waits for a seat that was never heard."""
 FLUSH_SECONDS = 60.0
+"""How long a seat that ends waits to send its last entries."""
 STEPS_AT_ONCE = 256
 
 
