@@ -95,6 +95,12 @@ class SeatContext:
         """The seats of a team that compute a stage's update, the primary first."""
         return assignment.keepers_of(stage, team, len(self.seats))
 
+    def reviewers(self, driver: int, team: Sequence[int]) -> tuple[int, ...]:
+        """The seats of a team that judge a driver's frames again. None under a policy that recomputes nothing."""
+        if not (self.policy.confirms and self.microbatches(driver, team)):
+            return ()
+        return assignment.reviewers_of(driver, team, len(self.seats))
+
     def microbatches(self, seat: int, team: Sequence[int]) -> tuple[int, ...]:
         """Those that a seat drives in this team."""
         return assignment.microbatches_of(seat, self.spec.training.microbatches, team)

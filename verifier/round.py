@@ -1,4 +1,4 @@
-"""What a seat does in one round of a step: drive, update, propose, and notice that the round fails."""
+"""What a seat does in one round of a step: drive, review, update, propose, and notice that the round fails."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from verifier.agreement.teams import choose_team, team_of
 from verifier.links import timeouts
 from verifier.tasks import first_of
 from verifier.work.accepted_work import accepted_work
+from verifier.work.reviewer import DrivenWork
 from verifier.work.updates import Update
 
 if TYPE_CHECKING:
@@ -77,11 +78,15 @@ class Round:
             state.add(entry)
         elif not self.job_state.training:
             return
-        elif entry.kind == "stop":
+        elif entry.kind in ("stop", "review"):
             state.add(entry)
         elif entry.kind == "update" and entry.seat in c.keepers(update_of(body.update).stage, state.team):
             state.add(entry)
             self._compare_updates(update_of(body.update).stage)
+        elif entry.kind == "suspected" and entry.seat == assignment.primary_of(
+            blocks.stage_of(c, body.suspected), state.team
+        ):
+            state.suspected.setdefault(blocks.stage_of(c, body.suspected), body.suspected)
         elif entry.kind == "exclude" and entry.seat == assignment.primary_of(c.stage_of(body.exclude.slot), state.team):
             state.exclude(body.exclude.slot, body.exclude.session, body.exclude.reason[:300])
             self.seat.holders.let_begin_anew(state, (body.exclude.slot, body.exclude.session))
@@ -148,8 +153,12 @@ class Round:
             self._say_done(pb.Done())
             return
         await seat.driver.begin(state, c.secret(state.step))
+        seat.reviewer.begin(state.step)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._drive())
+            for driver in state.team:
+                if c.me in c.reviewers(driver, state.team):
+                    group.create_task(self._guarded(self._review(driver), driver))
             for stage in range(c.num_stages):
                 primary, *others = c.keepers(stage, state.team)
                 if c.me == primary:
@@ -183,6 +192,16 @@ class Round:
         done.quarantines.extend(self.state.quarantines.values())
         self.seat.audits.add_findings(self.state.step, done)
         self.say(pb.EntryBody(done=done))
+
+    async def _review(self, driver: int) -> None:
+        """Judge the frames behind each Done of another seat, and say so."""
+        state, work, reviewed = self.state, DrivenWork(driver), set[int]()
+        while True:
+            await state.signal.until(lambda: bool(state.dones.get(driver, {}).keys() - reviewed))
+            revision = min(state.dones[driver].keys() - reviewed)
+            await self.seat.reviewer.review(work, state.dones[driver][revision])
+            reviewed.add(revision)
+            self.say(pb.EntryBody(review=state.done_hashes[driver, revision]))
 
     async def _reduce(self, stage: int) -> None:
         update = await self.seat.reducer_type(self, stage).reduce()
@@ -235,9 +254,15 @@ class Round:
         c, state = self.context, self.state
         stops = state.agreed_stop(c.spec.seats) is not None
         work = RoundWork(state.step, state.round, state.team)
-        needed = self._needed_dones()
+        dones, reviews = self._needed_dones(), blocks.due_reviews(c, state)
         for entry in state.entries:
-            if (entry.kind == "stop") == stops and (entry.kind != "done" or (entry.seat, entry.head.index) in needed):
+            if entry.kind == "done":
+                needed = (entry.seat, entry.head.index) in dones
+            elif entry.kind == "review":
+                needed = (entry.seat, entry.body.review) in reviews - work.reviews
+            else:
+                needed = True
+            if needed and (entry.kind == "stop") == stops:
                 work.add(entry)
         try:
             blocks.check_work(c, self.job_state, work)
@@ -248,6 +273,5 @@ class Round:
     def _needed_dones(self) -> set[tuple[int, int]]:
         """(seat, revision). For a seat of the team, the Dones that the updates used. For other seats, or without
         updates, the first Done."""
-        state = self.state
-        used = {pair for one in state.primary_updates() for pair in zip(state.team, one.revisions, strict=False)}
+        state, used = self.state, self.state.used_dones()
         return used | {(seat, min(known)) for seat, known in state.dones.items() if not (used and seat in state.team)}

@@ -55,6 +55,7 @@ from verifier.work.cpu_meter import CpuMeter
 from verifier.work.driver import Driver
 from verifier.work.recompute import Recomputer
 from verifier.work.reducer import Reducer
+from verifier.work.reviewer import Reviewer
 from verifier.work.stage_gradient import StageGradients
 from verifier.work.tensor_store import TensorStore
 from verifier.work.updates import Updater, store_stage
@@ -154,6 +155,7 @@ class Seat:
             self.accusations.barred,
             self.accusations.on_ban,
         )
+        self.reviewer = Reviewer(self)
         self.seat_reports = SeatReports(context, prosecution, events, self._keep, self._on_fault)
         self.audits = CrossAudits(
             context,

@@ -27,6 +27,8 @@ class SeatMessages:
                 return pb.SeatMessage(tensor_answer=await seat.weights.serve(message.tensor_query))
             case "held_query":
                 return pb.SeatMessage(held_answer=seat.stage_gradients.serve(message.held_query))
+            case "review_query":
+                return pb.SeatMessage(review_answer=seat.reviewer.show(sender, message.review_query))
             case "audit_query":
                 return pb.SeatMessage(audit_answer=seat.audits.serve_frame(sender, message.audit_query))
             case "accuse":

@@ -83,6 +83,7 @@ class SlotHolders:
         if session is not None and session.slot.nonce == quarantine.nonce:
             session.part("quarantined", quarantine.reason)
         self._seat.driver.engine.convict(quarantine.slot)
+        self._seat.reviewer.engine.convict(quarantine.slot)
 
     def met(self, session: WorkerSession) -> None:
         """A worker has come, or come back."""

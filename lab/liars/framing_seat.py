@@ -72,7 +72,7 @@ class HostileSeat(Seat):
         """Of the worker, where its time has come."""
         if self.grudge.attack != "frame" or self.accused or step < self.grudge.onset:
             return []
-        return [one for one in self.driver.leaves.values() if one.answer.session.slot.slot == self.grudge.slot]
+        return [one for one in self.driver.leaves.values() if one.answer.slot == self.grudge.slot]
 
     async def _drive_and_plot(self) -> None:
         await self._drive()
@@ -82,7 +82,7 @@ class HostileSeat(Seat):
 
     async def _confirmation(self, leaf: Leaf) -> tuple[Leaf, Answer] | None:
         """The falsified answer of the first replica that gives one."""
-        answer, slot = leaf.answer, leaf.answer.session.slot.slot
+        answer, slot = leaf.answer, leaf.answer.slot
         for session in self.driver.choice.live(answer.stage):
             if session.slot.slot == slot:
                 continue
@@ -116,7 +116,7 @@ class HostileSeat(Seat):
         signed, found = refuted
         history = (
             Happened(Event.AUDIT),
-            Happened(Event.REPLAY_DISAGREES, replay.session.slot.slot, found),
+            Happened(Event.REPLAY_DISAGREES, replay.slot, found),
             Happened(Event.RECOMPUTE_DISAGREES, comparison=found),
         )
         reason = decide([one.event for one in history]).reason

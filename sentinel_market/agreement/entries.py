@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from sentinel_market.domain import assignment, step_record
@@ -52,11 +52,15 @@ class RoundWork:
     team: tuple[int, ...] = ()
     dones: dict[int, dict[int, pb.Done]] = field(default_factory=dict)
     """Seat -> revision -> its Done. A driver revises its Done when it has repeated work that was dropped."""
+    done_hashes: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    """(seat, revision) -> the hash of that entry's body."""
+    reviews: set[tuple[int, bytes]] = field(default_factory=set)
+    """(reviewer, hash of a Done that it accepts). A revision would not do: a liar can sign two Dones under it."""
     updates: dict[tuple[int, int], pb.Aggregate] = field(default_factory=dict)
     """(stage, seat) -> the update as that seat computed it."""
     stops: dict[int, pb.Stop] = field(default_factory=dict)
     entries: list[Entry] = field(default_factory=list)
-    """The signed entries from which ``dones``, ``updates`` and ``stops`` were filled."""
+    """The signed entries from which these tables were filled."""
 
     @classmethod
     def of(cls, step: int, block: pb.Block) -> RoundWork:
@@ -67,9 +71,12 @@ class RoundWork:
         return work
 
     def add(self, entry: Entry) -> None:
-        """Other kinds than these three are passed over."""
+        """Other kinds than these four are passed over."""
         if entry.kind == "done":
             self.dones.setdefault(entry.seat, {}).setdefault(entry.head.index, entry.body.done)
+            self.done_hashes.setdefault((entry.seat, entry.head.index), entry.head.content)
+        elif entry.kind == "review":
+            self.reviews.add((entry.seat, entry.body.review))
         elif entry.kind == "update":
             self.updates.setdefault((update_of(entry.body.update).stage, entry.seat), entry.body.update)
         elif entry.kind == "stop":
@@ -86,6 +93,10 @@ class RoundWork:
         """The updates of the stages' primaries, by stage."""
         keys = sorted(key for key in self.updates if key[1] == assignment.primary_of(key[0], self.team))
         return [self.updates[key] for key in keys]
+
+    def used_dones(self) -> set[tuple[int, int]]:
+        """(seat, revision) of the Dones that those updates follow."""
+        return {pair for one in self.primary_updates() for pair in zip(self.team, one.revisions, strict=False)}
 
     def sums(self) -> list[pb.StageSum]:
         """The workers' sums in those updates."""
@@ -124,11 +135,14 @@ def said_of(done: pb.Done) -> Said:
     )
 
 
-def convictions_in(dones: Iterable[pb.Done]) -> list[pb.Quarantine]:
+def convictions_in(dones: Iterable[pb.Done], known: Container[bytes]) -> list[pb.Quarantine]:
     """One certificate for each convicted worker. Several drivers may have convicted it at once, and all seats must
-    bring the same case. A seat may leave signatures out of a certificate, so those of all copies count."""
+    bring the same case. A seat may leave signatures out of a certificate, so those of all copies count.
+
+    ``known``: commitments that the log has a certificate about. An old one, told again, must not displace a new one."""
     chosen: dict[tuple[int, int], pb.Quarantine] = {}
-    for one in sorted((one for done in dones for one in done.quarantines), key=_report_of):
+    new = (one for done in dones for one in done.quarantines if one.commitment_hash not in known)
+    for one in sorted(new, key=_report_of):
         held = chosen.setdefault((one.slot, one.nonce), pb.Quarantine())
         if not held.signatures:
             held.CopyFrom(one)

@@ -106,8 +106,7 @@ def apply(state: JobState, block_bytes: bytes) -> JobState:
     dones, audits = work.newest_dones(), state.audits.copy()
     said = {state.accounts[seat]: said_of(done) for seat, done in dones.items()}
     audits.take(state.step, said, spec.audit_ppm(state.step - 1) // CROSS_AUDIT_DIVISOR)
-    known = {one.commitment_hash for one in state.convictions}
-    convicted = [one for one in convictions_in(dones.values()) if one.commitment_hash not in known]
+    convicted = convictions_in(dones.values(), {one.commitment_hash for one in state.convictions})
     after = replace(state, step=state.step + 1, audits=audits, convictions=(*state.convictions, *convicted))
 
     checkpoint = False

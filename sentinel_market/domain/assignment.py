@@ -35,6 +35,12 @@ def keepers_of(stage: int, team: Sequence[int], num_seats: int) -> tuple[int, ..
     return tuple(team[(stage + copy * len(team) // number) % len(team)] for copy in range(number))
 
 
+def reviewers_of(driver: int, team: Sequence[int], num_seats: int) -> tuple[int, ...]:
+    """The f seats that judge a driver's frames again: those after it in the team."""
+    first = team.index(driver) + 1
+    return tuple(team[(first + one) % len(team)] for one in range(enough_for_one_honest(num_seats) - 1))
+
+
 def draw_seed(job_seed: int, step: int, seat: int) -> int:
     """Seed (64 bits) of the replica draws of one driver in one step."""
     data = b"".join(value.to_bytes(8, "big") for value in (job_seed & (2**64 - 1), step, seat))

@@ -12,7 +12,7 @@ PART_BYTES = 128 << 10
 SERVICE = "sentinel.v1.Relay"
 WORK = f"/{SERVICE}/Work"
 TELL = f"/{SERVICE}/Tell"
-WIRE_VERSION = 5
+WIRE_VERSION = 6
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", PART_BYTES + 64),

@@ -215,7 +215,7 @@ class Goodbye(_message.Message):
     def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., retry: _Optional[bool] = ..., dropped: _Optional[int] = ...) -> None: ...
 
 class SeatMessage(_message.Message):
-    __slots__ = ("sync", "accuse", "cosignature", "tensor_query", "tensor_answer", "error", "held_query", "held_answer", "audit_query", "audit_answer", "fault_claim", "vote_query", "vote", "eviction_query", "eviction_signature", "equivocation")
+    __slots__ = ("sync", "accuse", "cosignature", "tensor_query", "tensor_answer", "error", "held_query", "held_answer", "review_query", "review_answer", "audit_query", "audit_answer", "fault_claim", "vote_query", "vote", "eviction_query", "eviction_signature", "equivocation")
     SYNC_FIELD_NUMBER: _ClassVar[int]
     ACCUSE_FIELD_NUMBER: _ClassVar[int]
     COSIGNATURE_FIELD_NUMBER: _ClassVar[int]
@@ -224,6 +224,8 @@ class SeatMessage(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     HELD_QUERY_FIELD_NUMBER: _ClassVar[int]
     HELD_ANSWER_FIELD_NUMBER: _ClassVar[int]
+    REVIEW_QUERY_FIELD_NUMBER: _ClassVar[int]
+    REVIEW_ANSWER_FIELD_NUMBER: _ClassVar[int]
     AUDIT_QUERY_FIELD_NUMBER: _ClassVar[int]
     AUDIT_ANSWER_FIELD_NUMBER: _ClassVar[int]
     FAULT_CLAIM_FIELD_NUMBER: _ClassVar[int]
@@ -240,6 +242,8 @@ class SeatMessage(_message.Message):
     error: Error
     held_query: HeldQuery
     held_answer: HeldAnswer
+    review_query: ReviewQuery
+    review_answer: ReviewAnswer
     audit_query: AuditQuery
     audit_answer: AuditAnswer
     fault_claim: FaultClaim
@@ -248,7 +252,7 @@ class SeatMessage(_message.Message):
     eviction_query: EvictionQuery
     eviction_signature: EvictionSignature
     equivocation: Equivocation
-    def __init__(self, sync: _Optional[_Union[Sync, _Mapping]] = ..., accuse: _Optional[_Union[Accuse, _Mapping]] = ..., cosignature: _Optional[_Union[Cosignature, _Mapping]] = ..., tensor_query: _Optional[_Union[TensorQuery, _Mapping]] = ..., tensor_answer: _Optional[_Union[TensorAnswer, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., held_query: _Optional[_Union[HeldQuery, _Mapping]] = ..., held_answer: _Optional[_Union[HeldAnswer, _Mapping]] = ..., audit_query: _Optional[_Union[AuditQuery, _Mapping]] = ..., audit_answer: _Optional[_Union[AuditAnswer, _Mapping]] = ..., fault_claim: _Optional[_Union[FaultClaim, _Mapping]] = ..., vote_query: _Optional[_Union[VoteQuery, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., eviction_query: _Optional[_Union[EvictionQuery, _Mapping]] = ..., eviction_signature: _Optional[_Union[EvictionSignature, _Mapping]] = ..., equivocation: _Optional[_Union[Equivocation, _Mapping]] = ...) -> None: ...
+    def __init__(self, sync: _Optional[_Union[Sync, _Mapping]] = ..., accuse: _Optional[_Union[Accuse, _Mapping]] = ..., cosignature: _Optional[_Union[Cosignature, _Mapping]] = ..., tensor_query: _Optional[_Union[TensorQuery, _Mapping]] = ..., tensor_answer: _Optional[_Union[TensorAnswer, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., held_query: _Optional[_Union[HeldQuery, _Mapping]] = ..., held_answer: _Optional[_Union[HeldAnswer, _Mapping]] = ..., review_query: _Optional[_Union[ReviewQuery, _Mapping]] = ..., review_answer: _Optional[_Union[ReviewAnswer, _Mapping]] = ..., audit_query: _Optional[_Union[AuditQuery, _Mapping]] = ..., audit_answer: _Optional[_Union[AuditAnswer, _Mapping]] = ..., fault_claim: _Optional[_Union[FaultClaim, _Mapping]] = ..., vote_query: _Optional[_Union[VoteQuery, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., eviction_query: _Optional[_Union[EvictionQuery, _Mapping]] = ..., eviction_signature: _Optional[_Union[EvictionSignature, _Mapping]] = ..., equivocation: _Optional[_Union[Equivocation, _Mapping]] = ...) -> None: ...
 
 class Sync(_message.Message):
     __slots__ = ("step", "entries", "pull", "held", "decided", "abstains")
@@ -277,7 +281,7 @@ class Entry(_message.Message):
     def __init__(self, seat: _Optional[int] = ..., signed: _Optional[bytes] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class EntryBody(_message.Message):
-    __slots__ = ("proposal", "prevote", "precommit", "record", "team", "done", "exclude", "quarantine", "update", "stop", "give_up")
+    __slots__ = ("proposal", "prevote", "precommit", "record", "team", "done", "exclude", "quarantine", "update", "stop", "give_up", "review", "suspected")
     PROPOSAL_FIELD_NUMBER: _ClassVar[int]
     PREVOTE_FIELD_NUMBER: _ClassVar[int]
     PRECOMMIT_FIELD_NUMBER: _ClassVar[int]
@@ -289,6 +293,8 @@ class EntryBody(_message.Message):
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     GIVE_UP_FIELD_NUMBER: _ClassVar[int]
+    REVIEW_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTED_FIELD_NUMBER: _ClassVar[int]
     proposal: Proposal
     prevote: bytes
     precommit: bytes
@@ -300,7 +306,9 @@ class EntryBody(_message.Message):
     update: Aggregate
     stop: Stop
     give_up: int
-    def __init__(self, proposal: _Optional[_Union[Proposal, _Mapping]] = ..., prevote: _Optional[bytes] = ..., precommit: _Optional[bytes] = ..., record: _Optional[bytes] = ..., team: _Optional[_Union[Team, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., exclude: _Optional[_Union[SlotSession, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., update: _Optional[_Union[Aggregate, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., give_up: _Optional[int] = ...) -> None: ...
+    review: bytes
+    suspected: Aggregate
+    def __init__(self, proposal: _Optional[_Union[Proposal, _Mapping]] = ..., prevote: _Optional[bytes] = ..., precommit: _Optional[bytes] = ..., record: _Optional[bytes] = ..., team: _Optional[_Union[Team, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., exclude: _Optional[_Union[SlotSession, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., update: _Optional[_Union[Aggregate, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., give_up: _Optional[int] = ..., review: _Optional[bytes] = ..., suspected: _Optional[_Union[Aggregate, _Mapping]] = ...) -> None: ...
 
 class Proposal(_message.Message):
     __slots__ = ("block", "valid_round")
@@ -487,6 +495,27 @@ class Done(_message.Message):
     confirmations: int
     audits: int
     def __init__(self, team: _Optional[_Iterable[int]] = ..., sets: _Optional[_Iterable[_Union[AcceptedSet, _Mapping]]] = ..., leaf_digests: _Optional[_Iterable[bytes]] = ..., quarantines: _Optional[_Iterable[_Union[Quarantine, _Mapping]]] = ..., secret_hash: _Optional[bytes] = ..., last_secret: _Optional[bytes] = ..., audited: _Optional[_Iterable[_Union[Audited, _Mapping]]] = ..., faults: _Optional[_Iterable[_Union[Fault, _Mapping]]] = ..., loss_sum_e6: _Optional[int] = ..., suspects: _Optional[int] = ..., confirmations: _Optional[int] = ..., audits: _Optional[int] = ...) -> None: ...
+
+class ReviewQuery(_message.Message):
+    __slots__ = ("step", "commitments")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    COMMITMENTS_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    commitments: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, step: _Optional[int] = ..., commitments: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ReviewAnswer(_message.Message):
+    __slots__ = ("accepted",)
+    class Accepted(_message.Message):
+        __slots__ = ("result", "passed_on")
+        RESULT_FIELD_NUMBER: _ClassVar[int]
+        PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+        result: Result
+        passed_on: bool
+        def __init__(self, result: _Optional[_Union[Result, _Mapping]] = ..., passed_on: _Optional[bool] = ...) -> None: ...
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    accepted: _containers.RepeatedCompositeFieldContainer[ReviewAnswer.Accepted]
+    def __init__(self, accepted: _Optional[_Iterable[_Union[ReviewAnswer.Accepted, _Mapping]]] = ...) -> None: ...
 
 class HeldQuery(_message.Message):
     __slots__ = ("step", "commitment")

@@ -12,6 +12,8 @@ from tests.economics.jobs import Job
 
 DAY = 86_400
 STEPS_UNTIL_CAUGHT = 10
+STEPS_UNTIL_AUDITED = 134
+"""On average: a reviewer draws one answer in 400, and a driver of a job with one stage has three a step."""
 
 
 class Price(NamedTuple):
@@ -138,12 +140,18 @@ def run_stopped(job: Job) -> Price:
     return _sum(job.pay(1 + SEAT_PAY_LAG))
 
 
+def frames_accepted(job: Job) -> Price:
+    """One verifier and a worker | book false work that passes the screen, until a reviewer audits it (1)"""
+    flow = job.slot.report_upheld(job.seats)
+    return _sum(flow.accused, flow.seats // job.seats, job.pay(STEPS_UNTIL_AUDITED) // job.seats)
+
+
 def frames_hidden(job: Job) -> Price:
-    """One verifier and a worker | book work that was not done; the verifier shows none of it to an auditor (1)"""
+    """f+1 verifiers and a worker | drive and review work that was not done, and show none of it to an auditor (1)"""
     return _sum(job.pay(job.steps) // job.seats)
 
 
-WITHOUT_QUORUM = (equivocation_before_report, votes_withheld, run_stopped, frames_hidden)
+WITHOUT_QUORUM = (equivocation_before_report, votes_withheld, frames_accepted, run_stopped, frames_hidden)
 
 # --- the coordinator
 

@@ -43,6 +43,11 @@ def test_a_cheat_without_a_cap_loses_while_its_pay_is_below_three_tenths_of_the_
     assert worst(attack) > 0, "the condition is not needed any more"
 
 
+def test_in_the_default_job_only_more_than_f_verifiers_can_gain() -> None:
+    gaining = [attack.__doc__ for attack in attacks.WITHOUT_QUORUM if attack(default_job()).net >= 0]
+    assert gaining and all(str(one).startswith("f+1 verifiers") for one in gaining)
+
+
 @pytest.mark.parametrize("attack", attacks.ON_BUDGET)
 def test_a_quorum_takes_less_of_the_budget_than_it_has_locked(attack: Attack) -> None:
     assert 0 < worst(attack) < 1

@@ -12,13 +12,15 @@ import pytest
 
 from lab.liars.seats import SwappingSeat
 from sentinel_market.agreement.state import MISSES_TO_LEAVE, STEPS_TO_RETURN
+from sentinel_market.check import gradient
 from sentinel_market.domain.cross_audit import FaultKind
 from sentinel_market.domain.quote import most_pay
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.errors import PeerGone
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import all_finite, decode, encode
+from sentinel_market.wire.tensors import all_finite, decode
 from tests.support.outages import STEPS, Outages
+from tests.verifier.test_gradients import suspect_all
 from verifier.agreement import gossip
 from verifier.agreement.entry_pool import sign_entry
 from verifier.audits.cross_audits import CrossAudits
@@ -29,7 +31,7 @@ from verifier.work.updates import Inputs, Updater
 
 NO_AUDITS: dict[str, Any] = {"policy": "screen+confirm"}
 """Cross-audits are drawn, and paid. Without them the seats' pay is the same in every run."""
-MOMENTS = ("done", "update", "proposal", "prevote", "precommit", "record")
+MOMENTS = ("done", "update", "proposal", "prevote", "precommit", "record", "review")
 
 
 def moments(*always: str) -> list[Any]:
@@ -303,20 +305,10 @@ def test_a_liar_cannot_make_an_honest_primary_lose_its_pay(
     assert seat_pay(mesh, 1, 2, 3) == seat_pay(undisturbed, 1, 2, 3)
 
 
-class FalseSketchRound(Round):
-    """Makes the sums of stage 0 suspect."""
-
-    def _say_done(self, done: pb.Done) -> None:
-        for one in done.sets:
-            if self.context.stage_of(one.slot) == 0:
-                one.sketch = encode(decode(one.sketch) + 1.0)
-        super()._say_done(done)
-
-
-def test_a_keeper_blames_the_driver_that_hides_its_inputs(tmp_path: Path) -> None:
+def test_a_keeper_blames_the_driver_that_hides_its_inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seat 3 serves seat 0, the primary, and not seat 2, the other keeper."""
     mesh = Outages(tmp_path, steps=1, **NO_AUDITS)
-    mesh.seat_types[3] = type("FalseSketchSeat", (Seat,), {"round_type": FalseSketchRound})
+    monkeypatch.setattr(gradient, "screen_gradients", suspect_all)
 
     async def story() -> None:
         keeper, liar = mesh.seats[2].peers, mesh.state.accounts[3]

@@ -69,10 +69,14 @@ class FirstStep:
         return pb.Aggregate(signed=to_wire(c.sign(replace(message, **changes))), sums=sums, revisions=[0] * len(team))
 
     def block(self, round_: int = 0, team: Team = ALL) -> pb.Block:
-        """The Dones by seat, then the updates by stage."""
+        """The Dones by seat, then the updates by stage, then the reviews by driver."""
         entries = [self.entry(seat, round_, done=self.done(seat, team)) for seat in team]
         for stage in (0, 1):
             for seat in self.context.keepers(stage, team):
                 entries.append(self.entry(seat, round_, index=stage, update=self.update(stage, seat, team)))
+        for done in entries[: len(team)]:
+            entries += [
+                self.entry(one, round_, review=done.head.content) for one in self.context.reviewers(done.seat, team)
+            ]
         accounts = [one.account for one in self.mesh.holders.values()]
         return pb.Block(round=round_, team=team, entries=[one.wire for one in entries], accounts=accounts)

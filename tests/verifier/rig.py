@@ -201,7 +201,9 @@ class OneSeat:
         server, self.port = listen("127.0.0.1", 0)
         await seat.start(server, self.port)
         self.mesh.endpoints[seat.context.account] = f"127.0.0.1:{self.port}"
-        await seat.driver.begin(RoundState(0, team=seat.consensus.state.team), secrets.token_bytes(32))
+        state = RoundState(0, team=seat.consensus.state.team)
+        seat.driver.choice.begin(state)
+        await seat.driver.begin(state, secrets.token_bytes(32))
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -20,8 +20,8 @@ from tests.verifier.first_step import ALL, WORD, FirstStep
 from verifier.agreement.blocks import MOST_AUDITED, MOST_FAULTS, check_update
 
 OTHER = b"o" * 32
-DONE, PRIMARY, KEEPER = 1, 4, 5
-"""Places in a block: the Done of seat 1, and the two updates of stage 0."""
+DONE, PRIMARY, KEEPER, REVIEWS = 1, 4, 5, 8
+"""Places in a block: the Done of seat 1, the two updates of stage 0, and the first review."""
 
 
 def refuses_entry(step: FirstStep, why: str, **body: Any) -> None:
@@ -111,6 +111,12 @@ def test_an_update_has_at_most_one_sum_for_each_replica(step: FirstStep) -> None
     refuses_entry(step, "2 sums", update=step.update(1, 1, sums=[step.stage_sum(1), step.stage_sum(1, session=8)]))
 
 
+def test_suspected_sums_are_those_of_one_stage(step: FirstStep) -> None:
+    for sums in ([], [step.stage_sum(1)] * 2):
+        refuses_entry(step, "too few or too many", suspected=pb.Aggregate(sums=sums))
+    refuses_entry(step, "message", suspected=pb.Aggregate(sums=[pb.StageSum()]))
+
+
 def test_a_padded_update_can_still_be_shown_to_the_others(step: FirstStep, monkeypatch: pytest.MonkeyPatch) -> None:
     """A claim has no more room than an update, and must hold it as evidence."""
     update, audits, evidence = step.update(0, 2), step.seats[0].audits, list[bytes]()
@@ -142,10 +148,21 @@ def test_a_proposer_cannot_choose_the_first_team_or_a_small_one(step: FirstStep)
 
 
 def test_every_entry_of_a_block_is_needed(step: FirstStep) -> None:
-    for place in range(8):
+    for place in range(12):
         block = step.block()
         block.entries[place].CopyFrom(block.entries[place - 1])
-        refuses(step, "a Done is missing" if place < PRIMARY else "each keeper's update", block)
+        why = "a Done is missing" if place < PRIMARY else "each keeper's update" if place < REVIEWS else "each review"
+        refuses(step, why, block)
+
+
+def test_a_review_counts_only_for_the_very_done_and_only_from_its_reviewer(step: FirstStep) -> None:
+    block, other = step.block(), step.done(1)
+    other.loss_sum_e6 += 1
+    block.entries[DONE].CopyFrom(step.entry(1, done=other).wire)
+    refuses(step, "each review", block)
+    block = step.block()
+    block.entries[REVIEWS].CopyFrom(step.entry(0, review=Entry.of(block.entries[0]).head.content).wire)
+    refuses(step, "each review", block)
 
 
 ADDED: dict[str, tuple[Callable[[FirstStep], dict[str, Any]], str]] = {
@@ -236,7 +253,7 @@ def test_training_stops_once_and_only_when_two_seats_give_the_same_reason(step: 
     closed, work = step.entry(1, stop=pb.Stop(reason=pb.Stop.CLOSED)).wire, step.block().entries
     check(step, pb.Block(entries=[first, second]))
     refuses(step, "say stop", pb.Block(entries=[first, second]), stop=pb.Stop())
-    for more in ([], [first], [closed], [second, work[DONE]], [second, work[PRIMARY]]):
+    for more in ([], [first], [closed], [second, work[DONE]], [second, work[PRIMARY]], [second, work[REVIEWS]]):
         refuses(step, "say stop", pb.Block(entries=[first, *more]))
 
 

@@ -142,7 +142,7 @@ def story(
 async def goes_on(one: OneSeat) -> None:
     """The seat lives, the work is done by somebody honest, and nobody was accused."""
     answer = await asyncio.wait_for(one.seat.driver._until_accepted(1, one.held(MICROBATCH), pb.LOSS), 60)
-    assert answer.session.slot.slot in HONEST
+    assert answer.slot in HONEST
     assert {a.slot for a in one.seat.driver.accepted} <= set(HONEST)
     assert not one.seat.accusations.quarantined
     assert not one.seat.accusations.distrusted
@@ -258,7 +258,7 @@ def test_a_validly_signed_frame_that_is_not_finite_is_convicted_by_recompute(
         driver._on_offence = offences.append
         answer = await driver._work(one.seat.worker_server.sessions[HOSTILE], 1, one.held(MICROBATCH), pb.LOSS, None)
         final = await driver._judge(one.held_for(answer), answer)
-        assert [o.answer.session.slot.slot for o in offences] == [HOSTILE]
+        assert [o.answer.slot for o in offences] == [HOSTILE]
         assert not offences[0].comparison.agrees
         assert final is None or final.session.slot.slot in HONEST
         assert HOSTILE not in {a.slot for a in driver.accepted}
@@ -273,7 +273,7 @@ def test_an_activation_that_is_not_finite_is_convicted_by_recompute(tmp_path: Pa
         driver._on_offence = offences.append
         answer = await driver._work(one.seat.worker_server.sessions[0], 0, one.held(MICROBATCH), pb.FORWARD, None)
         final = await driver._judge(one.held_for(answer), answer)
-        assert [o.answer.session.slot.slot for o in offences] == [0]
+        assert [o.answer.slot for o in offences] == [0]
         assert final is None or final.session.slot.slot in (1, 2)
 
     story(tmp_path, poisoned("output", value), tell, slots=(0, 1, 2))
@@ -334,7 +334,7 @@ def test_accomplices_can_not_clear_what_lies_far_outside(tmp_path: Path, monkeyp
         monkeypatch.setattr(driver, "replay", asked)
         answer = await driver._work(one.seat.worker_server.sessions[0], 0, one.held(MICROBATCH), pb.FORWARD, None)
         assert await driver._judge(one.held_for(answer), answer) is None
-        assert [o.answer.session.slot.slot for o in offences] == [0]
+        assert [o.answer.slot for o in offences] == [0]
         assert not replays
 
     def in_the_plot(worker: Worker, link: SeatLink, message: pb.ToSeat) -> list[pb.ToSeat | bytes]:
@@ -485,7 +485,7 @@ def test_what_a_worker_had_in_hand_when_its_sum_was_dropped_is_no_loss_of_its_ow
         driver.choice.draw = lambda some: first if first in some else draw(some)  # type: ignore[assignment]
         driver.engine.inconclusive = lambda slot, _: lost.append(slot)  # type: ignore[assignment]
         answer = await driver._until_accepted(1, one.held(MICROBATCH), pb.LOSS)
-        assert answer.session.slot.slot in HONEST
+        assert answer.slot in HONEST
         assert driver.counters.accidents == [] and lost == []
 
     story(tmp_path, None, tell)

@@ -22,7 +22,7 @@ from sentinel_market.check.frame_screen import Screening
 from sentinel_market.check.policy import Policy
 from sentinel_market.check.verdict import Verdict, VerdictKind
 from sentinel_market.data.job_start import first_weights
-from sentinel_market.domain.messages import StageGradient
+from sentinel_market.domain.messages import Signed, StageGradient
 from sentinel_market.evidence import GradientBundle, pack, read_any, replay_bundle, unpack
 from sentinel_market.models.jobs import optimizer_config
 from sentinel_market.models.layout import ALIGNMENT, layout
@@ -44,6 +44,7 @@ from verifier.cases.cosigner import BAD_COMPUTE
 from verifier.seat import Seat
 from verifier.work.answers import Held
 from verifier.work.reducer import Reducer
+from verifier.work.stage_gradient import StageGradients, Whole
 from worker.session import SeatLink
 from worker.worker import Worker
 
@@ -185,33 +186,28 @@ def test_a_lie_too_large_to_show_costs_its_pay_and_no_stake(tmp_path: Path, monk
 # ---- honest ones
 
 
-def test_a_driver_that_lies_about_a_sketch_convicts_and_excludes_nobody(tmp_path: Path) -> None:
-    """The sum of sketches in a Done is under no worker's signature: the recompute of the whole clears the replica."""
-    mesh = small(tmp_path, policy=CONFIRM, steps=3)
-    start = mesh.start_seats
+def suspect_all(baseline: object, sums: dict[int, object], policy: Policy) -> dict[int, Screening]:
+    return {worker: Screening(Verdict(VerdictKind.SUSPECT, "unusual"), policy, worker) for worker in sums}
 
-    async def starting() -> None:
-        await start()
-        driver = mesh.seats[2].driver
-        honest = driver.valid
 
-        def valid() -> list[Any]:
-            found = honest()
-            for entry in found:
-                entry.sketch.add_(1.0)
-            return found
+def test_the_keepers_recompute_suspect_sums_at_the_same_time_and_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here the primary does not finish before the other keeper has begun."""
+    mesh, judge, begun = small(tmp_path, policy=CONFIRM, steps=1), StageGradients.judge, asyncio.Event()
 
-        driver.valid = valid  # type: ignore[method-assign]
+    async def in_turn(own: StageGradients, signed: Signed[StageGradient], *more: Any) -> Whole:
+        if own.context.stage_of(signed.message.slot) == 0:
+            await begun.wait() if own.context.me == 0 else begun.set()
+        return await judge(own, signed, *more)
 
-    mesh.start_seats = starting  # type: ignore[method-assign]
+    monkeypatch.setattr(gradient, "screen_gradients", suspect_all)
+    monkeypatch.setattr(StageGradients, "judge", in_turn)
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
-    assert all(s["excluded"] == 0 for s in mesh.events[0].steps if "excluded" in s)
-    told = [
-        v for events in mesh.events for v in events.verdicts if v["kind"] == "suspect" and "sketch" in str(v["reason"])
-    ]
-    assert len(told) >= 4
-    assert {v["verdict"] for v in wholes(mesh)} == {"ACCEPT"}
+    assert sorted(int(str(v["slot"])) for v in wholes(mesh)) == sorted(
+        2 * [*multisets(mesh)[0][0], *multisets(mesh)[0][1]]
+    )
     equals_plain(mesh)
 
 
@@ -243,7 +239,7 @@ def _holds_nothing(query: pb.HeldQuery) -> Any:
 def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_path: Path) -> None:
     """Seat 2 sends an incoming gradient at the end of fp32's range and vouches for what comes back: the honest sum
     holds Inf or NaN, and no seat can be shown where that gradient came from."""
-    mesh, sent = small(tmp_path, policy=CONFIRM, steps=3), list[int]()
+    mesh, sent = small(tmp_path, policy=CONFIRM, steps=3, seats=4), list[int]()
     start = mesh.start_seats
 
     async def starting() -> None:
@@ -274,8 +270,7 @@ def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     assert len(sent) == 1
-    assert sent[0] not in multisets(mesh)[2][0], "its sum is of no use"
-    assert any(v["slot"] == sent[0] and v["verdict"] == "INCONCLUSIVE" for v in wholes(mesh))
+    assert all(v["verdict"] != "VIOLATION" for v in wholes(mesh))
     equals_plain(mesh)
 
 

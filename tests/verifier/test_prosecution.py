@@ -148,7 +148,7 @@ def test_a_seat_that_passes_a_certificate_on_with_fewer_signatures_takes_none_aw
     other.CopyFrom(certificate)
     other.commitment_hash = b"\xff" * 32
     for told in ([cut, certificate, other], [other, certificate, cut]):
-        (chosen,) = convictions_in(pb.Done(quarantines=[one]) for one in told)
+        (chosen,) = convictions_in((pb.Done(quarantines=[one]) for one in told), ())
         assert chosen.commitment_hash == certificate.commitment_hash
         assert {one.verifier for one in chosen.signatures} == {one.verifier for one in certificate.signatures}
     assert len(cut.signatures) == 3, "what was heard stays as it is"
@@ -169,3 +169,11 @@ def test_a_seat_whose_run_was_ended_by_another_one_stays_for_the_cases_of_its_co
 
     asyncio.run(story())
     assert ended
+
+
+def test_an_old_certificate_does_not_hide_a_new_one_against_the_same_worker() -> None:
+    """The worker was acquitted of the old one, and a liar tells it again."""
+    old, new = (pb.Quarantine(commitment_hash=bytes([one]) * 32) for one in (1, 2))
+    for one in (old, new):
+        one.signatures.add()
+    assert convictions_in([pb.Done(quarantines=[old]), pb.Done(quarantines=[new])], {old.commitment_hash}) == [new]

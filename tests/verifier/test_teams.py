@@ -37,8 +37,8 @@ def test_a_lie_in_the_log_makes_a_seat_unfit_also_after_a_restart(tmp_path: Path
 
 @pytest.mark.parametrize(
     ("missing", "team"),
-    [({2, 4, 5, 6, 7}, (0, 1, 3)), ({6, 7}, (0, 2, 3)), ({7}, (0, 1, 2)), (set(), (1, 2, 3))],
-    ids=["driver", "primary", "second keeper", "proposer"],
+    [({2, 4, 5, 6, 7}, (0, 1, 3)), ({6, 7}, (0, 2, 3)), ({7}, (0, 1, 2)), ({9}, (0, 1, 3)), (set(), (1, 2, 3))],
+    ids=["driver", "primary", "second keeper", "reviewer", "proposer"],
 )
 def test_the_seat_that_all_waited_for_is_left_out(
     step: FirstStep, consensus: Consensus, missing: set[int], team: tuple[int, ...]
@@ -60,8 +60,9 @@ def test_a_primary_and_a_driver_that_keeps_a_dropped_sum_take_turns(step: FirstS
     for seat in ALL:
         done = step.done(seat)
         done.sets[0].session += seat != 3
-        consensus.receive(step.entry(seat, done=done).wire)
-    for wire in (*step.block().entries[6:], step.entry(0, exclude=pb.SlotSession(session=SESSION)).wire):
+        consensus.receive((entry := step.entry(seat, done=done)).wire)
+        consensus.receive(step.entry((seat + 1) % 4, review=entry.head.content).wire)
+    for wire in (*step.block().entries[6:8], step.entry(0, exclude=pb.SlotSession(session=SESSION)).wire):
         consensus.receive(wire)
     assert teams(step, consensus) == {(1, 2, 3)}
     consensus.state = replace(step.state, step=1)

@@ -47,6 +47,9 @@ class Validator:
             raise ProtocolError("entry", str(error)[:200]) from error
         if entry.kind == "update":
             check_update(c, account, entry.head.step, body.update)
+        elif entry.kind == "suspected":
+            _require(0 < len(body.suspected.sums) <= c.num_replicas, "too few or too many sums")
+            stage_of(c, body.suspected)
         elif entry.kind == "proposal":
             _require(
                 len(body.proposal.block) + PROPOSAL_OVERHEAD <= block_bytes(c), "it is too large to be proposed again"
@@ -111,7 +114,8 @@ def check_work(context: SeatContext, state: JobState, work: RoundWork) -> None:
     """Whether these entries complete the step."""
     if work.stops:
         agreed = work.agreed_stop(context.spec.seats) is not None
-        _require(agreed and state.training and not work.dones and not work.updates, "too few seats say stop")
+        only_stops = not (work.dones or work.reviews or work.updates)
+        _require(agreed and state.training and only_stops, "too few seats say stop")
         return
     check_team(context, work.team)
     _require(work.round > 0 or work.team == state.team, "round 0 has the team that the log gives")
@@ -127,6 +131,13 @@ def check_work(context: SeatContext, state: JobState, work: RoundWork) -> None:
         _require(same_update(update, aggregates[stage]), f"seat {seat} has another result at stage {stage}")
     for aggregate in aggregates:
         check_inputs(context, state, work, aggregate)
+    _require(work.reviews == due_reviews(context, work), "each review of the summed work is needed, and no other")
+
+
+def due_reviews(context: SeatContext, work: RoundWork) -> set[tuple[int, bytes]]:
+    """As in ``RoundWork.reviews``, of the Dones that the updates follow."""
+    used = ((key[0], work.done_hashes[key]) for key in work.used_dones() & work.done_hashes.keys())
+    return {(reviewer, done) for driver, done in used for reviewer in context.reviewers(driver, work.team)}
 
 
 def fits_round(context: SeatContext, state: JobState, team: tuple[int, ...], seat: int, done: pb.Done) -> bool:
@@ -148,20 +159,31 @@ def dones_behind(work: RoundWork, aggregate: pb.Aggregate) -> dict[int, pb.Done]
         return None
 
 
+def stage_of(context: SeatContext, aggregate: pb.Aggregate) -> int:
+    """By the first of its sums."""
+    return context.stage_of(message_of(aggregate.sums[0].signed, StageGradient).slot)
+
+
 def check_inputs(context: SeatContext, state: JobState, work: RoundWork, aggregate: pb.Aggregate) -> None:
     """An update begins with the agreed weights and moments, and sums exactly what the drivers accepted."""
-    m, dones, newest = update_of(aggregate), dones_behind(work, aggregate), work.newest_dones()
+    m = update_of(aggregate)
     agreed = (state.weights[m.stage], state.moments[m.stage])
     _require((m.old_weights, m.old_state) == agreed, f"stage {m.stage} begins with other weights or moments")
+    check_sums(context, state, work, m.stage, aggregate)
+
+
+def check_sums(context: SeatContext, state: JobState, work: RoundWork, stage: int, aggregate: pb.Aggregate) -> None:
+    """These are the sums of exactly the work that the drivers accepted at this stage."""
+    dones, newest = dones_behind(work, aggregate), work.newest_dones()
     if dones is None:
-        raise ProtocolError("block", f"a Done behind the update of stage {m.stage} is missing")
+        raise ProtocolError("block", f"a Done behind the update of stage {stage} is missing")
     sums = [message_of(one.signed, StageGradient) for one in aggregate.sums]
     listed = [(one.slot, one.session) for one in sums]
-    _require(listed == sessions_in(context, dones, m.stage), f"stage {m.stage} sums other workers than were accepted")
+    _require(listed == sessions_in(context, dones, stage), f"stage {stage} sums other workers than were accepted")
     for signed, entry in zip(sums, aggregate.sums, strict=True):
         parts = parts_of(dones, signed.slot, signed.session)
         commitments = [one for _, part in parts for one in part.commitments]
-        due = (step_record.accepted_set_digest(commitments), len(commitments), m.old_weights)
+        due = (step_record.accepted_set_digest(commitments), len(commitments), state.weights[stage])
         _require(
             (signed.accepted_set, signed.count, signed.weights_hash) == due
             and list(entry.microbatches) == [one for _, part in parts for one in part.microbatches]

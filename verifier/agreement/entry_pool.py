@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError
 
 from sentinel_market.agreement.entries import Entry
 from sentinel_market.chain.eip712 import number, pair_digest
+from sentinel_market.domain.assignment import enough_for_one_honest
 from sentinel_market.domain.messages import RoundMessage, Signed
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
@@ -23,10 +24,13 @@ def limits_of(context: SeatContext, kind: str) -> tuple[int, int]:
     """How many entries of a kind one seat may sign in a round, and the most bytes of each. Where that number is 1, a
     second entry is an equivocation. The limits are fixed, so all seats keep the same entries."""
     slots = context.num_stages * context.num_replicas
+    revisions = 16 + slots
     return {
         "proposal": (1, block_bytes(context)),
-        "done": (16 + slots, control_bytes(context)),
+        "done": (revisions, control_bytes(context)),
+        "review": (revisions * (enough_for_one_honest(len(context.seats)) - 1), _SMALL_BYTES),
         "update": (context.num_stages, control_bytes(context)),
+        "suspected": (context.num_stages, control_bytes(context)),
         "exclude": (16 + 4 * slots, _SMALL_BYTES),
         "quarantine": (slots, 8 * _SMALL_BYTES),
     }.get(kind, (1, _SMALL_BYTES))

@@ -21,6 +21,8 @@ class RoundState(RoundWork):
     """(slot, nonce) -> a quorum's certificate that no block has yet"""
     quarantined_slots: set[int] = field(default_factory=set)
     """Slots whose present holder is quarantined. Their work in this step is dropped."""
+    suspected: dict[int, pb.Aggregate] = field(default_factory=dict)
+    """Stage -> the first sums among which its primary has found a suspect."""
     signal: Signal = field(default_factory=Signal)
 
     def void(self, slot: int, session: int) -> bool:

@@ -44,11 +44,16 @@ def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: Ab
     if late := set(team) - {one.seat for one in pool.find("done", failed)}:
         return late
     excluded = {(one.body.exclude.slot, one.body.exclude.session) for one in pool.find("exclude", failed)}
-    newest = {one.seat: one.body.done for one in sorted(pool.find("done", failed), key=lambda one: one.head.index)}
-    stale = {seat for seat, done in newest.items() if any((one.slot, one.session) in excluded for one in done.sets)}
+    newest = {one.seat: one for one in sorted(pool.find("done", failed), key=lambda one: one.head.index)}
+    sets = ((seat, one) for seat, entry in newest.items() for one in entry.body.done.sets)
+    stale = {seat for seat, one in sets if (one.slot, one.session) in excluded}
     if stale and turn:  # a driver counts on a sum that was dropped; or a primary drops sums without cause
         return stale
     updated = {(update_of(one.body.update).stage, one.seat) for one in pool.find("update", failed)}
     for stage in range(context.num_stages if consensus.state.training else 0):
         late.update([seat for seat in context.keepers(stage, team) if (stage, seat) not in updated][:1])
+    reviews = {(one.seat, one.body.review) for one in pool.find("review", failed)}
+    for driver in team if consensus.state.training else ():
+        done = newest[driver].head.content
+        late.update(seat for seat in context.reviewers(driver, team) if (seat, done) not in reviews)
     return late or {consensus.rounds.proposer(failed)}

@@ -59,7 +59,7 @@ class Accusations:
         self.acquitted: set[bytes] = set()
         """Commitments about which the court overturned a verdict: no old certificate binds anybody again."""
         self.quarantined: dict[tuple[int, int], pb.Quarantine] = {}
-        self._recorded: set[tuple[int, int]] = set()
+        self.recorded: set[tuple[int, int]] = set()
         """Those of ``quarantined`` that the log has."""
         self.distrusted: dict[tuple[int, int], bytes] = {}
         """With the commitment that this driver accused it of; empty where statistics alone speak against it."""
@@ -76,7 +76,7 @@ class Accusations:
 
     def unrecorded(self) -> list[pb.Quarantine]:
         """Quarantines that the log does not have."""
-        return [one for key, one in self.quarantined.items() if key not in self._recorded]
+        return [one for key, one in self.quarantined.items() if key not in self.recorded]
 
     # ---- asking
 
@@ -228,7 +228,7 @@ class Accusations:
     def take(self, quarantine: pb.Quarantine) -> None:
         """A certificate of q seats, already checked: it binds this seat until a court overturns it."""
         key, state = (quarantine.slot, quarantine.nonce), self._state
-        if quarantine.commitment_hash in self.acquitted or key in self._recorded:
+        if quarantine.commitment_hash in self.acquitted or key in self.recorded:
             return
         if key not in self.quarantined:
             self.quarantined[key] = quarantine
@@ -247,7 +247,7 @@ class Accusations:
             slot, nonce = quarantine.slot, quarantine.nonce
             self.take(quarantine)
             self.quarantined[slot, nonce] = quarantine
-            self._recorded.add((slot, nonce))
+            self.recorded.add((slot, nonce))
             held = self.context.holder(slot, nonce)
             account = "" if held is None else held.account
             self.pursue(self._prosecute(quarantine, account))
@@ -300,7 +300,7 @@ class Accusations:
         self.acquitted.add(quarantine.commitment_hash)
         if self.quarantined.get(key) is quarantine:
             del self.quarantined[key]
-            self._recorded.discard(key)
+            self.recorded.discard(key)
         if self.distrusted.get(key) == quarantine.commitment_hash:
             del self.distrusted[key]
 

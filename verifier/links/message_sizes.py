@@ -7,7 +7,7 @@ from verifier.context import SeatContext
 
 SEAT_MESSAGE_BYTES = 512 << 20
 """No message between seats is larger: evidence holds at most 480 MiB of tensors."""
-WITH_TENSORS = frozenset({"accuse", "tensor_query", "audit_query", "held_query"})
+WITH_TENSORS = frozenset({"accuse", "tensor_query", "audit_query", "held_query", "review_query"})
 """Questions that bring tensors, or are answered with them."""
 
 

@@ -23,7 +23,7 @@ from sentinel_market.domain.shapes import FrameShapes
 from sentinel_market.errors import ProtocolError
 from sentinel_market.models.packing import IGNORED, embedding_rows, target_rows, with_marks, without_marks
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.commit import backward_input_hash, backward_output_hash
+from sentinel_market.wire.commit import SessionKey, backward_input_hash, backward_output_hash
 from sentinel_market.wire.signed import from_wire
 from sentinel_market.wire.tensors import all_finite, decode, encode, encoded_hash, tensor_hash
 from verifier.context import SeatContext
@@ -47,6 +47,17 @@ class Held:
     loss: float = 0.0
     """Scaled so that the mean over a step's microbatches is the mean loss of the step's targets, in nats."""
     _hashes: dict[tuple[str, int], tuple[bytes, bytes]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, microbatch: int, tokens: torch.Tensor, targets: torch.Tensor, num_stages: int) -> Held:
+        """Before any work: the first stage gets the tokens [B, T], and the last one the targets [B, T]."""
+        return cls(microbatch, tokens, targets, {0: encode(tokens)}, {num_stages - 1: encode(targets)})
+
+    def passed_on(self, answer: Answer) -> bool:
+        """Whether a neighbouring stage got what this answer returned."""
+        below = self.downstream.get(answer.stage - 1)
+        passed = (self.upstream.get(answer.stage + 1), None if below is None else below.signed)
+        return any(one in passed for one in answer.commitments)
 
     def go_up(self, stage: int, answer: Answer, *, packed: bool) -> None:
         """The accepted output of ``stage`` is the next one's input; in a ``packed`` job with the document borders."""
@@ -104,9 +115,10 @@ class Downstream:
 
 @dataclass(frozen=True)
 class Answer:
-    """What one worker returned for one unit of work, parsed and tied to its signatures; not judged yet."""
+    """What one worker returned for one unit of work, parsed and tied to its signatures; not judged yet.
 
-    session: WorkerSession
+    ``session``: in which it came. None where another seat drove it."""
+
     stage: int
     operation: int
     dispatch: int
@@ -119,11 +131,12 @@ class Answer:
     compute_micros: int = 0
     gradient_hash: bytes = b""
     """Of ``gradient_bytes``; empty where there are none."""
+    session: WorkerSession | None = None
 
     @property
     def slot(self) -> int:
         """Whose answer it is."""
-        return self.session.slot.slot
+        return self.commitments[0].message.slot
 
     @property
     def digest(self) -> bytes:
@@ -194,6 +207,13 @@ class Accepted:
     sketch: torch.Tensor
     signed: Signed[FrameCommitment]
 
+    @classmethod
+    def of(cls, answer: Answer) -> Accepted:
+        """``answer`` has a backward."""
+        assert answer.backward is not None and answer.sketch is not None
+        signed, m = answer.backward, answer.backward.message
+        return cls(m.slot, m.session, answer.stage, m.microbatch, signed.digest, answer.sketch, signed)
+
 
 @dataclass(frozen=True)
 class Screened:
@@ -232,10 +252,9 @@ class Counters:
     accidents: list[tuple[int, str]] = field(default_factory=list)
 
 
-def open_answer(
-    context: SeatContext, session: WorkerSession, stage: int, held: Held, task: pb.Task, result: pb.Result
-) -> Answer:
+def open_answer(context: SeatContext, key: SessionKey, held: Held, task: pb.Task, result: pb.Result) -> Answer:
     """Bytes of a stranger to an Answer. Raises ProtocolError; nothing here accuses anybody."""
+    stage = context.stage_of(key.slot)
     shapes = context.shapes
     output = gradient = sketch = None
     output_bytes, gradient_bytes, gradient_hash = result.output, result.gradient, b""  # each access is a copy
@@ -261,17 +280,16 @@ def open_answer(
     for index, (given, (direction, wanted_input, wanted_output)) in enumerate(
         zip(result.commitments, hashes, strict=True)
     ):
-        asked = (*session.key, task.sequence + index, task.step, task.microbatch, direction)
+        asked = (*key, task.sequence + index, task.step, task.microbatch, direction)
         message = FrameCommitment(*asked, wanted_input, wanted_output, task.weights_hash)
         one = from_wire(context.domain, given, FrameCommitment)
         if one.message != message:
             pairs = zip(message.MEMBERS, members(one.message), members(message), strict=True)
             wrong = ", ".join(name for (_, name), said, due in pairs if said != due)
             raise ProtocolError("commitment", f"it names another {wrong} than was asked for and came")
-        check(one, session.slot.hot_key)
+        check(one, context.hot_key_of(key.slot, key.nonce))
         signed.append(one)
     return Answer(
-        session,
         stage,
         task.operation,
         task.dispatch,
@@ -293,7 +311,7 @@ def frames_of(
     ``head`` [V, D] (None: not known): of the step's weights."""
     stage, shapes = answer.stage, context.shapes
     frames = []
-    make = partial(Frame, stage=stage, num_stages=context.num_stages, step=step, worker=answer.session.slot.slot)
+    make = partial(Frame, stage=stage, num_stages=context.num_stages, step=step, worker=answer.slot)
 
     def frame(direction: int, output: torch.Tensor | None, before: torch.Tensor | None) -> None:
         frames.append(make(output=output, input=before, direction=direction))

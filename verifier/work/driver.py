@@ -17,6 +17,7 @@ import torch
 from sentinel_market.check import audit
 from sentinel_market.check.confirm import Event
 from sentinel_market.check.engine import Engine
+from sentinel_market.check.frame import Frame
 from sentinel_market.check.judge import Judge, Need, Rules
 from sentinel_market.check.tolerance import Comparison, compare
 from sentinel_market.check.verdict import Verdict, VerdictKind
@@ -27,7 +28,6 @@ from sentinel_market.errors import PeerGone, ProtocolError
 from sentinel_market.evidence.recompute import against_sequence
 from sentinel_market.evidence.screening import snapshot
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.tensors import encode
 from verifier.agreement.round_state import RoundState, SlotSession, TrainingStops
 from verifier.context import SeatContext
 from verifier.links.worker_server import WorkerServer, WorkerSession
@@ -98,6 +98,11 @@ class Driver:
         self.leaves: dict[bytes, Leaf] = {}
         self.counters = Counters()
 
+    @property
+    def in_warmup(self) -> bool:
+        """Whether the baselines are young. After a restart they are so again."""
+        return self.context.in_warmup(self._state.step - self._first_step)
+
     # ---- one step
 
     async def begin(self, state: RoundState, secret: bytes) -> None:
@@ -106,8 +111,7 @@ class Driver:
         if self._first_step < 0:
             self._first_step = state.step
         self.engine.begin_step(state.step)
-        # After a restart the baselines are young again.
-        policy, in_warmup = self.context.policy, self.context.in_warmup(state.step - self._first_step)
+        policy, in_warmup = self.context.policy, self.in_warmup
         frames = 2 * self.context.num_stages * len(self.context.microbatches(self.context.me, state.team))
         self._rules = Rules(
             engine=self.engine,
@@ -119,7 +123,6 @@ class Driver:
         )
         self.held, self.accepted, self.leaves = [], [], {}
         self.counters = Counters()
-        self.choice.begin(state)
         self._mean_targets = self._batches.mean_targets(state.step)
         if policy.screens and self.context.num_stages > 1:
             self._embedding, self._head = await asyncio.gather(
@@ -154,11 +157,8 @@ class Driver:
         return [a for a in self.accepted if not self._state.void(a.slot, a.session) and not self._barred(a.slot)]
 
     async def _microbatch(self, microbatch: int) -> None:
-        tokens, targets = self._batches.batch(self._state.step, microbatch)
-        held = Held(microbatch, tokens, targets)
         last = self.context.num_stages - 1
-        held.inputs[0] = encode(tokens)
-        held.incoming[last] = encode(targets)
+        held = Held.of(microbatch, *self._batches.batch(self._state.step, microbatch), self.context.num_stages)
         forwards: dict[int, Answer] = {}
         for stage in range(last):
             forwards[stage] = answer = await self._until_accepted(stage, held, pb.FORWARD)
@@ -181,8 +181,8 @@ class Driver:
         avoid: set[SlotSession] = set()
         flagged = 0
         while True:
-            prefer = forward.session if forward is not None and self.choice.usable(forward.session) else None
-            if prefer is not None and prefer.id in avoid:
+            prefer = None if forward is None else forward.session
+            if prefer is not None and (prefer.id in avoid or not self.choice.usable(prefer)):
                 prefer = None
             session = prefer or await self.choice.pick(stage, avoid)
             try:
@@ -253,7 +253,7 @@ class Driver:
             task.incoming = held.incoming[stage]
         result = await session.task(task, self.time_limit())
         with self._meter.section("crypto"):
-            return open_answer(self.context, session, stage, held, task, result)
+            return replace(open_answer(self.context, session.key, held, task, result), session=session)
 
     # ---- judging
 
@@ -271,14 +271,17 @@ class Driver:
         if not self.context.policy.confirms or await self._confirm(judge, held, forward) is not forward:
             raise ProtocolError("forward", f"the forward before this backward was not accepted: {compared.text()}")
 
+    def frames(self, held: Held, answer: Answer) -> list[Frame]:
+        """Everything in an answer of this step that can be screened."""
+        return frames_of(self.context, answer, held, self._state.step, self._embedding, self._head)
+
     async def _judge(self, held: Held, answer: Answer, *, refused_twice: bool = False) -> Answer | None:
         """The final verdict on an answer. Returns the accepted answer, which may be that of a replica that replayed
         it, or None: then somebody else must do the work. ``refused_twice``: two other replicas' answers to the
         same work were refused before."""
         judge = Judge(self._rules, answer)
         with self._meter.section("check"):
-            frames = frames_of(self.context, answer, held, self._state.step, self._embedding, self._head)
-            for ban in judge.screen(frames, held.microbatch, answer.sketch):
+            for ban in judge.screen(self.frames(held, answer), held.microbatch, answer.sketch):
                 self._on_ban(ban.worker, ban.reason)
         for direction, screening in judge.screenings:
             if screening.verdict.scores or screening is judge.suspect:
@@ -299,7 +302,7 @@ class Driver:
         """What happens to a suspect under a policy that never confirms: another replica does the work. If a third is
         flagged, too, honest values have changed: its frame is accepted, and the baseline learns the change from it. A
         frame with NaN or Inf is never passed on."""
-        assert judge.suspect is not None
+        assert judge.suspect is not None and answer.session is not None
         if not answer.is_finite:
             self._accident(answer.session, ProtocolError("nonfinite", judge.suspect.verdict.reason))
             return None
@@ -310,11 +313,27 @@ class Driver:
         return answer
 
     async def _confirm(self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer) -> Answer | None:
-        """The final verdict on an answer in doubt, and what follows from it. Returns as ``_judge``."""
-        step = self._state.step
+        """The final verdict on an answer in doubt, and what is accepted then. Returns as ``_judge``."""
+        assert answer.session is not None
+        replay = await self.confirm(judge, held, answer)
+        if judge.verdict.kind is VerdictKind.INCONCLUSIVE:
+            # Nothing is proven: neither the answer nor its replay is used.
+            self._accident(answer.session, ProtocolError("inconclusive", judge.verdict.reason))
+            return None
+        if replay is not None:
+            self._accept(replay, held)
+        if judge.refuted is not None:
+            return replay
+        self._accept(answer, held)
+        return answer
+
+    async def confirm(self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer) -> Answer | None:
+        """Bring ``judge`` to its final verdict, and accuse whom a recompute refutes. Returns the replay, if there was
+        one and it stands."""
+        step, baselines = self._state.step, judge.rules.engine.baselines
         # Copy the baselines before the first await: the frames were screened against this state of them.
         screened = {
-            direction: Screened(one.verdict, snapshot(self.engine.baselines[answer.stage, direction]))
+            direction: Screened(one.verdict, snapshot(baselines[answer.stage, direction]))
             for direction, one in judge.screenings
             if one.values
         }
@@ -327,13 +346,6 @@ class Driver:
             reason = "its own replay fails the recompute"
             self._on_offence(Offence(replay, signed, held, reference, found, None, reason, step, history=history))
             replay = None
-        if final.kind is VerdictKind.INCONCLUSIVE:
-            # Nothing is proven: neither the answer nor its replay is used.
-            self._accident(answer.session, ProtocolError("inconclusive", final.reason))
-            return None
-        if replay is not None:
-            self._accept(replay, held)
-        suspicion = judge.suspect.verdict if judge.suspect else None
         if judge.refuted is not None:
             assert reference is not None
             signed, found = judge.refuted
@@ -344,7 +356,7 @@ class Driver:
                     held,
                     reference,
                     found,
-                    suspicion,
+                    judge.suspect.verdict if judge.suspect else None,
                     final.reason,
                     step,
                     screened.get(signed.message.direction),
@@ -352,9 +364,7 @@ class Driver:
                     () if replay is None else (replay,),
                 )
             )
-            return replay
-        self._accept(answer, held)
-        return answer
+        return replay
 
     async def _fetch_for(
         self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer
@@ -369,7 +379,8 @@ class Driver:
                 judge.spot_check = await self._spot_check(held, answer, judge.drawn_sequence(len(held.tokens)))
             elif need is Need.REPLICAS:
                 self.counters.confirmations += 1
-                others = [s for s in self.choice.live(answer.stage) if s.slot.slot != answer.slot]
+                if answer.session is not None:  # a replay of another driver's work would be in no set
+                    others = [s for s in self.choice.live(answer.stage) if s.slot.slot != answer.slot]
                 judge.replicas = len(others)
             elif need is Need.REPLAY:
                 judge.replay = replay = await self.replay(held, answer, others)
@@ -420,17 +431,5 @@ class Driver:
     def _accept(self, answer: Answer, held: Held) -> None:
         """It counts. Each of its commitments is a leaf that an auditor may ask for."""
         self.leaves.update((c.digest, Leaf(c, answer, held)) for c in answer.commitments)
-        backward = answer.backward
-        if backward is not None:
-            assert answer.sketch is not None
-            self.accepted.append(
-                Accepted(
-                    answer.slot,
-                    answer.session.session,
-                    answer.stage,
-                    backward.message.microbatch,
-                    backward.digest,
-                    answer.sketch,
-                    backward,
-                )
-            )
+        if answer.backward is not None:
+            self.accepted.append(Accepted.of(answer))

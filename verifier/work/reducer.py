@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -28,7 +29,7 @@ from sentinel_market.models.sketch import Sketch
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.signed import from_wire, to_wire
 from sentinel_market.wire.tensors import all_finite, decode, encoded_hash
-from verifier.agreement.blocks import check_inputs, dones_behind, parts_of, sessions_in
+from verifier.agreement.blocks import check_inputs, check_sums, dones_behind, parts_of, sessions_in
 from verifier.agreement.round_state import SlotSession
 from verifier.links.worker_server import WorkerSession
 from verifier.work.stage_gradient import GradientOffence, Whole
@@ -68,6 +69,18 @@ class ReplicaSum:
         return *self.key, self.signed.message.accepted_set, self.signed.message.gradient_hash
 
 
+@dataclass(frozen=True)
+class Doubt:
+    """A sum that is to be recomputed. ``screened`` is an ACCEPT where it was only drawn for an audit."""
+
+    sum: ReplicaSum
+    screened: Verdict
+
+    @property
+    def suspect(self) -> bool:
+        return self.screened.kind is not VerdictKind.ACCEPT
+
+
 class Reducer:
     """Of one stage in one round."""
 
@@ -94,29 +107,57 @@ class Reducer:
                 if isinstance(one, str):
                     self._drop(key, one)
             sums = [one for one in found if isinstance(one, ReplicaSum)]
-            if len(sums) == len(wanted) and await self._examined(sums) and self._agreed() == revisions:
+            if len(sums) < len(wanted):
+                continue
+            doubted = self._doubted(sums)
+            # A sum that contradicts itself will be dropped, so nobody else needs to look at it.
+            if (
+                any(one.suspect for one in doubted)
+                and not any(one.problem for one in sums)
+                and self.stage not in state.suspected
+            ):
+                self._round.say(
+                    pb.EntryBody(suspected=pb.Aggregate(sums=[one.entry for one in sums], revisions=revisions))
+                )
+            if await self._examined(doubted) and self._agreed() == revisions:
                 return await self._update(sums, revisions)
 
     async def repeat(self) -> Update:
         """As a further keeper: judge the sums that the primary has chosen, and compute the same update.
 
         Raises ProtocolError if one of them must not count, and PeerGone."""
-        seat, state, primary = self._seat, self._state, self._keepers[0]
+        state, primary = self._state, self._keepers[0]
+        await state.signal.until(lambda: (self.stage, primary) in state.updates or self.stage in state.suspected)
+        if (self.stage, primary) not in state.updates:
+            with suppress(PeerGone, ProtocolError):  # only the sums of the update count
+                await self._clear_early(state.suspected[self.stage])
         await state.signal.until(lambda: (self.stage, primary) in state.updates)
         given = state.updates[self.stage, primary]
-        while (dones := dones_behind(state, given)) is None:
-            await state.signal.wait()
+        await state.signal.until(lambda: dones_behind(state, given) is not None)
         check_inputs(self.context, self._round.job_state, state, given)
-        sums = []
-        for entry in given.sums:
-            await seat.holders.account_of(state.step, entry)
-            seat.holders.require_recent(entry)
-            signed = from_wire(self.context.domain, entry.signed, StageGradient)
-            data = await seat.weights.fetch(signed.message.gradient_hash, state.step, [primary])
-            sums.append(self._with_parts(dones, signed, seat.weights.as_flat(self.stage, data)))
-        if not await self._examined(sums):
+        sums = await self._from_primary(given)
+        if not await self._examined(self._doubted(sums)):
             raise ProtocolError("aggregate", f"seat {primary} has accepted a sum that this seat refuses")
         return await self._update(sums, given.revisions)
+
+    async def _clear_early(self, given: pb.Aggregate) -> None:
+        """Recompute while the primary does. It may take as long as the step. A false sum is left to the primary."""
+        check_sums(self.context, self._round.job_state, self._state, self.stage, given)
+        for one in self._doubted(await self._from_primary(given)):
+            if (await self._recomputed(one)).verdict.kind is not VerdictKind.ACCEPT:
+                return
+
+    async def _from_primary(self, given: pb.Aggregate) -> list[ReplicaSum]:
+        """Fetch sums that have passed ``check_sums``."""
+        seat, step, dones, sums = self._seat, self._state.step, dones_behind(self._state, given), []
+        assert dones is not None
+        for entry in given.sums:
+            await seat.holders.account_of(step, entry)
+            seat.holders.require_recent(entry)
+            signed = from_wire(self.context.domain, entry.signed, StageGradient)
+            data = await seat.weights.fetch(signed.message.gradient_hash, step, self._keepers[:1])
+            sums.append(self._with_parts(dones, signed, seat.weights.as_flat(self.stage, data)))
+        return sums
 
     async def _update(self, sums: list[ReplicaSum], revisions: Sequence[int]) -> Update:
         seat, entries = self._seat, [one.entry for one in sums]
@@ -193,30 +234,35 @@ class Reducer:
 
     # ---- judging
 
-    async def _examined(self, sums: list[ReplicaSum]) -> bool:
-        """Whether every sum may be added up. If not, one of them has been dropped."""
+    def _doubted(self, sums: list[ReplicaSum]) -> list[Doubt]:
+        """Screen the sums. Returns those that are suspect or drawn for an audit, and not cleared yet. The worst comes
+        first: when it is out, the others' mean says more about the rest."""
         policy = self.context.policy
         if not policy.confirms:
-            # Nobody recomputes under this policy: what contradicts itself is left out.
-            wrong = [one for one in sums if one.problem]
-            for one in wrong:
-                self._drop(one.key, one.problem)
-            return not wrong
+            return [Doubt(one, Verdict(VerdictKind.SUSPECT, one.problem)) for one in sums if one.problem]
         with self._seat.meter.section("check"):
             by_slot = {one.slot: (one.flat, one.signed.message.count) for one in sums}
             self._screenings = self._seat.driver.engine.screen_gradients(self.stage, by_slot)
         share = audit.gradient_share_ppm(policy, in_warmup=self.context.in_warmup(self._state.step))
         share //= len(self._keepers)  # each draws with its own secret
-        # The worst first: when it is out, the others' mean says more about the rest.
+        found = []
         for one in sorted(sums, key=self._order):
             verdict = self._screenings[one.slot].verdict
-            suspect = bool(one.problem) or verdict.kind is not VerdictKind.ACCEPT
+            doubt = Doubt(one, Verdict(VerdictKind.SUSPECT, one.problem, verdict.scores) if one.problem else verdict)
             drawn = audit.is_gradient_audited(self._seat.driver.secret, one.signed.digest, share)
-            if one.content in self._cleared_sums or not (suspect or drawn):
-                continue
-            if not await self._cleared(one, verdict, suspect):
+            if (doubt.suspect or drawn) and one.content not in self._cleared_sums:
+                found.append(doubt)
+        return found
+
+    async def _examined(self, doubted: list[Doubt]) -> bool:
+        """Whether every sum may be added up. If not, at least one of them has been dropped."""
+        if not self.context.policy.confirms:  # nobody recomputes: what contradicts itself is left out
+            for one in doubted:
+                self._drop(one.sum.key, one.screened.reason)
+            return not doubted
+        for one in doubted:
+            if not await self._cleared(one):
                 return False
-            self._cleared_sums.add(one.content)
         return True
 
     def _order(self, one: ReplicaSum) -> tuple[bool, bool, float, int]:
@@ -224,20 +270,24 @@ class Reducer:
         verdict = self._screenings[one.slot].verdict
         return not one.problem, verdict.kind is VerdictKind.ACCEPT, -_outside(verdict), one.slot
 
-    async def _cleared(self, one: ReplicaSum, screened: Verdict, suspect: bool) -> bool:
-        """Recompute a sum whole. False: it was wrong, or suspect and nobody could say, and is dropped."""
-        if one.problem:
-            screened = Verdict(VerdictKind.SUSPECT, one.problem, screened.scores)
+    async def _recomputed(self, doubt: Doubt) -> Whole:
+        one = doubt.sum
         whole = await self._seat.stage_gradients.judge(one.signed, one.flat, one.parts)
-        self._seat.reporter.gradient(one.slot, self.stage, self._state.step, screened, whole.verdict)
+        self._seat.reporter.gradient(one.slot, self.stage, self._state.step, doubt.screened, whole.verdict)
         if whole.verdict.kind is VerdictKind.ACCEPT:
-            return True
-        if whole.verdict.kind is VerdictKind.INCONCLUSIVE:
-            if suspect:
-                self._drop(one.key, f"{screened.reason}; {whole.verdict.reason}"[:300], whole.unserved_by)
-            return not suspect
-        await self._convict(one, screened, whole)
-        return False
+            self._cleared_sums.add(one.content)
+        return whole
+
+    async def _cleared(self, doubt: Doubt) -> bool:
+        """Recompute a sum whole. False: it was wrong, or suspect and nobody could say, and is dropped."""
+        whole = await self._recomputed(doubt)
+        if whole.verdict.kind is VerdictKind.VIOLATION:
+            await self._convict(doubt.sum, doubt.screened, whole)
+            return False
+        if whole.verdict.kind is VerdictKind.INCONCLUSIVE and doubt.suspect:
+            self._drop(doubt.sum.key, f"{doubt.screened.reason}; {whole.verdict.reason}"[:300], whole.unserved_by)
+            return False
+        return True
 
     async def _convict(self, one: ReplicaSum, screened: Verdict, whole: Whole) -> None:
         reason = whole.verdict.reason[:200]
