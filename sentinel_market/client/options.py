@@ -24,8 +24,8 @@ _VERIFIER_MARGIN_BPS: Final = 10_000
 _MICROBATCH_TOKENS: Final = 128
 """Text tokens in a microbatch. A larger one needs more memory, and is hardly faster on a CPU."""
 _MICROBATCHES_A_VERIFIER: Final = 3
-_FEWEST_STEPS: Final = 20
-"""With fewer updates a model learns little, so a small data set gets small steps."""
+_FEWEST_STEPS: Final = 24
+"""With fewer updates a model learns little, so a small data set gets small microbatches."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,11 +82,9 @@ def outline(model: str, data: str, options: Options, method: str) -> JobSpec:
 
 def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained: bool) -> JobSpec:
     """Batch, steps and learning rate for data of so many sequences."""
-    read, seats = math.ceil(sequences * options.epochs), spec.seats.num
-    each = read // (_FEWEST_STEPS * seats)  # the most sequences for one verifier in a step
-    # Each microbatch reads all weights once. So a small step gets fewer microbatches first, and then smaller ones.
-    size = max(1, min(_MICROBATCH_TOKENS // spec.model.seq_len, each // 2))
-    microbatches = seats * max(2, min(_MICROBATCHES_A_VERIFIER, each // size), ceil_div(options.replicas, seats))
+    microbatches = spec.seats.num * max(_MICROBATCHES_A_VERIFIER, ceil_div(options.replicas, spec.seats.num))
+    read = math.ceil(sequences * options.epochs)
+    size = max(1, min(_MICROBATCH_TOKENS // spec.model.seq_len, read // (microbatches * _FEWEST_STEPS)))
     steps = options.steps or ceil_div(read, microbatches * size)
     # Wider models need smaller steps: 1e-3 at width 576, 1.5e-4 at 4096. Weights that are trained already need a tenth.
     usual = min(0.003, 0.6 / spec.model.dim) / (10 if pretrained and spec.model.method == "full" else 1)
