@@ -18,12 +18,17 @@ contract SeatRegistry is ActiveClock, ISeatRegistry {
     using DrawLib for DrawLib.Rounds;
     using DrawLib for SeatDraw;
 
+    /// @dev A host name of 253 characters, a colon and five digits.
+    uint256 private constant MAX_ENDPOINT_BYTES = 259;
+
     IStakeVault private immutable _vault;
     IJobMarket private immutable _market;
     IMarketParams private immutable _params;
 
     mapping(uint256 jobId => mapping(uint8 seat => Seat)) private _seats;
     mapping(uint256 jobId => DrawLib.Rounds) private _rounds;
+    /// @dev By account, so that whoever takes a seat that was left does not inherit an endpoint.
+    mapping(uint256 jobId => mapping(address account => bytes)) private _endpoints;
 
     constructor(address access, IStakeVault vault, IJobMarket market, IMarketParams params_) ActiveClock(access) {
         _vault = vault;
@@ -92,6 +97,15 @@ contract SeatRegistry is ActiveClock, ISeatRegistry {
     }
 
     /// @inheritdoc ISeatRegistry
+    function announceEndpoint(uint256 jobId, uint8 seat, bytes calldata endpoint) external {
+        Seat storage own = _seats[jobId][seat];
+        if (msg.sender != own.hotKey) revert NotSeat(jobId, seat, msg.sender);
+        if (endpoint.length > MAX_ENDPOINT_BYTES) revert EndpointTooLong(endpoint.length, MAX_ENDPOINT_BYTES);
+        _endpoints[jobId][own.account] = endpoint;
+        emit EndpointAnnounced(jobId, seat, endpoint);
+    }
+
+    /// @inheritdoc ISeatRegistry
     function terminateSeat(uint256 jobId, uint8 seat) external {
         if (msg.sender != _market.court()) revert NotCourt(msg.sender);
         Seat storage own = _seated(jobId, seat);
@@ -124,6 +138,13 @@ contract SeatRegistry is ActiveClock, ISeatRegistry {
         uint8 count = _market.getJob(jobId).numSeats;
         found = new Seat[](count);
         for (uint8 i = 0; i < count; ++i) found[i] = _seats[jobId][i];
+    }
+
+    /// @inheritdoc ISeatRegistry
+    function getEndpoints(uint256 jobId) external view returns (bytes[] memory found) {
+        uint8 count = _market.getJob(jobId).numSeats;
+        found = new bytes[](count);
+        for (uint8 i = 0; i < count; ++i) found[i] = _endpoints[jobId][_seats[jobId][i].account];
     }
 
     /// @inheritdoc ISeatRegistry

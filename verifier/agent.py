@@ -9,9 +9,9 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Container
+from collections.abc import AsyncIterator, Callable, Container
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,11 +21,11 @@ from urllib.parse import urlsplit
 import torch
 
 from sentinel_market.cashing import Cashier, cheque_path
-from sentinel_market.chain.announcements import signed_endpoints
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.duties import JOB_OVER, attempt, release_seat, settle_job
 from sentinel_market.chain.job_ports import ChainRoster, key_in_use
 from sentinel_market.chain.network import Network, network_in_use
+from sentinel_market.chain.seat_registry import ENDPOINT
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.check.policy import check_policy
 from sentinel_market.config import Settings
@@ -35,7 +35,6 @@ from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.job_data import fetch_corpus
 from sentinel_market.data.job_start import StartBlobs, fetch_start
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.messages import Endpoint
 from sentinel_market.domain.quote import require_budget
 from sentinel_market.errors import ConfigError, Fatal, Recoverable, Rejected, SentinelError, UserError
 from sentinel_market.heap import keep_buffers
@@ -47,11 +46,12 @@ from sentinel_market.ports import JobInfo, SeatInfo
 from sentinel_market.readiness import require_ready
 from sentinel_market.waiting import cycle, until_async
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.http_client import CoordinatorClient, Refused
+from sentinel_market.wire.http_client import CoordinatorClient
 from verifier.agreement.consensus import NoHonestQuorum
 from verifier.agreement.log import Log
 from verifier.cases.own_cases import OWN_CASE, own_cases
 from verifier.context import SeatContext
+from verifier.links.file_server import FileServer, stored_job
 from verifier.links.worker_server import listen
 from verifier.reporting.event_log import SeatEvents
 from verifier.seat import Outside, Seat, stop_reason
@@ -67,10 +67,10 @@ JOB_SECONDS = 2.0
 """Between two looks for a job with a free seat."""
 COMPLETE = frozenset({"NoSeatLeft", "TooLate", "WrongJobState"})
 """Nobody can take a seat of this job any more."""
-INDEX_SECONDS = 120.0
-"""A coordinator whose index is behind the chain by more is not waited for."""
 SETTLE_SECONDS = 0.7
 SETTLE_PATIENCE_SECONDS = 120
+SERVING_SECONDS = 60.0
+"""Between two looks at a job whose evidence is all that this program still serves."""
 _LATER = "`sentinel pay claim` draws the pay; `sentinel job settle` and `sentinel seat release` free the stake"
 
 
@@ -207,15 +207,20 @@ class _Agent:
         self, client: ChainClient, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int
     ) -> _Place:
         job = roster.job(job_id)
-        spec = coordinator.spec(job.spec_digest)
+        held = await asyncio.to_thread(roster.held_seat, job_id)
+        # A coordinator that hides the job must not keep a seat from coming back to serve its evidence.
+        stored = None
+        if held is not None:
+            stored = await asyncio.to_thread(stored_job, self._home(client, job_id, held), job.spec_digest)
+        spec = stored[0] if stored else coordinator.spec(job.spec_digest)
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
-        corpus = await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
+        await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
+        corpus = stored[1] if stored else await asyncio.to_thread(fetch_corpus, spec, coordinator)
         start = await asyncio.to_thread(fetch_start, spec, coordinator)
         # No run begins before all seats are taken. Until then, this seat cannot have signed anything.
         nothing_signed = len(await asyncio.to_thread(roster.seats, job_id)) < job.num_seats
         seat = await self._take_seat(roster, job_id)
-        # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
-        home = self.settings.home / "verifier" / f"job-{job_id}-seat-{seat.index}-{client.label}"
+        home = self._home(client, job_id, seat)
         if nothing_signed:
             with closing(Log(home)) as new_log:
                 new_log.set_complete_from(0)
@@ -232,8 +237,12 @@ class _Agent:
             events=SeatEvents(home / "events.jsonl", coordinator, job_id),
         )
 
-    def _get_ready(self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec) -> Corpus:
-        """Before stake is locked: check this machine, and fetch the job's base and data. Raises ConfigError."""
+    def _home(self, client: ChainClient, job_id: int, seat: SeatInfo) -> Path:
+        # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
+        return self.settings.home / "verifier" / f"job-{job_id}-seat-{seat.index}-{client.label}"
+
+    def _get_ready(self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec) -> None:
+        """Before stake is locked: check this machine, and fetch the job's base. Raises ConfigError."""
         require_trainable(spec)
         require_budget(spec, roster.client.params.get(roster.client.market.job(job_id).params_version).fee_bps)
         if roster.held_seat(job_id) is None:
@@ -241,7 +250,6 @@ class _Agent:
             disk = {self.settings.home: size, store_folder(): size + missing_base_bytes(spec.model)}
             require_ready(roster, coordinator, job_id, memory, disk, committees=self.settings.committees, seat=True)
         require_base(spec.model)
-        return fetch_corpus(spec, coordinator)
 
     async def _take_seat(self, roster: ChainRoster, job_id: int) -> SeatInfo:
         held = await asyncio.to_thread(roster.held_seat, job_id)
@@ -313,9 +321,8 @@ class _Agent:
             lambda: {slot.slot: slot for slot in roster.confirmed_slots(job_id)},
         )
         await seat.start(self.server, self.port)
-        announced = self.options.public or f"{self.address[0]}:{self.port}"
-        message = Endpoint(job_id, mine.account, announced, int(time.time() * 1000))
-        await announce(coordinator, message, context.sign(message).signature)
+        announced = self.options.public or f"{self.options.listen.rpartition(':')[0]}:{self.port}"
+        await until_async(partial(asyncio.to_thread, _announce, client, job_id, mine.index, announced), POLL_SECONDS)
         self.say(f"seat {mine.index} listens on {announced}")
         if seat.consensus.votes_from is None:
             self.say(
@@ -325,7 +332,7 @@ class _Agent:
             self.say(f"going on from step {seat.step}")
         paid = asyncio.create_task(self._watch_pay(place, outside.cheque_path))
         beside = Tasks()
-        beside.start(self._follow_endpoints(coordinator, seat))
+        beside.start(self._follow_endpoints(roster, seat))
         try:
             if seat.step == 0 and not seat.consensus.abstains:
                 await self._before_first_step(place, seat)
@@ -347,7 +354,8 @@ class _Agent:
         await seat.stop("finished", f"job {job_id} is {'finished' if trained else 'closed'}")
         _write_costs(place.home, seat)
         self.say(f"job {job_id} is {'trained' if trained else 'closed'}; waiting for its settlement on chain")
-        await self._settle(client, job_id, mine.index, paid)
+        async with self._serving_evidence(client, job_id, seat.files):
+            await self._settle(client, job_id, mine.index, paid)
         if state.stop is not None and state.stop.reason != pb.Stop.CLOSED:
             raise Fatal(f"training stopped after {state.trained} steps: {stop_reason(state)}")
         return 0
@@ -412,16 +420,27 @@ class _Agent:
         # Others wait for this seat: it does not go because a node was away.
         return await until_async(look, POLL_SECONDS)
 
-    async def _follow_endpoints(self, coordinator: CoordinatorClient, seat: Seat) -> None:
-        """Read the signed announcements while a seat is not found: it may have come back at another address."""
+    async def _follow_endpoints(self, roster: ChainRoster, seat: Seat) -> None:
+        """Read the endpoints while a seat is not found: it may have come back at another address."""
         c = seat.context
 
         async def look() -> None:
             if seat.peers.unreached:
-                views = await asyncio.to_thread(coordinator.endpoints, c.job_id)
-                self.endpoints.update(signed_endpoints(views, c.job_id, c.domain, c.hot_keys))
+                self.endpoints.update(await asyncio.to_thread(roster.endpoints, c.job_id, c.seats))
 
         await until_async(look, ENDPOINT_SECONDS)
+
+    @asynccontextmanager
+    async def _serving_evidence(self, client: ChainClient, job_id: int, files: FileServer) -> AsyncIterator[None]:
+        """If this seat has evidence, serve it, and leave only when the job is settled. Until then a case can need it
+        that this process does not follow: whoever holds a vote of this seat can file it after the run."""
+        if not files.bundles():
+            yield
+            return
+        async with files.alone(self.address[0], self.port):
+            self.say(f"serving evidence until job {job_id} is settled; Ctrl-C ends that, and puts bonds at risk")
+            yield
+            await until_async(partial(asyncio.to_thread, settle_job, client, job_id), SERVING_SECONDS)
 
     async def _settle(self, client: ChainClient, job_id: int, seat: int, paid: asyncio.Task[None]) -> None:
         """Push the job to Settled, get the pay and the seat's lock, where that takes seconds; else say how."""
@@ -432,7 +451,14 @@ class _Agent:
         if await until_async(partial(asyncio.to_thread, settled), SETTLE_SECONDS, seconds=SETTLE_PATIENCE_SECONDS):
             self.say(f"job {job_id} is settled; seat {seat} is released, its stake is free")
         else:
-            self.say(f"the evidence tail is longer than this program waits. After it: {_LATER}")
+            self.say(f"job {job_id} cannot be settled before its evidence tail is over. After it: {_LATER}")
+
+
+def _announce(client: ChainClient, job_id: int, seat: int, endpoint: str) -> bool:
+    """Send a transaction unless the chain has this endpoint. Returns True, which ends the caller's retries."""
+    if client.seats.endpoints(job_id).get(seat) != endpoint:
+        client.seats.announce(job_id, seat, endpoint)
+    return True
 
 
 def _stages_covered(roster: ChainRoster, job_id: int, replicas: int) -> int:
@@ -460,6 +486,8 @@ def check_dialable(options: VerifierOptions, network: Network) -> None:
     its stake, of a run that never begins. A network whose coordinator is on this machine is taken to be all here."""
     option, at = ("--listen", options.listen) if options.public is None else ("--public", options.public)
     host, port = _split(at, option)
+    if not ENDPOINT.fullmatch(at):
+        raise ConfigError(f"{option} {at!r} is no plain host name or IP address with a port, such as seat.example:7001")
     if network.local or _only_here(urlsplit(network.coordinator or "").hostname or ""):
         return
     if _only_here(host) or (option == "--public" and port == 0):
@@ -498,17 +526,3 @@ def _write_costs(home: Path, seat: Seat) -> None:
     }
     with suppress(OSError):  # a full disk must not keep this seat from its pay
         (home / "costs.json").write_text(json.dumps(costs))
-
-
-async def announce(coordinator: CoordinatorClient, message: Endpoint, signature: bytes) -> None:
-    """Again while the coordinator's index is behind the chain, on which the seat has just been taken."""
-    until = time.monotonic() + INDEX_SECONDS
-    while True:
-        try:
-            await asyncio.to_thread(coordinator.announce, message, signature)
-        except Refused as error:
-            if error.code != "not-a-seat" or time.monotonic() > until:
-                raise
-            await asyncio.sleep(POLL_SECONDS)
-        else:
-            return

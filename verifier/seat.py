@@ -41,6 +41,7 @@ from verifier.checkpoints import Checkpoints
 from verifier.cheques import Cheques
 from verifier.context import SeatContext
 from verifier.links import timeouts
+from verifier.links.file_server import FileServer
 from verifier.links.peer_client import PeerClient
 from verifier.links.peer_server import PeerServer
 from verifier.links.worker_server import WorkerServer
@@ -120,7 +121,8 @@ class Seat:
         self.checkpoints = Checkpoints(self)
         self.recomputer = Recomputer(context, self.weights, self.meter)
         self.cheques = Cheques(context, outside.escrow, outside.cheque_path)
-        evidence, court, events = home / "evidence", outside.court, outside.events
+        self.files = FileServer(home, context.spec, corpus)
+        evidence, court, events = self.files.evidence_dir, outside.court, outside.events
         self.prosecution = prosecution = Prosecution(context, self.peers, court, evidence, outside.blobs)
         self.cosigner = self.cosigner_type(
             context, self.weights, prosecution, self.meter, self.batches.hashes, self._keep, self._on_fault
@@ -228,6 +230,7 @@ class Seat:
         await asyncio.to_thread(warm)
         await asyncio.to_thread(weight_excerpt.warm)
         await asyncio.to_thread(recompute.warm)
+        self.files.add_to(server)
         await self.worker_server.start(server, port)
 
     async def run(self) -> None:

@@ -14,7 +14,6 @@ from types import FrameType
 import torch
 
 from sentinel_market.cashing import Cashier, cheque_path
-from sentinel_market.chain.announcements import signed_endpoints
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.duties import attempt
 from sentinel_market.chain.job_ports import ChainRoster, key_in_use
@@ -25,7 +24,7 @@ from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.record_watch import RecordWatch
 from sentinel_market.data.job_start import StartBlobs, fetch_start, first_weights
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.errors import ConfigError, Fatal, PeerGone, Rejected, SentinelError, UserError
+from sentinel_market.errors import ChainUnavailable, ConfigError, Fatal, Rejected, SentinelError, UserError
 from sentinel_market.heap import keep_buffers
 from sentinel_market.keys.keystore import Keystore
 from sentinel_market.models.base import missing_base_bytes, require_base, store_folder
@@ -34,7 +33,7 @@ from sentinel_market.models.jobs import frame_shapes, require_trainable, worker_
 from sentinel_market.ports import SeatInfo, SlotInfo
 from sentinel_market.readiness import require_ready
 from sentinel_market.waiting import cycle, until
-from sentinel_market.wire.http_client import CoordinatorClient, Refused
+from sentinel_market.wire.http_client import CoordinatorClient
 from sentinel_market.wire.tensors import encode, encoded_hash
 from worker.compute import StageRunner
 from worker.context import WorkerContext
@@ -137,7 +136,7 @@ class _Agent:
             try:
                 while True:
                     try:
-                        code = self._serve(roster, coordinator, job_id, slot, spec, seats)
+                        code = self._serve(roster, job_id, slot, spec, seats)
                         break
                     except Fatal as error:
                         if not self._acquitted(client, coordinator, job_id, slot, error):
@@ -259,18 +258,11 @@ class _Agent:
     # ---- serving
 
     def _serve(
-        self,
-        roster: ChainRoster,
-        coordinator: CoordinatorClient,
-        job_id: int,
-        slot: SlotInfo,
-        spec: JobSpec,
-        seats: tuple[SeatInfo, ...],
+        self, roster: ChainRoster, job_id: int, slot: SlotInfo, spec: JobSpec, seats: tuple[SeatInfo, ...]
     ) -> int:
         config, stages = spec.model, spec.parallelism.stages
         stage = slot.slot // spec.parallelism.replicas
         flat = first_weights(spec, stage, self._start)
-        domain = self.network.domain("JobMarket")
         context = WorkerContext(
             job_id=job_id,
             spec=spec,
@@ -278,7 +270,7 @@ class _Agent:
             slot=slot.slot,
             nonce=slot.nonce,
             key=self.key,
-            domain=domain,
+            domain=self.network.domain("JobMarket"),
             seats=seats,
             quorum=roster.job(job_id).quorum,
             shapes=frame_shapes(spec),
@@ -288,18 +280,15 @@ class _Agent:
             passes_a_step=_most_passes(spec, len(seats)),
             is_over=lambda: _is_over(roster, job_id),
         )
-        hot_keys = {seat.account: seat.hot_key for seat in seats}
 
         def endpoint_of(account: str) -> str | None:
-            """Announcements are signed by the seat's hot key; the newest wins."""
+            """Called only while that seat is not connected."""
             if time.monotonic() - self._looked > POLL_SECONDS:
                 self._looked = time.monotonic()
                 try:
-                    found = coordinator.endpoints(job_id)
-                except (PeerGone, Refused) as error:
+                    self.endpoints.update(roster.endpoints(job_id, seats))
+                except ChainUnavailable as error:
                     log.warning("%s", error)
-                    found = []
-                self.endpoints.update(signed_endpoints(found, job_id, domain, hot_keys))
             return self.endpoints.get(account)
 
         runner = self.make_runner(config, stage, stages, job_id)

@@ -23,7 +23,7 @@ from sentinel_market.errors import ProtocolError, SentinelError
 from sentinel_market.ports import SeatInfo
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.commit import SessionKey
-from sentinel_market.wire.parts import CHANNEL_OPTIONS, WIRE_VERSION, WORK, Assembler, split
+from sentinel_market.wire.parts import CHANNEL_OPTIONS, WIRE_VERSION, WORK, Assembler, grpc_target, split
 from worker.backlog import Backlog
 from worker.context import WorkerContext
 from worker.pay import UnlistedWork
@@ -113,7 +113,7 @@ class Dialler:
             try:
                 endpoint = self._endpoint_of(link.seat.account)
                 if endpoint is not None:
-                    with grpc.insecure_channel(endpoint, options=CHANNEL_OPTIONS) as channel:
+                    with grpc.insecure_channel(grpc_target(endpoint), options=CHANNEL_OPTIONS) as channel:
                         self._converse(link, channel)
             except grpc.RpcError as error:
                 log.info("seat %s at %s: %s", link.seat.account, endpoint, _grpc_reason(error))

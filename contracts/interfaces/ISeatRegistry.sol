@@ -65,6 +65,8 @@ interface ISeatRegistry {
     event SeatReleased(uint256 indexed jobId, uint8 indexed seat, address indexed account);
     /// @notice A case ended the seat: it votes no more. The rest of its lock stays until the job is over, for the records that it signed.
     event SeatTerminated(uint256 indexed jobId, uint8 indexed seat, address indexed account);
+    /// @notice The seat listens at `endpoint` from now on.
+    event EndpointAnnounced(uint256 indexed jobId, uint8 indexed seat, bytes endpoint);
 
     /// @notice The seat's state does not allow this.
     error WrongSeatState(uint256 jobId, uint8 seat, SeatState had);
@@ -93,6 +95,8 @@ interface ISeatRegistry {
     error BadSeatSignature(uint8 seat, address expected, address recovered);
     /// @notice The caller has no such seat of this job.
     error NotSeat(uint256 jobId, uint8 seat, address caller);
+    /// @notice The endpoint has more bytes than a host and a port need.
+    error EndpointTooLong(uint256 length, uint256 limit);
     /// @notice Only the court may.
     error NotCourt(address caller);
 
@@ -111,6 +115,9 @@ interface ISeatRegistry {
     function leaveSeat(uint256 jobId, uint8 seat) external;
     /// @notice Gives the lock of a seat back when the job is over. Anyone may.
     function releaseSeat(uint256 jobId, uint8 seat) external;
+    /// @notice Says where a seat listens, as host:port (caller: the seat's hot key). Works in every state of the seat and the job,
+    /// because a seat serves evidence there for as long as a case is open.
+    function announceEndpoint(uint256 jobId, uint8 seat, bytes calldata endpoint) external;
 
     /// @notice Ends a seat that was convicted. Court only.
     function terminateSeat(uint256 jobId, uint8 seat) external;
@@ -126,6 +133,8 @@ interface ISeatRegistry {
     function candidacyOf(uint256 jobId, address account) external view returns (bool applied, bool drawn);
     /// @notice All seats of a job by number, those that are free too; for reading off chain.
     function getSeats(uint256 jobId) external view returns (Seat[] memory);
+    /// @notice What each seat of a job announced last, by number; empty if nothing. Only the length is checked, so readers check the rest.
+    function getEndpoints(uint256 jobId) external view returns (bytes[] memory);
     /// @notice Reverts unless `who` is the hot key or the account of a seat that is held.
     function requireSeat(uint256 jobId, uint8 seat, address who) external view;
     /// @notice Reverts unless `signatures` are of a quorum of distinct seats of the job over `digest`. `seats` ascend. Slashed seats

@@ -54,6 +54,13 @@ abstract contract Gas is ArbitrationFixture {
 }
 
 contract GasOfJobsTest is Gas {
+    function test_AnnounceEndpoint() public {
+        vm.startPrank(hot(101));
+        bytes memory data = abi.encodeCall(registry.announceEndpoint, (jobId, 0, "verifier.example:7001"));
+        transact(address(registry), data, "announce an endpoint");
+        vm.stopPrank();
+    }
+
     function test_ClaimSlot() public {
         vm.startPrank(hot(3));
         transact(address(market), abi.encodeCall(market.claimSlot, (jobId, 6)), "claim slot");

@@ -39,6 +39,63 @@ contract SeatRegistryTest is MarketFixture {
         eq(locked(cold(104)), SEAT_LOCK, "its bonds are locked with its stake");
     }
 
+    // --- endpoints
+
+    function announces(uint256 jobId, uint8 number, uint256 who, bytes memory endpoint) internal {
+        vm.prank(hot(who));
+        registry.announceEndpoint(jobId, number, endpoint);
+    }
+
+    function listensAt(uint256 jobId, uint8 number, bytes memory endpoint) internal view returns (bool) {
+        return keccak256(registry.getEndpoints(jobId)[number]) == keccak256(endpoint);
+    }
+
+    function test_TheLastEndpointOfASeatCountsInItsJobOnly() public {
+        uint256 jobId = running();
+        announces(jobId, 3, 104, "old.example:1");
+        announces(jobId, 3, 104, "new.example:2");
+        eq(registry.getEndpoints(jobId).length, 4, "one for each seat");
+        yes(listensAt(jobId, 3, "new.example:2"), "the last one");
+        yes(listensAt(jobId, 0, ""), "another seat");
+        uint256 other = post();
+        seat(other, 104);
+        yes(listensAt(other, 0, ""), "another job");
+    }
+
+    function test_OnlyTheHotKeyOfASeatAnnounces() public {
+        uint256 jobId = running();
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.NotSeat.selector, jobId, 0, hot(102)));
+        announces(jobId, 0, 102, "seat.example:1");
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.NotSeat.selector, jobId, 4, hot(102)));
+        announces(jobId, 4, 102, "seat.example:1");
+    }
+
+    function test_AnEndpointIsBounded() public {
+        uint256 jobId = running();
+        announces(jobId, 0, 101, new bytes(259));
+        vm.expectRevert(abi.encodeWithSelector(ISeatRegistry.EndpointTooLong.selector, 260, 259));
+        announces(jobId, 0, 101, new bytes(260));
+    }
+
+    function test_AConvictedSeatOfAClosedJobStillAnnounces() public {
+        uint256 jobId = running();
+        slashSeat(jobId, 3, 0);
+        finish(jobId, 0);
+        announces(jobId, 3, 104, "seat.example:1");
+        yes(listensAt(jobId, 3, "seat.example:1"), "it may have voted in an open case");
+    }
+
+    function test_ASeatThatWasLeftHasNoEndpoint() public {
+        uint256 jobId = post();
+        stake(cold(104), SEAT_LOCK);
+        grant(104);
+        seat(jobId, 104);
+        announces(jobId, 0, 104, "seat.example:1");
+        vm.prank(cold(104));
+        registry.leaveSeat(jobId, 0);
+        yes(listensAt(jobId, 0, ""), "nothing is inherited");
+    }
+
     // --- seats and cases
 
     function againstSeat3(uint256 jobId, uint256 salt) internal pure returns (Accusation memory) {

@@ -2,8 +2,8 @@
 
 ``eth_account`` needs about 3 ms a digest because it walks a JSON description of the types; a relay signs
 or checks hundreds of messages a second. Every message that we sign is a flat struct of static members
-(``uintN``, ``bool``, ``bytes32``, ``address``) and, in one case, a ``string``, so an encoder can be compiled once a
-class. Equality with ``eth_account`` is pinned by ``tests/vectors/eip712.json``, which we never write here.
+(``uintN``, ``bool``, ``bytes32``, ``address``), so an encoder can be compiled once a class.
+Equality with ``eth_account`` is pinned by ``tests/vectors/eip712.json``, which we never write here.
 """
 
 from __future__ import annotations
@@ -80,10 +80,6 @@ def _address(value: str) -> bytes:
     return bytes(12) + bytes.fromhex(value[2:])
 
 
-def _string(value: str) -> bytes:
-    return keccak256(value.encode())
-
-
 def _encoder(solidity_type: str) -> Callable[[Any], bytes]:
     if solidity_type.startswith("uint"):
         return _uint(int(solidity_type[4:]))
@@ -91,7 +87,6 @@ def _encoder(solidity_type: str) -> Callable[[Any], bytes]:
         "bool": _uint(1),
         "bytes32": _bytes32,
         "address": _address,
-        "string": _string,
     }
     if solidity_type not in encoders:
         raise TypeError(f"no EIP-712 encoder for member type {solidity_type!r}")

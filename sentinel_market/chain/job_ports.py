@@ -104,6 +104,11 @@ class ChainRoster:
         """Taken seats in seat order."""
         return tuple(_part(SeatInfo, seat) for seat in self.client.seats.of_job(job_id))
 
+    def endpoints(self, job_id: int, seats: Sequence[SeatInfo]) -> dict[str, str]:
+        """Account -> host:port, for those of the job's ``seats`` that have announced one."""
+        found = self.client.seats.endpoints(job_id)
+        return {seat.account: found[seat.index] for seat in seats if seat.index in found}
+
     def slots(self, job_id: int) -> tuple[SlotInfo, ...]:
         """All slots by number."""
         return tuple(_part(SlotInfo, one, state=_SLOT_STATES[one.state]) for one in self.client.market.slots(job_id))

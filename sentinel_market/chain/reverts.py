@@ -133,6 +133,7 @@ SENTENCES: Final[dict[str, str | Callable[[Values], str]]] = {
     "NotSubmitter": "job {jobId} was posted by another account than {caller}",
     "UnknownSlot": lambda v: f"job {v['jobId']} has slots 0 to {v['numSlots'] - 1}, not {v['slot']}",
     "NotSeat": "{caller} does not hold seat {seat} of job {jobId}",
+    "EndpointTooLong": "an endpoint of {length} bytes is too long; the limit is {limit}",
     "WrongSeatState": "seat {seat} of job {jobId} is {had:seat}, which does not allow this",
     "SlotTaken": "slot {slot} of job {jobId} is held by {holder}; `sentinel slot list` shows vacant ones",
     "StageHeld": "{account} holds a slot of stage {stage} already; one replica of a stage each",

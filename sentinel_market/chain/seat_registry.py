@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from sentinel_market.chain.abis import filled
@@ -9,6 +10,9 @@ from sentinel_market.chain.contract import Contract
 from sentinel_market.chain.reverts import SEAT_STATES
 from sentinel_market.chain.transaction import Receipt
 from sentinel_market.ports import DrawPhase
+
+ENDPOINT = re.compile(r"(?:[A-Za-z0-9.-]{1,253}|\[[0-9a-fA-F:.]{2,45}\]):([0-9]{1,5})")
+"""A name, an IPv4 address or an IPv6 address in brackets, and a port."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -61,6 +65,11 @@ class SeatRegistry(Contract):
             if one.state
         )
 
+    def endpoints(self, job_id: int) -> dict[int, str]:
+        """Seat number -> host:port where it listens. A seat that has announced anything else is left out."""
+        found = (ENDPOINT.fullmatch(raw.decode("ascii", "replace")) for raw in self._call("getEndpoints", job_id))
+        return {seat: match[0] for seat, match in enumerate(found) if match and 0 < int(match[1]) < 65_536}
+
     def seat_lock(self, job_id: int) -> int:
         """What a seat of a job locks, in base units: the seat stake and the reserve for its bonds."""
         return int(self._call("seatLock", job_id))
@@ -92,6 +101,11 @@ class SeatRegistry(Contract):
     def take(self, job_id: int) -> Receipt:
         """Take a seat as one who is drawn; the event SeatTaken says which."""
         return self._send("takeSeat", job_id, intent=f"take a seat of job {job_id}")
+
+    def announce(self, job_id: int, seat: int, endpoint: str) -> Receipt:
+        """Say at which host:port the sender's seat listens."""
+        intent = f"announce {endpoint} for seat {seat} of job {job_id}"
+        return self._send("announceEndpoint", job_id, seat, endpoint.encode(), intent=intent)
 
     def leave(self, job_id: int, seat: int) -> Receipt:
         """Leave a seat while others are still to be taken; its stake is free at once."""

@@ -34,7 +34,7 @@ sentinel arbitrate anna --watch
     "--evidence",
     metavar="DIR|TAR",
     type=click.Path(path_type=Path),
-    help="A bundle that somebody handed you, taken only if its hash was reported. By default from the coordinator.",
+    help="A bundle that somebody handed you, taken only if its hash was reported. By default it is fetched.",
 )
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="Also write the signed verdict to a file.")
 def arbitrate(
@@ -88,15 +88,20 @@ def _one(app: App, arbitrator: Arbitrator, case: Case, evidence: Path | None, ou
             "verdict": None if verdict is None else verdict.model_dump(),
             "ruled": judged.ruled or None,
         },
-        "\n".join([*judged.found.lines, _told(judged, f"0x{case.case_id.hex()[:12]}")]),
+        "\n".join([*judged.found.lines, _told(judged, case.case_id)]),
     )
 
 
-def _told(judged: Judged, short: str) -> str:
+def _told(judged: Judged, case_id: bytes) -> str:
+    from sentinel_market.court.arbitrator import by_hand
+
+    short = f"0x{case_id.hex()[:12]}"
     if judged.verdict is None:
         return "nothing is signed: time ends the case, and nobody loses stake"
     if judged.ruled:
         return f"signed {judged.found.ruling}; enough members did: the case is ruled {judged.ruled}"
+    if judged.trouble:
+        return f"signed {judged.found.ruling}, but {judged.trouble}; {by_hand(case_id)}"
     return (
         f"signed {judged.found.ruling}; it waits for other members (`sentinel case rule NAME {short}` sends the ruling)"
     )

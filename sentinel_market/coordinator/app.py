@@ -38,7 +38,6 @@ _HEADERS: Final = {
 }
 _CODES: Final = {404: "not-found", 405: "method-not-allowed"}
 _BODIES: Final = (
-    dto.EndpointAnnouncement,
     dto.StepMetrics,
     dto.VerdictBatch,
     dto.SeatsRecord,

@@ -19,7 +19,6 @@ from sentinel_market.domain.cross_audit import LAG
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.ledger import JobMoney, Ledger
 from sentinel_market.domain.merkle import address_bytes
-from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import JobSpecError, ProtocolError
 from sentinel_market.store import BlobStore, Store, UnitOfWork
 from sentinel_market.wire import dto
@@ -153,7 +152,8 @@ class Service:
         members = self._freshly(lambda unit: unit.events.committee(case_id))
         if members is None:
             raise Refusal(404, "unknown-case", f"no case {case_id} is before the arbitrators, as indexed")
-        signer = _recover(eip712.digest(self._domain("ViolationCourt"), verdict.message()), verdict.signature)
+        domain = eip712.Domain("ViolationCourt", "1", self.settings.chain_id, self.settings.contracts["ViolationCourt"])
+        signer = _recover(eip712.digest(domain, verdict.message()), verdict.signature)
         if verdict.member >= len(members) or address_bytes(members[verdict.member]) != address_bytes(signer):
             raise Refusal(403, "not-a-member", f"{signer} is not member {verdict.member} of this case's committee")
         with self.store.write() as unit:
@@ -184,25 +184,6 @@ class Service:
         return body
 
     # --- writes of seats
-
-    def announce(self, job_id: int, announcement: dto.EndpointAnnouncement) -> dto.Stored:
-        """Store where a seat's relay listens; the newest ``issued`` wins."""
-        self._same_job(job_id, announcement.job_id)
-        self._check_issued(announcement.issued)
-        port = int(announcement.endpoint.rsplit(":", 1)[1])
-        if not 0 < port < 65_536:
-            raise Refusal(400, "bad-endpoint", f"{announcement.endpoint} names no port from 1 to 65535")
-        message = Endpoint(job_id, announcement.verifier, announcement.endpoint, announcement.issued)
-        digest = eip712.digest(self._domain(), message)
-        seat = self.seat(job_id, _recover(digest, announcement.signature))
-        if address_bytes(seat.account) != address_bytes(announcement.verifier):
-            raise Refusal(403, "other-seat", f"the signer sits for {seat.account}, not for {announcement.verifier}")
-        signature = bytes.fromhex(announcement.signature[2:])
-        with self.store.write() as unit:
-            new = unit.endpoints.put(job_id, seat.account, announcement.endpoint, announcement.issued, signature)
-        if not new:
-            raise Refusal(409, "stale", f"an announcement of {seat.account} that is as new or newer is here already")
-        return dto.Stored(new=True)
 
     def put_metrics(self, job_id: int, seat: SeatState, metrics: dto.StepMetrics) -> dto.Stored:
         """Store a seat's metrics of a step. A newer report adds to the older: a checkpoint is told after its step,
@@ -257,9 +238,6 @@ class Service:
             raise Refusal(409, "stale", f"a record of {seat.account} of step {record.step} or later is here already")
         return dto.Stored(new=True)
 
-    def _domain(self, contract: str = "JobMarket") -> eip712.Domain:
-        return eip712.Domain(contract, "1", self.settings.chain_id, self.settings.contracts[contract])
-
     # --- money
 
     def ledger(self) -> tuple[Ledger, threading.Lock]:
@@ -298,7 +276,6 @@ class Service:
             jobs=jobs,
             unreadable_events=unreadable,
             blob_bytes=self.blobs.total_bytes,
-            blobs_full=self.blobs.total_bytes + self.blobs.max_bytes > self.blobs.max_total_bytes,
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from sentinel_market.chain.client import ChainClient
@@ -15,22 +15,27 @@ from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.examine import Examiner
 from sentinel_market.court.examined import UNSERVED, Examined
 from sentinel_market.court.panel import Committee
+from sentinel_market.court.sources import in_time
 from sentinel_market.errors import ConfigError, DownloadFailed, PeerGone, Rejected, SentinelError
 from sentinel_market.waiting import MENDED_LATER
 from sentinel_market.wire import dto
-from sentinel_market.wire.http_client import CoordinatorClient
+from sentinel_market.wire.http_client import CoordinatorClient, Refused
 
 TURN_SECONDS = 1.5
 """The parties of a case come first, then each member: whoever comes too late pays for a transaction that fails."""
+PATIENCE = 0.1
+"""A member that has signed waits for this part of the time that is left before it warns that no ruling comes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Judged:
-    """``verdict``: what was signed; None where the evidence cannot decide. ``ruled``: the ruling, where it was sent."""
+    """``verdict``: what was signed; None where the evidence cannot decide. ``ruled``: the ruling, where it was sent.
+    ``trouble``: why verdicts could not be exchanged at the coordinator."""
 
     found: Examined
     verdict: dto.VerdictOfMember | None
     ruled: str = ""
+    trouble: str = ""
 
 
 class Arbitrator:
@@ -40,8 +45,9 @@ class Arbitrator:
         self.client, self.key, self.coordinator = client, key, coordinator
         self.examiner = Examiner(client, coordinator)
         self._done: set[bytes] = set()
-        self._judged: dict[bytes, int] = {}
-        """Case -> how many votes it had when it was examined. A new vote can bring new evidence."""
+        self._judged: dict[bytes, tuple[int, int, Judged]] = {}
+        """Case -> its votes and the chain time when it was examined, and the result. A new vote can bring evidence."""
+        self._warned: set[bytes] = set()
         self._decided: dict[bytes, float] = {}
         self._waits: dict[bytes, str] = {}
 
@@ -59,17 +65,28 @@ class Arbitrator:
         if found.ruling is None:
             return Judged(found=found, verdict=None)
         verdict = committee.sign(self.key, found.ruling, found.transcript, case.arbitrate_until)
-        self.coordinator.put(found.transcript)
-        self.coordinator.post_verdict_of_member(verdict)
-        return Judged(found=found, verdict=verdict, ruled=self._rule(committee))
+        return self._exchange(committee, Judged(found=found, verdict=verdict))
 
-    def _rule(self, committee: Committee) -> str:
-        """Send the ruling if enough members signed one; "" if not, or when another member was faster."""
+    def _exchange(self, committee: Committee, judged: Judged) -> Judged:
+        """Leave this member's verdict at the coordinator, and send the ruling if enough members signed the same."""
+        own = judged.verdict
+        if own is None:
+            return judged
+
+        def verdicts() -> list[dto.VerdictOfMember]:
+            others = committee.left_at(self.coordinator)
+            if all((one.member, one.ruling) != (own.member, own.ruling) for one in others):
+                self.coordinator.put(judged.found.transcript)
+                self.coordinator.post_verdict_of_member(own)
+            return others
+
         try:
-            sent = committee.rule(committee.left_at(self.coordinator), self.client.now())
-        except Rejected:
-            return ""
-        return "" if sent is None else sent[0]
+            sent = committee.rule([*in_time(verdicts), own], self.client.now())
+        except (PeerGone, Refused) as error:  # the verdict can still go from hand to hand
+            return replace(judged, trouble=str(error))
+        except Rejected:  # another member was faster
+            sent = None
+        return replace(judged, ruled="" if sent is None else sent[0], trouble="")
 
     def look(self, say: Callable[[str], None]) -> None:
         """Do what is due now in all cases. One that waits for a coordinator keeps no other waiting."""
@@ -93,16 +110,21 @@ class Arbitrator:
         short = _short(case.case_id)
         if case.state != "arbitrating":
             self._end(case, say)
-        elif self._judged.get(case.case_id) == case.reporters:
-            if ruled := self._rule(Committee.of(self.client, case.case_id)):
-                say(f"{short}: ruled {ruled}")
+            return
+        votes, at, judged = self._judged.get(case.case_id, (-1, 0, None))
+        if judged is not None and votes == case.reporters:
+            judged = self._exchange(Committee.of(self.client, case.case_id), judged)
         else:
-            judged = self.judge(case)
+            judged, at = self.judge(case), self.client.now()
+            self._judged[case.case_id] = case.reporters, at, judged
             signed = f"signed {judged.found.ruling}" if judged.verdict else "not signed"
             say(f"{short}: {signed}: {judged.found.reason}")
-            self._judged[case.case_id] = case.reporters
-            if judged.ruled:
-                say(f"{short}: ruled {judged.ruled}")
+        overdue = self.client.now() - at >= (case.arbitrate_until - at) * PATIENCE
+        if judged.ruled:
+            say(f"{short}: ruled {judged.ruled}")
+        elif judged.verdict and overdue and case.case_id not in self._warned:
+            self._warned.add(case.case_id)
+            say(f"{short}: no ruling has come, and the coordinator may hide verdicts, so {by_hand(case.case_id)}")
 
     def _end(self, case: Case, say: Callable[[str], None]) -> None:
         members, _ = self.client.arbitrator.members(self.client.arbitrator.dispute(case.case_id).set_version)
@@ -114,6 +136,15 @@ class Arbitrator:
         if settled:
             self._done.add(case.case_id)
             say(f"{_short(case.case_id)} is over: {case.outcome}")
+
+
+def by_hand(case_id: bytes) -> str:
+    """How members come to a ruling without the coordinator, as the end of a sentence."""
+    case = f"0x{case_id.hex()[:12]}"
+    return (
+        f"have each member run `sentinel arbitrate NAME {case} --out FILE`, "
+        f"and send the files with `sentinel case rule NAME {case} FILE...`"
+    )
 
 
 def _short(case_id: bytes) -> str:

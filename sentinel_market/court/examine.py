@@ -3,6 +3,7 @@ recomputed here by the function behind `sentinel evidence replay`. Nothing that 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -12,6 +13,7 @@ from sentinel_market.chain.violation_court import Case
 from sentinel_market.check.verdict import VerdictKind
 from sentinel_market.court.examined import OVERTURNED, UNSERVED, UPHELD, Examined, ended
 from sentinel_market.court.log import CourtLog
+from sentinel_market.court.sources import Sources, in_time
 from sentinel_market.data.batches import Batches
 from sentinel_market.data.job_data import fetch_corpus
 from sentinel_market.domain.false_record import why_false
@@ -52,22 +54,26 @@ class Examiner:
 
     def examine(self, case: Case, handed: Path | None = None) -> Examined:
         """Recompute a case (blocking). ``handed``: a bundle's directory; taken where its hash was reported. PeerGone
-        while the coordinator does not answer, or it is too early. ConfigError where this machine cannot get the job's
-        data or base."""
+        while it is too early, or something is missing for which no reporter is to blame. ConfigError where this machine
+        cannot get the job's data or base."""
         self.log.poll()
         opened = self.log.cases.get(case.case_id)
         if opened is None or len(opened.evidence) < case.reporters:
             raise PeerGone("the reports of this case are not deep enough in the chain yet; try again in a moment")
         if case.kind is ViolationKind.FALSE_RECORD:
             return self._record(case, opened.commitment_hash)
-        found = [self.bundle(case, opened.commitment_hash, one, handed) for one in dict.fromkeys(opened.evidence)]
-        rulings = {one.ruling for one in found}
-        if UNSERVED in rulings and UPHELD not in rulings and self.coordinator.health().blobs_full:
-            # Any seat can fill it, and its friend would win the reporters' bonds.
-            raise PeerGone("the evidence is not served, and the coordinator has no room for it; ask a reporter for it")
+        found: list[Examined] = []
+        for evidence in dict.fromkeys(opened.evidence):
+            found.append(self._served(case, opened.commitment_hash, evidence, handed))
+            if found[-1].ruling == UPHELD:
+                return found[-1]
+        if any(one.ruling == UNSERVED for one in found):
+            if case.is_complaint:  # a party may have no port, so the coordinator alone could cost it the bond
+                raise PeerGone("the evidence is not served; ask the party that complained for it, and use --evidence")
+            in_time(self.coordinator.health)  # raises if it is this machine that reaches nobody
         # One bundle that convicts is enough. So a bundle that proves nothing acquits only when no other can still come.
         rest = (UNSERVED, OVERTURNED) if self.client.now() < case.serve_until else (OVERTURNED, UNSERVED)
-        return min(found, key=lambda one: (UPHELD, None, *rest).index(one.ruling))
+        return min(found, key=lambda one: (None, *rest).index(one.ruling))
 
     def _record(self, case: Case, record_id: bytes) -> Examined:
         records = self.log.records[case.job_id]
@@ -81,34 +87,43 @@ class Examiner:
 
     def _spec(self, job_id: int) -> JobSpec:
         if job_id not in self._jobs:
-            self._jobs[job_id] = self.coordinator.spec(self.client.market.job(job_id).spec_digest)
+            self._jobs[job_id] = self._sources(job_id).spec()
         return self._jobs[job_id]
 
     def _data(self, job_id: int) -> Batches | None:
         if job_id not in self._rows:
             spec = self._spec(job_id)
             try:
-                self._rows[job_id] = Batches(spec, fetch_corpus(spec, self.coordinator))
+                self._rows[job_id] = Batches(spec, fetch_corpus(spec, self._sources(job_id)))
             except ConfigError:
                 if self.needs_data:
                     raise
                 self._rows[job_id] = None
         return self._rows[job_id]
 
-    def bundle(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
-        """The ruling that one bundle supports, by the log as it was polled last. Errors as of ``examine``."""
+    def _sources(self, job_id: int) -> Sources:
+        return Sources(self.client, self.coordinator, job_id)
+
+    def _served(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
+        if handed is not None and bundle_digest(handed) == evidence:
+            return self.bundle(case, commitment, evidence, handed)
         with TemporaryDirectory() as name:
             directory = Path(name) / "bundle"
-            if handed is not None and bundle_digest(handed) == evidence:
-                directory = handed
-            elif not self._fetched(evidence, directory):
-                return ended(case.case_id, UNSERVED, "the evidence is not served", evidence=evidence)
-            replayed = self._update if case.kind.of_seat else self._work
             try:
-                result = replayed(case, commitment, directory)
-            except ProtocolError as error:
-                reason = f"the evidence proves nothing: {error}"
-                return ended(case.case_id, OVERTURNED, reason, evidence=evidence)
+                with suppress(ProtocolError):  # what has this hash is no bundle: reading it says why
+                    fetch(evidence, self._sources(case.job_id), directory)
+            except PeerGone:
+                return ended(case.case_id, UNSERVED, "the evidence is not served", evidence=evidence)
+            return self.bundle(case, commitment, evidence, directory)
+
+    def bundle(self, case: Case, commitment: bytes, evidence: bytes, directory: Path) -> Examined:
+        """The ruling that the bundle in ``directory`` supports, by the log as it was polled last. ``evidence``: its
+        hash. Errors as of ``examine``."""
+        replayed = self._update if case.kind.of_seat else self._work
+        try:
+            result = replayed(case, commitment, directory)
+        except ProtocolError as error:
+            return ended(case.case_id, OVERTURNED, f"the evidence proves nothing: {error}", evidence=evidence)
         return _judged(case, evidence, result)
 
     def _work(self, case: Case, commitment: bytes, directory: Path) -> ReplayResult:
@@ -132,17 +147,6 @@ class Examiner:
         signer = self.client.seats.of_job(case.job_id)[case.slot].hot_key
         known = KnownUpdate.of_job(spec, self.client.network.domain("JobMarket"), signer)
         return replay_update(bundle, bundle_digest(directory), known)
-
-    def _fetched(self, evidence: bytes, directory: Path) -> bool:
-        """Whether all of it is served. PeerGone where the coordinator is to blame: no reporter may lose by that."""
-        try:
-            fetch(evidence, self.coordinator, directory)
-        except ProtocolError:
-            return True  # what is there is no bundle: reading it says why
-        except PeerGone:
-            self.coordinator.health()
-            return False
-        return True
 
     def _known(self, case: Case, bundle: AnyBundle) -> Known:
         """Everything that a bundle states and that the chain, the spec or the job's data say for certain."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, DownloadFailed, PeerGone
-from sentinel_market.ports import BlobStore
+from sentinel_market.ports import BlobSource
 
 
 def with_data(spec: JobSpec, corpus: Corpus) -> JobSpec:
@@ -16,8 +16,8 @@ def with_data(spec: JobSpec, corpus: Corpus) -> JobSpec:
     return replace(spec, data=data, model=replace(spec.model, seq_len=corpus.seq_len))
 
 
-def fetch_corpus(spec: JobSpec, blobs: BlobStore) -> Corpus:
-    """The job's data from the coordinator. DownloadFailed where it is not served, ConfigError where it does not fit."""
+def fetch_corpus(spec: JobSpec, blobs: BlobSource) -> Corpus:
+    """The job's data by its digest. DownloadFailed where it is not served, ConfigError where it does not fit."""
     try:
         data = blobs.get(spec.data.digest)
     except PeerGone as error:

@@ -17,7 +17,6 @@ uint128 = int
 uint256 = int
 bytes32 = bytes
 address = str
-string = str
 
 
 class Typed:
@@ -154,16 +153,6 @@ class SecretSeed(Typed):
 
     job_id: uint256
     verifier: address
-
-
-@dataclass(frozen=True, slots=True)
-class Endpoint(Typed):
-    """A seat's announcement of where its relay listens; the highest ``issued`` (milliseconds) wins."""
-
-    job_id: uint256
-    verifier: address
-    endpoint: string
-    issued: uint64
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from sentinel_market.evidence.files import (
     bundle_digest,
     read_manifest,
 )
-from sentinel_market.ports import BlobStore
+from sentinel_market.ports import BlobSource, BlobStore
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -42,17 +42,22 @@ def require_complete(directory: Path) -> None:
             raise ProtocolError("evidence", f"the bundle lists {name}, and does not hold it")
 
 
+def bundle_files(directory: Path, weights_directory: Path) -> dict[str, list[Path]]:
+    """Digest in hex -> where that file of a bundle may be; the manifest comes last. Raises ProtocolError, OSError."""
+    found: dict[str, list[Path]] = {}
+    for name, digest in _files(read_manifest(directory)).items():  # checked: it must not name a file of ours
+        found.setdefault(digest, []).extend((directory / name, weights_directory / Path(name).name))
+    return found | {bundle_digest(directory).hex(): [directory / MANIFEST]}
+
+
 def publish(directory: Path, weights_directory: Path, blobs: BlobStore) -> None:
     """Put a bundle with its weights where everybody can fetch it; the manifest last, so that who finds it finds all."""
-    for name in _files(read_manifest(directory)):  # checked: a stranger's manifest must not name a file of ours
-        for path in (directory / name, weights_directory / Path(name).name):
-            if path.is_file():  # over 2 GB the weights stay out
-                blobs.put(path.read_bytes())
-                break
-    blobs.put((directory / MANIFEST).read_bytes())
+    for paths in bundle_files(directory, weights_directory).values():
+        if path := next(filter(Path.is_file, paths), None):  # over 2 GB the weights stay out
+            blobs.put(path.read_bytes())
 
 
-def fetch(evidence_hash: bytes, blobs: BlobStore, directory: Path, *, max_bytes: int = 2 << 30) -> None:
+def fetch(evidence_hash: bytes, blobs: BlobSource, directory: Path, *, max_bytes: int = 2 << 30) -> None:
     """Write the bundle of this hash into ``directory``. PeerGone where a part of it is not served; ProtocolError where
     what bears this hash is no bundle. Files are held against their digests when the bundle is read."""
     text = blobs.get(evidence_hash.hex())

@@ -23,7 +23,6 @@ from sentinel_market.store.repositories import (
     ArbitrationVerdicts,
     BlobRows,
     ChainEvents,
-    Endpoints,
     Jobs,
     Metrics,
     Quarantines,
@@ -42,7 +41,6 @@ class UnitOfWork:
     def __init__(self, connection: Connection) -> None:
         self.specs = Specs(connection)
         self.jobs = Jobs(connection)
-        self.endpoints = Endpoints(connection)
         self.metrics = Metrics(connection)
         self.verdicts = Verdicts(connection)
         self.seat_records = SeatRecords(connection)

@@ -106,27 +106,6 @@ class Jobs(_Repository):
         return self._count(schema.jobs)
 
 
-class Endpoints(_Repository):
-    """Where each seat's relay listens; the newest announcement of a seat wins."""
-
-    def put(self, job_id: int, verifier: str, endpoint: str, issued: int, signature: bytes) -> bool:
-        """Store an announcement; False when it is not newer than the one that is here."""
-        table = schema.endpoints
-        values = {
-            "job_id": job_id,
-            "verifier": verifier.lower(),
-            "endpoint": endpoint,
-            "issued": issued,
-            "signature": signature,
-        }
-        return self._renew(table, values, table.c.issued < issued)
-
-    def of_job(self, job_id: int) -> list[Row]:
-        """All announcements of a job, by verifier."""
-        table = schema.endpoints
-        return self._rows(select(table).where(table.c.job_id == job_id).order_by(table.c.verifier))
-
-
 class Metrics(_Repository):
     """What seats say about steps: display only."""
 

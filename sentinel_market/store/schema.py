@@ -30,16 +30,6 @@ jobs = Table(
 )
 Index("jobs_by_spec", jobs.c.spec_digest)
 
-endpoints = Table(
-    "endpoints",
-    metadata,
-    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
-    Column("verifier", String(42), primary_key=True),
-    Column("endpoint", String(255), nullable=False),
-    Column("issued", BigInteger, nullable=False),
-    Column("signature", LargeBinary, nullable=False),
-)
-
 metrics = Table(
     "metrics",
     metadata,

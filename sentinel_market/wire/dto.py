@@ -64,18 +64,6 @@ class Strict(BaseModel):
 # --- requests
 
 
-class EndpointAnnouncement(Strict):
-    """``domain.messages.Endpoint`` with the EIP-712 signature of the seat's hot key."""
-
-    job_id: Count
-    verifier: AddressText
-    endpoint: Annotated[
-        str, Field(max_length=255, pattern=r"^([A-Za-z0-9.-]{1,240}|\[[0-9a-fA-F:.]{2,45}\]):[0-9]{1,5}$")
-    ]
-    issued: Count
-    signature: Annotated[str, Field(pattern=r"^0x[0-9a-f]{130}$")]
-
-
 class VerdictOfMember(Strict):
     """``domain.messages.ArbitrationVerdict`` with the EIP-712 signature of the member who gave it."""
 
@@ -482,5 +470,3 @@ class Health(Answer):
     unreadable_events: int = 0
     """Passed over, such as jobs posted with a ``uri`` that is no text."""
     blob_bytes: int
-    blobs_full: bool = False
-    """Whether a seat's blob may be refused for lack of room."""

@@ -7,7 +7,8 @@ that is content-addressed is believed before its digest was checked here.
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 from urllib.parse import quote as url_quote
 
@@ -16,7 +17,6 @@ from blake3 import blake3
 from pydantic import BaseModel, ValidationError
 
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import PeerGone, UserError
 from sentinel_market.wire import dto
 
@@ -91,10 +91,6 @@ class CoordinatorClient:
             raise PeerGone(f"{self.url} answered with another job spec than {digest.hex()}")
         return spec
 
-    def endpoints(self, job_id: int) -> list[dto.EndpointAnnouncement]:
-        """Where the seats' relays listen. Check each signature against the seat's hot key before you dial."""
-        return _parse_list(dto.EndpointAnnouncement, self._send("GET", f"/jobs/{job_id}/endpoints"))
-
     def metrics(self, job_id: int, since: int = 0, limit: int = 1000) -> dto.MetricsView:
         """Steps from ``since`` on."""
         query = {"since": since, "limit": limit}
@@ -153,6 +149,11 @@ class CoordinatorClient:
             raise PeerGone(f"{self.url} answered with other bytes than {digest}")
         return response.content
 
+    def stream(self, path: str) -> Iterator[bytes]:
+        """The body at ``path`` as it arrives. The caller checks its size and its digest. Raises PeerGone, Refused."""
+        with self._open("GET", path) as stream:
+            yield from stream.iter_bytes()
+
     # --- writing as an arbitrator
 
     def post_verdict_of_member(self, verdict: dto.VerdictOfMember) -> None:
@@ -160,17 +161,6 @@ class CoordinatorClient:
         self._post(f"/cases/{verdict.case_id}/verdicts", verdict, signed=False)
 
     # --- writing as a seat
-
-    def announce(self, endpoint: Endpoint, signature: bytes) -> None:
-        """Publish where a seat's relay listens; ``signature`` is the hot key's over the EIP-712 digest."""
-        body = dto.EndpointAnnouncement(
-            job_id=endpoint.job_id,
-            verifier=endpoint.verifier,
-            endpoint=endpoint.endpoint,
-            issued=endpoint.issued,
-            signature="0x" + signature.hex(),
-        )
-        self._post(f"/jobs/{endpoint.job_id}/endpoints", body, signed=False)
 
     def post_metrics(self, metrics: dto.StepMetrics) -> None:
         """Publish a step."""
@@ -205,13 +195,22 @@ class CoordinatorClient:
     def _send(
         self, method: str, path: str, *, accept: tuple[int, ...] = (), limit: int = MAX_ANSWER_BYTES, **options: Any
     ) -> httpx.Response:
+        with self._open(method, path, accept, **options) as stream:
+            return _read(stream, limit)
+
+    @contextmanager
+    def _open(self, method: str, path: str, accept: tuple[int, ...] = (), **options: Any) -> Iterator[httpx.Response]:
+        """An answer whose status is good, with its body still to be read."""
         try:
             with self._http.stream(method, path, **options) as stream:
-                response = _read(stream, limit)
+                if stream.headers.get("Content-Encoding", "identity") != "identity":  # it could unpack to gigabytes
+                    raise PeerGone(f"{stream.url} answered with compressed data, which was not asked for")
+                if stream.is_success or stream.status_code in accept:
+                    yield stream
+                    return
+                response = _read(stream, MAX_ANSWER_BYTES)
         except (httpx.RequestError, httpx.InvalidURL) as error:
             raise PeerGone(f"the coordinator at {self.url} does not answer: {error or type(error).__name__}") from error
-        if response.is_success or response.status_code in accept:
-            return response
         code, message = _error(response)
         if response.status_code >= 500 and response.status_code != 507:
             raise PeerGone(f"the coordinator at {self.url} is in trouble ({response.status_code}): {message}")
@@ -219,8 +218,6 @@ class CoordinatorClient:
 
 
 def _read(stream: httpx.Response, limit: int) -> httpx.Response:
-    if stream.headers.get("Content-Encoding", "identity") != "identity":  # a few bytes could unpack to gigabytes
-        raise PeerGone(f"{stream.url} answered with compressed data, which was not asked for")
     body = io.BytesIO()
     for chunk in stream.iter_bytes():
         body.write(chunk)

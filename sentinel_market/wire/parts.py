@@ -9,10 +9,13 @@ from sentinel_market.errors import ProtocolError
 from sentinel_market.wire.relay_pb2 import Part
 
 PART_BYTES = 128 << 10
+SLOWEST_BYTES = 1 << 18
+"""A second, over a whole message or file: who is slower holds memory for nothing."""
 SERVICE = "sentinel.v1.Relay"
 WORK = f"/{SERVICE}/Work"
 TELL = f"/{SERVICE}/Tell"
 WIRE_VERSION = 6
+FETCH = f"/{SERVICE}/Fetch"
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", PART_BYTES + 64),
@@ -28,6 +31,11 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 2_000),
     ("grpc.so_reuseport", 0),
 )
+
+
+def grpc_target(endpoint: str) -> str:
+    """What to dial for a stranger's host:port. Without the scheme, gRPC would take the host ``unix`` for one."""
+    return f"dns:///{endpoint}"
 
 
 def split(data: bytes) -> Iterator[Part]:

@@ -16,6 +16,12 @@ FORWARD: Operation
 BACKWARD: Operation
 LOSS: Operation
 
+class FileQuery(_message.Message):
+    __slots__ = ("digest",)
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    def __init__(self, digest: _Optional[bytes] = ...) -> None: ...
+
 class Part(_message.Message):
     __slots__ = ("data", "more")
     DATA_FIELD_NUMBER: _ClassVar[int]

@@ -10,14 +10,12 @@ import pytest
 from sentinel_market.court.appeals import Appeals
 from sentinel_market.court.arbitrator import Arbitrator
 from sentinel_market.domain.violations import ViolationKind
-from sentinel_market.errors import PeerGone
 from sentinel_market.evidence import publish
-from sentinel_market.waiting import until
-from sentinel_market.wire.http_client import CoordinatorClient, Refused
+from sentinel_market.wire.http_client import CoordinatorClient
 from tests.chain.test_arbitrate import coordinator, members, panel_net
 from tests.chain.test_case_verbs import Home
 from tests.support.localnet import TOKEN, Actor, LocalNet
-from tests.support.trial import PRIMARY, Trial, coordinator_of
+from tests.support.trial import PRIMARY, Trial
 
 pytestmark = pytest.mark.chain
 __all__ = ["coordinator", "members", "panel_net"]
@@ -131,32 +129,6 @@ def test_the_evidence_of_a_late_vote_convicts_where_a_quorum_named_a_useless_bun
     assert "is not served" in look()
     publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", coordinator)
     assert "signed upheld" in look()
-
-
-def test_no_reporter_loses_its_bond_because_somebody_has_filled_the_coordinator(
-    trial: Trial, members: list[Actor], tmp_path: Path
-) -> None:
-    """A friend of the cheat has a seat. It leaves no room for the evidence, and adds a vote that proves nothing."""
-    friend, network = trial.seats[PRIMARY], trial.net.network
-    evidence, commitment = trial.evidence(tmp_path / "kept" / "one", step=1, wrong=True)
-    with (
-        coordinator_of(trial.net, tmp_path, max_total_blob_bytes=10**6) as full,
-        CoordinatorClient(
-            full.url, signer=friend.hot_key.sign, chain_id=network.chain_id, market=network.contracts["JobMarket"]
-        ) as as_seat,
-    ):
-        until(lambda: (full.health().indexed_block or 0) >= trial.reader.confirmed_block(), 0.1)
-        useless = bytes.fromhex(as_seat.put(bytes(10**6)))
-        with pytest.raises(Refused, match="full"):
-            publish(tmp_path / "kept" / "one", tmp_path / "kept" / "weights", as_seat)
-        case_id = trial.report(evidence, commitment)
-        trial.report(useless, commitment, (PRIMARY,))
-        trial.accused.hot.court.appeal(case_id)
-        trial.net.chain.warp(160)
-        member, case = Arbitrator(members[0].hot, members[0].hot_key, full), trial.reader.court.case(case_id)
-        with pytest.raises(PeerGone, match="has no room"):
-            member.judge(case)
-        assert member.judge(case, tmp_path / "kept" / "one").found.ruling == "upheld", "evidence that comes by hand"
 
 
 def test_the_complaint_of_another_worker_is_upheld(

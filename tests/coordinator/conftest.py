@@ -10,11 +10,10 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from sentinel_market.chain import eip712, signing
+from sentinel_market.chain import signing
 from sentinel_market.chain.logs import ChainEvent
 from sentinel_market.coordinator import CoordinatorSettings, create_app
 from sentinel_market.domain.job_spec import JobSpec, parse_job
-from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import ChainUnavailable
 from sentinel_market.wire import dto
 from tests.support.models import job_file
@@ -143,20 +142,6 @@ def sign(
         chain_id=chain_id, market=market or CONTRACTS["JobMarket"], method=method, path=path, body=body
     )
     return {dto.SIGNATURE_HEADER: "0x" + key.sign(digest).hex()}
-
-
-def announcement(seat: int, endpoint: str, issued: int, changes: dict[str, Any] | None = None) -> dict[str, Any]:
-    """A signed endpoint announcement as JSON; ``changes`` are made after the signature."""
-    message = Endpoint(1, SEATS[seat], endpoint, issued)
-    domain = eip712.Domain("JobMarket", "1", CHAIN_ID, CONTRACTS["JobMarket"])
-    signature = SEAT_KEYS[seat].sign(eip712.digest(domain, message))
-    return {
-        "job_id": 1,
-        "verifier": SEATS[seat],
-        "endpoint": endpoint,
-        "issued": issued,
-        "signature": "0x" + signature.hex(),
-    } | (changes or {})
 
 
 def metrics(step: int, *, issued: int = 1000, **changes: Any) -> dto.StepMetrics:

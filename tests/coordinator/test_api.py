@@ -16,16 +16,13 @@ from fastapi import FastAPI, Request
 from fastapi.testclient import TestClient
 from sqlalchemy import event
 
-from sentinel_market.chain import eip712
 from sentinel_market.chain.signing import HotKey
 from sentinel_market.coordinator import CoordinatorSettings, create_app, limits
 from sentinel_market.coordinator.service import Refusal
 from sentinel_market.domain.cheque import pack_leaves
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.messages import Endpoint
 from sentinel_market.wire import dto
 from tests.coordinator.conftest import (
-    CHAIN_ID,
     CONTRACTS,
     NOW,
     SEAT_KEYS,
@@ -36,7 +33,6 @@ from tests.coordinator.conftest import (
     WORKERS,
     FakeChain,
     address,
-    announcement,
     down,
     metrics,
     sign,
@@ -149,7 +145,6 @@ def test_a_body_over_the_limit_is_refused_whatever_it_says_of_its_length(http: T
         "/jobs/2/workers",
         "/jobs/2/cases",
         "/jobs/2/ledger",
-        "/jobs/2/endpoints",
         "/jobs/2/metrics",
         "/jobs/2/verdicts",
         "/jobs/2/seats/record",
@@ -181,50 +176,7 @@ def test_wrong_methods_and_paths_answer_in_the_same_form(http: TestClient) -> No
     assert code(http.get("/nothing")) == (404, "not-found")
 
 
-# --- endpoints
-
-
-def test_the_newest_endpoint_of_a_seat_wins(http: TestClient) -> None:
-    path = "/jobs/1/endpoints"
-    assert http.post(path, json=announcement(0, "127.0.0.1:7001", 1000)).status_code == 201
-    assert http.post(path, json=announcement(1, "[::1]:7002", 1000)).status_code == 201
-    assert code(http.post(path, json=announcement(0, "127.0.0.1:7001", 1000))) == (409, "stale")
-    assert code(http.post(path, json=announcement(0, "127.0.0.1:7009", 999))) == (409, "stale")
-    assert http.post(path, json=announcement(0, "relay.example:7003", 1001)).status_code == 201
-    assert [row["endpoint"] for row in http.get(path).json()] == ["relay.example:7003", "[::1]:7002"]
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({"endpoint": "127.0.0.1:7002"}, (403, "not-a-seat")),
-        ({"issued": 1001}, (403, "not-a-seat")),
-        ({"verifier": SEATS[1]}, (403, "not-a-seat")),
-        ({"job_id": 2}, (400, "other-job")),
-        ({"signature": "0x" + "00" * 65}, (401, "signature")),
-        ({"signature": "0x00"}, (422, "bad-body")),
-        ({"endpoint": "127.0.0.1"}, (422, "bad-body")),
-        ({"endpoint": "127.0.0.1:70000"}, (400, "bad-endpoint")),
-        ({"endpoint": "http://a/b:1"}, (422, "bad-body")),
-        ({"endpoint": "a" * 300 + ":1"}, (422, "bad-body")),
-        ({"issued": int(NOW * 1000) + 3_600_000}, (400, "clock")),
-        ({"issued": -1}, (422, "bad-body")),
-        ({"issued": "1000"}, (422, "bad-body")),
-        ({"extra": 1}, (422, "bad-body")),
-    ],
-)
-def test_announcements_that_were_tampered_with(
-    http: TestClient, changes: dict[str, Any], expected: tuple[int, str]
-) -> None:
-    assert code(http.post("/jobs/1/endpoints", json=announcement(0, "127.0.0.1:7001", 1000, changes))) == expected
-    assert http.get("/jobs/1/endpoints").json() == []
-
-
-def test_a_seat_cannot_speak_for_another(http: TestClient) -> None:
-    domain = eip712.Domain("JobMarket", "1", CHAIN_ID, CONTRACTS["JobMarket"])
-    signature = SEAT_KEYS[0].sign(eip712.digest(domain, Endpoint(1, SEATS[1], "127.0.0.1:1", 5)))
-    body = announcement(1, "127.0.0.1:1", 5, {"signature": "0x" + signature.hex()})
-    assert code(http.post("/jobs/1/endpoints", json=body)) == (403, "other-seat")
+# --- who may write
 
 
 def test_a_seat_taken_a_moment_ago_is_known(http: TestClient, chain: FakeChain, app: FastAPI) -> None:
@@ -511,7 +463,6 @@ def test_every_route_is_documented(http: TestClient) -> None:
     text = Path("docs/api.md").read_text(encoding="utf-8")
     names = set(schema["components"]["schemas"])
     assert {
-        "EndpointAnnouncement",
         "StepMetrics",
         "VerdictBatch",
         "VerdictEvent",

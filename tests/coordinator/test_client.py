@@ -16,9 +16,7 @@ import pytest
 import uvicorn
 from fastapi import FastAPI
 
-from sentinel_market.chain import eip712
 from sentinel_market.coordinator import CoordinatorSettings, serve
-from sentinel_market.domain.messages import Endpoint
 from sentinel_market.errors import PeerGone, UserError
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
 from tests.coordinator.conftest import (
@@ -60,10 +58,6 @@ def client(url: str) -> Iterator[CoordinatorClient]:
 def test_all_that_a_seat_does(client: CoordinatorClient, tmp_path: Path) -> None:
     assert client.put_spec(SPEC) == SPEC.digest().hex()
     assert client.spec(SPEC.digest()) == SPEC
-    message = Endpoint(1, SEATS[0], "127.0.0.1:7001", 1000)
-    domain = eip712.Domain("JobMarket", "1", CHAIN_ID, CONTRACTS["JobMarket"])
-    client.announce(message, SEAT_KEYS[0].sign(eip712.digest(domain, message)))
-    assert client.endpoints(1)[0].endpoint == "127.0.0.1:7001"
     client.post_metrics(metrics(0, loss=2.0))
     assert client.metrics(1).steps[0].loss == 2.0
     client.post_seats_record(seats_record(3, standing(2, fault(recorded=3))))
@@ -147,7 +141,7 @@ def test_whoever_answers_oddly_is_asked_again(answer: dict[str, Any]) -> None:
     """An agent goes on after PeerGone and Refused, and would end with anything else."""
     odd = httpx.MockTransport(lambda _: httpx.Response(**{"status_code": 200, **answer}))
     with CoordinatorClient("http://odd", transport=odd) as client:
-        for ask in (client.health, lambda: client.endpoints(1), lambda: client.get("00")):
+        for ask in (client.health, lambda: client.workers(1), lambda: client.get("00")):
             with pytest.raises((PeerGone, Refused)):
                 ask()
 

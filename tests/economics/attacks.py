@@ -158,10 +158,16 @@ WITHOUT_QUORUM = (equivocation_before_report, votes_withheld, frames_accepted, r
 
 def evidence_hidden(job: Job) -> Price:
     """The coordinator and a worker | cheat and appeal; the coordinator hides the evidence"""
-    return _sum(job.slot.appeal_won(job.quorum).accused)
+    flow = job.slot.appeal_lost(job.quorum)  # the arbitrators get it from the voters
+    return _sum(flow.accused, flow.party)
 
 
-COORDINATOR = (evidence_hidden,)
+def evidence_of_complaint_hidden(_job: Job) -> Price:
+    """The coordinator and a worker | cheat; the coordinator hides the evidence of a complaint, and no seat has it"""
+    return _sum(0)  # nobody rules, and the bond goes back
+
+
+COORDINATOR = (evidence_hidden, evidence_of_complaint_hidden)
 
 # --- a quorum and the budget
 
@@ -258,7 +264,7 @@ def delays(job: Job, windows: Mapping[str, int]) -> dict[str, tuple[int, int]]:
     ruling = windows["arbitration"]
     return {
         "The submitter | posts a job that never runs, and complains at its end; the stakes wait (5)": (
-            false_complaint(job).cost,
+            0,  # a complaint whose evidence is not served gets no ruling
             idle + ruling,
         ),
         "Any party of the job | complains of true records, one after the other; a record waits": (

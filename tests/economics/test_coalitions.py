@@ -21,6 +21,11 @@ def test_an_attack_that_is_answered_loses_money(attack: Attack) -> None:
     assert worst(attack) < 0
 
 
+@pytest.mark.parametrize("attack", attacks.COORDINATOR)
+def test_hiding_evidence_gains_nothing(attack: Attack) -> None:
+    assert all(attack(job).gain == 0 for job in corners())
+
+
 def test_the_honest_can_afford_to_answer() -> None:
     for job in corners():
         assert job.slot.ask + job.slot.appeal_bond <= job.slot.stake, job

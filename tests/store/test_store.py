@@ -115,16 +115,6 @@ def test_jobs(store: Store) -> None:
         assert unit.jobs.count() == 5 and unit.jobs.get(9) is None
 
 
-def test_the_newest_endpoint_wins(store: Store) -> None:
-    with store.write() as unit:
-        assert unit.endpoints.put(1, A, "127.0.0.1:1", 10, b"s")
-        assert not unit.endpoints.put(1, A.lower(), "127.0.0.1:2", 10, b"t")
-        assert not unit.endpoints.put(1, A, "127.0.0.1:3", 9, b"u")
-        assert unit.endpoints.put(1, A, "127.0.0.1:4", 11, b"v")
-        assert unit.endpoints.put(2, A, "127.0.0.1:5", 1, b"w")
-        assert [row["endpoint"] for row in unit.endpoints.of_job(1)] == ["127.0.0.1:4"]
-
-
 def test_metrics_and_verdicts(store: Store) -> None:
     with store.write() as unit:
         for step in (3, 1, 2):

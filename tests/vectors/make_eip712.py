@@ -34,8 +34,6 @@ CONTRACTS = {
 
 def value(kind: str, which: str, rng: random.Random) -> str:
     """One member: smallest, largest or random; numbers as decimal strings (JSON has no uint256)."""
-    if kind == "string":
-        return {"zero": "", "max": "ü" * 70}.get(which, f"verifier-{rng.randrange(99)}.test:7{rng.randrange(999)}")
     if kind == "bool":
         return "true" if which in ("max", "a") else "false"
     if kind.startswith("uint"):

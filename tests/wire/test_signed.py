@@ -20,7 +20,6 @@ KEY, STRANGER = HotKey(b"\x01" * 32), HotKey(b"\x02" * 32)
 KINDS = [
     one for one in vars(messages).values() if isinstance(one, type) and issubclass(one, Typed) and one is not Typed
 ]
-ON_WIRE = [kind for kind in KINDS if all(name != "string" for name, _ in kind.MEMBERS)]
 
 
 def example(kind: type[Typed], largest: bool) -> Any:
@@ -28,18 +27,16 @@ def example(kind: type[Typed], largest: bool) -> Any:
         if name.startswith("uint"):
             return 2 ** int(name[4:]) - 1 if largest else 0
         raw = (b"\xff" if largest else b"\0") * 32
-        return {"bool": largest, "string": "host:1" * largest, "address": checksum_address(raw[:20]), "bytes32": raw}[
-            name
-        ]
+        return {"bool": largest, "address": checksum_address(raw[:20]), "bytes32": raw}[name]
 
     return kind(*(value(name) for name, _ in kind.MEMBERS))
 
 
 @pytest.mark.parametrize("largest", [False, True])
-@pytest.mark.parametrize("kind", ON_WIRE)
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_message_comes_through_the_wire(kind: type[Typed], largest: bool) -> None:
     signed = sign(KEY, DOMAIN, example(kind, largest))
-    assert from_wire(DOMAIN, to_wire(signed), *ON_WIRE) == signed, "whichever kinds it could be of"
+    assert from_wire(DOMAIN, to_wire(signed), *KINDS) == signed, "whichever kinds it could be of"
     assert check(signed, KEY.address) == signed.message
 
 

@@ -77,12 +77,13 @@ class Prosecution:
         return pb.Vote(evidence_hash=own.evidence_hash, deadline=deadline, signature=signed.signature)
 
     async def serve(self, *evidence_hashes: bytes) -> bool:
-        """Put this seat's copies of bundles where the accused and the arbitrators look for them. False: try again."""
+        """Upload this seat's bundles to the coordinator, which still has them when this seat is away. The seat's own
+        port serves them in any case. False: try again."""
         try:
             for evidence_hash in set(evidence_hashes):
                 await asyncio.to_thread(self._publish, evidence_hash)
         except (SentinelError, OSError) as error:
-            log.error("the evidence %s is not served: %s", evidence_hash.hex(), error)
+            log.error("the evidence %s is not at the coordinator: %s", evidence_hash.hex(), error)
             return False
         return True
 

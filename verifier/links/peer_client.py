@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from sentinel_market.domain.messages import SeatEnvelope
 from sentinel_market.errors import PeerGone, PeerSlow, ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.parts import CHANNEL_OPTIONS, TELL, Assembler, split
+from sentinel_market.wire.parts import CHANNEL_OPTIONS, TELL, Assembler, grpc_target, split
 from sentinel_market.wire.signed import to_wire
 from verifier.context import SeatContext
 from verifier.links import timeouts
@@ -75,7 +75,8 @@ class PeerClient:
         if endpoint is None:
             raise PeerGone(f"seat {account} has not announced where it listens")
         if self._channels.get(account, ("",))[0] != endpoint:
-            self._channels[account] = endpoint, grpc.aio.insecure_channel(endpoint, options=CHANNEL_OPTIONS)
+            channel = grpc.aio.insecure_channel(grpc_target(endpoint), options=CHANNEL_OPTIONS)
+            self._channels[account] = endpoint, channel
         return self._channels[account][1]
 
     async def ask(self, account: str, message: pb.SeatMessage, time_limit: float = 10.0) -> pb.SeatMessage:
@@ -127,9 +128,11 @@ class PeerClient:
                 if whole is not None:
                     return pb.SeatMessage.FromString(whole)
         except grpc.aio.AioRpcError as error:
-            # A limit that the other end notices first comes back as one of several codes; only this one says that no
-            # connection could be had.
-            kind = PeerGone if error.code() is grpc.StatusCode.UNAVAILABLE else PeerSlow
+            # A limit that the other end notices first comes back as one of several codes; only these say that no
+            # connection could be had, or that the seat's run is over and it serves only files.
+            kind = (
+                PeerGone if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED) else PeerSlow
+            )
             raise kind(f"seat {account}: {error.code().name}") from error
         except DecodeError as error:
             raise ProtocolError("message", f"seat {account} answered with no message of this protocol") from error

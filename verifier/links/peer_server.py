@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from sentinel_market.domain.messages import SeatEnvelope
 from sentinel_market.errors import ProtocolError, SentinelError
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.parts import Assembler
+from sentinel_market.wire.parts import SLOWEST_BYTES, Assembler
 from sentinel_market.wire.signed import message_of
 from verifier.context import SeatContext
 from verifier.links import timeouts
@@ -30,8 +30,6 @@ log = logging.getLogger("verifier")
 ENVELOPE_BYTES = 1 << 10
 IDLE_SECONDS = 10.0
 """Between two parts of a message."""
-SLOWEST_BYTES = 1 << 18
-"""A second, over a whole message: who is slower holds memory for nothing."""
 MAX_STREAMS = 64
 """Messages of one seat that come in or are being answered at a time."""
 REMEMBERED = 1 << 12

@@ -79,15 +79,6 @@ def get_ledger(job_id: JobIdPath, service: TheService) -> dto.LedgerView:
     return views.ledger(service, job_id)
 
 
-@router.get("/jobs/{job_id}/endpoints", tags=["discovery"])
-def get_endpoints(job_id: JobIdPath, service: TheService) -> list[dto.EndpointAnnouncement]:
-    """Where the seats' relays listen, each with the seat's signature."""
-    with service.store.read() as unit:
-        service.job_row(unit, job_id)
-        rows = unit.endpoints.of_job(job_id)
-    return [dto.EndpointAnnouncement(**{**row, "signature": "0x" + row["signature"].hex()}) for row in rows]
-
-
 @router.get("/jobs/{job_id}/metrics", tags=["progress"])
 def get_metrics(job_id: JobIdPath, service: TheService, since: Step = 0, limit: Limit = 1000) -> dto.MetricsView:
     """Steps from ``since`` on, merged over the seats. What seats say of losses is for display only."""

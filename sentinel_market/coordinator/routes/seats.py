@@ -36,16 +36,6 @@ async def _signed(
     return await run_in_threadpool(work)
 
 
-@router.post(
-    "/jobs/{job_id}/endpoints", status_code=201, openapi_extra=documented(dto.EndpointAnnouncement), tags=["discovery"]
-)
-async def post_endpoint(job_id: JobIdPath, request: Request, service: TheService) -> dto.Stored:
-    """Announce where a seat's relay listens: EIP-712 ``Endpoint`` signed by its hot key; the newest ``issued`` wins."""
-    body = await read_body(request, dto.MAX_JSON_BYTES)
-    announcement = parse(dto.EndpointAnnouncement, body)
-    return await run_in_threadpool(service.announce, job_id, announcement)
-
-
 @router.post("/jobs/{job_id}/metrics", status_code=201, openapi_extra=documented(dto.StepMetrics), tags=["progress"])
 async def post_metrics(job_id: JobIdPath, request: Request, service: TheService) -> dto.Stored:
     """Publish a step as one seat saw it. Signed with ``X-Sentinel-Signature``; the newest ``issued`` wins."""
