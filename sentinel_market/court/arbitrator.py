@@ -74,14 +74,15 @@ class Arbitrator:
             return judged
 
         def verdicts() -> list[dto.VerdictOfMember]:
-            others = committee.left_at(self.coordinator)
-            if all((one.member, one.ruling) != (own.member, own.ruling) for one in others):
-                self.coordinator.put(judged.found.transcript)
-                self.coordinator.post_verdict_of_member(own)
-            return others
+            left = committee.left_at(self.coordinator)
+            if any((one.member, one.ruling) == (own.member, own.ruling) for one in left):
+                return left
+            self.coordinator.put(judged.found.transcript)
+            self.coordinator.post_verdict_of_member(own)
+            return committee.left_at(self.coordinator)  # of two members who sign at once, one must see both
 
         try:
-            sent = committee.rule([*in_time(verdicts), own], self.client.now())
+            sent = committee.rule(in_time(verdicts), self.client.now())
         except (PeerGone, Refused) as error:  # the verdict can still go from hand to hand
             return replace(judged, trouble=str(error))
         except Rejected:  # another member was faster

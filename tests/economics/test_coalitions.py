@@ -26,6 +26,10 @@ def test_hiding_evidence_gains_nothing(attack: Attack) -> None:
     assert all(attack(job).gain == 0 for job in corners())
 
 
+def test_a_cheat_loses_though_the_coordinator_hides_the_evidence_of_the_report() -> None:
+    assert worst(attacks.evidence_hidden) < 0
+
+
 def test_the_honest_can_afford_to_answer() -> None:
     for job in corners():
         assert job.slot.ask + job.slot.appeal_bond <= job.slot.stake, job
