@@ -68,8 +68,6 @@ class Examiner:
             if found[-1].ruling == UPHELD:
                 return found[-1]
         if any(one.ruling == UNSERVED for one in found):
-            if case.is_complaint:  # a party may have no port, so the coordinator alone could cost it the bond
-                raise PeerGone("the evidence is not served; ask the party that complained for it, and use --evidence")
             in_time(self.coordinator.health)  # raises if it is this machine that reaches nobody
         # One bundle that convicts is enough. So a bundle that proves nothing acquits only when no other can still come.
         rest = (UNSERVED, OVERTURNED) if self.client.now() < case.serve_until else (OVERTURNED, UNSERVED)

@@ -21,7 +21,7 @@ sentinel demo --offline --steps 150 --json
 
 @verb(click.Group(), "demo", example=EXAMPLE)
 @click.option("--seed", type=click.IntRange(0, 2**31), default=0, show_default=True, help="Data order, and who fails.")
-@click.option("--steps", type=click.IntRange(2, 100_000), help="Optimizer steps; by default 2 passes over the data.")
+@click.option("--steps", type=click.IntRange(2, 100_000), help="Optimizer steps; by default 20.")
 @click.option("--offline", is_flag=True, help="Download nothing: train a tiny model from random weights.")
 @click.option("--compare", is_flag=True, help="Train the tiny model three times: also clean, and without checks.")
 @click.option("--honest", is_flag=True, help="No attackers, and nobody is killed.")

@@ -27,7 +27,7 @@ from sentinel_market.errors import Fatal
 MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA: Final = Path(__file__).with_name("commands")
 OPTIONS: Final = Options(
-    budget="5", epochs=2, stages=2, replicas=3, learning_rate=0.002, held_out=str(DATA / "held_out.jsonl")
+    budget="5", epochs=1.5, stages=2, replicas=3, learning_rate=0.002, held_out=str(DATA / "held_out.jsonl")
 )
 """The learning rate is twice the default, because the run has only 20 steps."""
 _HELD_OUT: Final = 40

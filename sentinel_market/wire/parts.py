@@ -14,8 +14,8 @@ SLOWEST_BYTES = 1 << 18
 SERVICE = "sentinel.v1.Relay"
 WORK = f"/{SERVICE}/Work"
 TELL = f"/{SERVICE}/Tell"
-WIRE_VERSION = 6
 FETCH = f"/{SERVICE}/Fetch"
+WIRE_VERSION = 6
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", PART_BYTES + 64),

@@ -174,14 +174,13 @@ def test_unserved_needs_a_network_that_works_and_wrong_bytes_are_no_evidence(
     assert Examiner(trial.reader, liar).examine(case).ruling == "unserved"
 
 
-def test_who_complains_does_not_lose_its_bond_to_hidden_evidence(
+def test_a_complaint_whose_evidence_nobody_serves_is_lost_unless_it_is_handed_over(
     trial: Trial, coordinator: CoordinatorClient, members: list[Actor], tmp_path: Path
 ) -> None:
     case_id = trial.complain(*trial.evidence(tmp_path / "one", step=1, wrong=True), trial.seats[0])
     trial.net.chain.warp(160)
     member, case = Arbitrator(members[0].hot, members[0].hot_key, coordinator), trial.reader.court.case(case_id)
-    with pytest.raises(PeerGone, match="--evidence"):
-        member.judge(case)
+    assert member.examiner.examine(case).ruling == "unserved"
     assert member.judge(case, tmp_path / "one").found.ruling == "upheld"
 
 

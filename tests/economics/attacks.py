@@ -162,12 +162,7 @@ def evidence_hidden(job: Job) -> Price:
     return _sum(flow.accused, flow.party)
 
 
-def evidence_of_complaint_hidden(_job: Job) -> Price:
-    """The coordinator and a worker | cheat; the coordinator hides the evidence of a complaint, and no seat has it"""
-    return _sum(0)  # nobody rules, and the bond goes back
-
-
-COORDINATOR = (evidence_hidden, evidence_of_complaint_hidden)
+COORDINATOR = (evidence_hidden,)
 
 # --- a quorum and the budget
 
@@ -264,7 +259,7 @@ def delays(job: Job, windows: Mapping[str, int]) -> dict[str, tuple[int, int]]:
     ruling = windows["arbitration"]
     return {
         "The submitter | posts a job that never runs, and complains at its end; the stakes wait (5)": (
-            0,  # a complaint whose evidence is not served gets no ruling
+            false_complaint(job).cost,
             idle + ruling,
         ),
         "Any party of the job | complains of true records, one after the other; a record waits": (

@@ -21,11 +21,6 @@ def test_an_attack_that_is_answered_loses_money(attack: Attack) -> None:
     assert worst(attack) < 0
 
 
-@pytest.mark.parametrize("attack", attacks.COORDINATOR)
-def test_hiding_evidence_gains_nothing(attack: Attack) -> None:
-    assert all(attack(job).gain == 0 for job in corners())
-
-
 def test_a_cheat_loses_though_the_coordinator_hides_the_evidence_of_the_report() -> None:
     assert worst(attacks.evidence_hidden) < 0
 

@@ -230,10 +230,12 @@ def waves_through(seat: Seat) -> None:
 
 
 def only_slot_1(m: Mesh, seat: Seat) -> None:
-    """``seat`` waves through what the first holder of slot 1 returns, and prefers it; nobody else gives it work."""
+    """``seat`` waves through what the first holder of slot 1 returns, and prefers it; nobody else gives it work.
+    The reviewers miss the lie, as they would a small one."""
     waves_through(seat)
     prefers(seat, 1)
     for other in (one for one in m.seats if one is not seat):
+        other.reviewer._judge = lambda *_: asyncio.sleep(0)  # type: ignore[method-assign,assignment]
         usable = other.driver.choice.usable
         other.driver.choice.usable = lambda one, usable=usable: (  # type: ignore[method-assign,misc]
             (one.slot.slot, one.slot.nonce) != (1, 1) and usable(one)
