@@ -9,9 +9,9 @@ import logging
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Container
+from collections.abc import Callable, Container
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -51,7 +51,7 @@ from verifier.agreement.consensus import NoHonestQuorum
 from verifier.agreement.log import Log
 from verifier.cases.own_cases import OWN_CASE, own_cases
 from verifier.context import SeatContext
-from verifier.links.file_server import FileServer, stored_job
+from verifier.links.file_server import FileServer, bundles_in, stored_job
 from verifier.links.worker_server import listen
 from verifier.reporting.event_log import SeatEvents
 from verifier.seat import Outside, Seat, stop_reason
@@ -179,7 +179,7 @@ class _Agent:
         """A seat of the job that was asked for, or else of the newest one that can be served here, now or later."""
         passed: dict[int, UserError] = {}
         waits = False
-        newest = partial(asyncio.to_thread, _newest_job, client, passed)
+        newest = partial(asyncio.to_thread, _newest_job, client, passed, self.settings.home)
         while True:
             job_id = self.options.job_id or await (until_async(newest, JOB_SECONDS) if waits else newest())
             if job_id is None:
@@ -211,7 +211,9 @@ class _Agent:
         # A coordinator that hides the job must not keep a seat from coming back to serve its evidence.
         stored = None
         if held is not None:
-            stored = await asyncio.to_thread(stored_job, self._home(client, job_id, held), job.spec_digest)
+            stored = await asyncio.to_thread(
+                stored_job, _seat_home(self.settings.home, client, job_id, held.index), job.spec_digest
+            )
         spec = stored[0] if stored else coordinator.spec(job.spec_digest)
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
         await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
@@ -220,7 +222,7 @@ class _Agent:
         # No run begins before all seats are taken. Until then, this seat cannot have signed anything.
         nothing_signed = len(await asyncio.to_thread(roster.seats, job_id)) < job.num_seats
         seat = await self._take_seat(roster, job_id)
-        home = self._home(client, job_id, seat)
+        home = _seat_home(self.settings.home, client, job_id, seat.index)
         if nothing_signed:
             with closing(Log(home)) as new_log:
                 new_log.set_complete_from(0)
@@ -236,10 +238,6 @@ class _Agent:
             home=home,
             events=SeatEvents(home / "events.jsonl", coordinator, job_id),
         )
-
-    def _home(self, client: ChainClient, job_id: int, seat: SeatInfo) -> Path:
-        # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
-        return self.settings.home / "verifier" / f"job-{job_id}-seat-{seat.index}-{client.label}"
 
     def _get_ready(self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec) -> None:
         """Before stake is locked: check this machine, and fetch the job's base. Raises ConfigError."""
@@ -354,8 +352,7 @@ class _Agent:
         await seat.stop("finished", f"job {job_id} is {'finished' if trained else 'closed'}")
         _write_costs(place.home, seat)
         self.say(f"job {job_id} is {'trained' if trained else 'closed'}; waiting for its settlement on chain")
-        async with self._serving_evidence(client, job_id, seat.files):
-            await self._settle(client, job_id, mine.index, paid)
+        await self._settle(client, job_id, mine.index, paid, seat.files)
         if state.stop is not None and state.stop.reason != pb.Stop.CLOSED:
             raise Fatal(f"training stopped after {state.trained} steps: {stop_reason(state)}")
         return 0
@@ -430,28 +427,26 @@ class _Agent:
 
         await until_async(look, ENDPOINT_SECONDS)
 
-    @asynccontextmanager
-    async def _serving_evidence(self, client: ChainClient, job_id: int, files: FileServer) -> AsyncIterator[None]:
-        """If this seat has evidence, serve it, and leave only when the job is settled. Until then a case can need it
-        that this process does not follow: whoever holds a vote of this seat can file it after the run."""
-        if not files.bundles():
-            yield
-            return
-        async with files.alone(self.address[0], self.port):
-            self.say(f"serving evidence until job {job_id} is settled; Ctrl-C ends that, and puts bonds at risk")
-            yield
-            await until_async(partial(asyncio.to_thread, settle_job, client, job_id), SERVING_SECONDS)
+    async def _settle(
+        self, client: ChainClient, job_id: int, seat: int, paid: asyncio.Task[None], files: FileServer
+    ) -> None:
+        """Push the job to Settled, and get the pay and the seat's lock. A seat with evidence waits as long as that
+        takes, because its vote can be filed after the run. Any other seat says what to do later."""
 
-    async def _settle(self, client: ChainClient, job_id: int, seat: int, paid: asyncio.Task[None]) -> None:
-        """Push the job to Settled, get the pay and the seat's lock, where that takes seconds; else say how."""
-
-        def settled() -> bool:
+        def look() -> bool:
             return settle_job(client, job_id) and paid.done() and attempt(release_seat, client, job_id, seat)
 
-        if await until_async(partial(asyncio.to_thread, settled), SETTLE_SECONDS, seconds=SETTLE_PATIENCE_SECONDS):
+        wait = partial(until_async, partial(asyncio.to_thread, look))
+        if bundles_in(files.home):
+            async with files.serve_files_only(self.address[0], self.port):
+                self.say(f"serving evidence until job {job_id} is settled; Ctrl-C ends that, and puts bonds at risk")
+                settled = await wait(SETTLE_SECONDS, seconds=SETTLE_PATIENCE_SECONDS) or await wait(SERVING_SECONDS)
+        else:
+            settled = await wait(SETTLE_SECONDS, seconds=SETTLE_PATIENCE_SECONDS)
+        if settled:
             self.say(f"job {job_id} is settled; seat {seat} is released, its stake is free")
         else:
-            self.say(f"job {job_id} cannot be settled before its evidence tail is over. After it: {_LATER}")
+            self.say(f"job {job_id} is not settled yet; that waits for its evidence tail and its cases. Then: {_LATER}")
 
 
 def _announce(client: ChainClient, job_id: int, seat: int, endpoint: str) -> bool:
@@ -465,15 +460,20 @@ def _stages_covered(roster: ChainRoster, job_id: int, replicas: int) -> int:
     return len({slot.slot // replicas for slot in roster.confirmed_slots(job_id) if int(slot.hot_key, 16)})
 
 
-def _newest_job(client: ChainClient, passed: Container[int]) -> int | None:
-    """The newest running job in which this key has a seat. Else the newest with a seat that can still be taken. Else
-    one that ended while this verifier was away, and is not settled yet."""
+def _seat_home(home: Path, client: ChainClient, job_id: int, seat: int) -> Path:
+    # Another deployment has a job 1, too: what was signed there must neither stop this seat nor be lost.
+    return home / "verifier" / f"job-{job_id}-seat-{seat}-{client.label}"
+
+
+def _newest_job(client: ChainClient, passed: Container[int], home: Path) -> int | None:
+    """The newest job that needs this key's seat: it runs, or the seat has evidence to serve. Else the newest with a
+    seat that can still be taken. Else one that ended while this verifier was away, and is not settled yet."""
     now, free, ended = client.now(), [], []
     for job_id in range(client.market.job_count(), 0, -1):
         if job_id in passed or (job := client.market.job(job_id)).state in JOB_OVER:
             continue
-        if any(seat.hot_key == client.address for seat in client.seats.of_job(job_id)):
-            if job.state != "closing":
+        if own := [seat for seat in client.seats.of_job(job_id) if seat.hot_key == client.address]:
+            if job.state != "closing" or bundles_in(_seat_home(home, client, job_id, own[0].index)):
                 return job_id
             ended.append(job_id)
         elif job.state != "closing" and now < job.claim_deadline and job.seats_taken < job.num_seats:

@@ -83,10 +83,10 @@ class Round:
         elif entry.kind == "update" and entry.seat in c.keepers(update_of(body.update).stage, state.team):
             state.add(entry)
             self._compare_updates(update_of(body.update).stage)
-        elif entry.kind == "suspected" and entry.seat == assignment.primary_of(
-            blocks.stage_of(c, body.suspected), state.team
-        ):
-            state.suspected.setdefault(blocks.stage_of(c, body.suspected), body.suspected)
+        elif entry.kind == "suspected":
+            stage = blocks.stage_of_sums(c, body.suspected)
+            if entry.seat == assignment.primary_of(stage, state.team):
+                state.suspected.setdefault(stage, body.suspected)
         elif entry.kind == "exclude" and entry.seat == assignment.primary_of(c.stage_of(body.exclude.slot), state.team):
             state.exclude(body.exclude.slot, body.exclude.session, body.exclude.reason[:300])
             self.seat.holders.let_begin_anew(state, (body.exclude.slot, body.exclude.session))

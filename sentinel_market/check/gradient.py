@@ -27,7 +27,7 @@ from sentinel_market.check.verdict import Score, Verdict, VerdictKind, to_e6
 from sentinel_market.wire.tensors import all_finite
 
 GRADIENT_METRICS = ("norm", "align", "peers", "ratio", "apart", "twin")
-_TWIN = GRADIENT_METRICS.index("twin")
+_PEERS, _TWIN = GRADIENT_METRICS.index("peers"), GRADIENT_METRICS.index("twin")
 # Replicas see other data and different numbers of microbatches, so honest spreads are wide; no narrower than these.
 FLOORS = {"norm": 0.12, "align": 0.06, "peers": 0.06, "ratio": 0.09, "apart": 0.09, "twin": 0.1}
 # Lengths have long tails (one odd batch), directions do not: how much wider than the policy's k.
@@ -228,7 +228,7 @@ def _judge(
         steady = _steady(baseline, expected, worker, values, policy)
         crossed += tuple(len(scores) + i for i, score in enumerate(steady) if score.crossed)
         scores += steady
-    absolute = _absolute(of, in_warmup)
+    absolute = _absolute(baseline, of, in_warmup)
     if absolute:
         verdict = Verdict(VerdictKind.SUSPECT, absolute, scores)
     elif crossed:
@@ -259,14 +259,16 @@ def _steady(
     return tuple(scores)
 
 
-def _absolute(of: _Products, in_warmup: bool) -> str:
+def _absolute(baseline: GradientBaseline, of: _Products, in_warmup: bool) -> str:
     if of.gg <= TINY * TINY:
         return "vanished: every element of the gradient is zero"
     if not in_warmup or of.oo <= 0.0:  # 0 where there are no others
         return ""
     share, cosine = of.go / of.oo, _cosine(of.go, of.gg, of.oo)
-    if cosine < OPPOSED:
-        return f"opposed: cosine to the other replicas' mean is {cosine:.4f} during warm-up, below {OPPOSED}"
+    # On few tokens honest gradients can be mostly noise. A lower cosine is in the window only after a recompute.
+    lowest = float(np.nanmin(baseline.window[:, _PEERS], initial=OPPOSED))
+    if cosine < lowest:
+        return f"opposed: cosine to the other replicas' mean is {cosine:.4f} during warm-up, below {lowest:.3g}"
     if share > SCALED:
         return f"scaled: {share:.3g} times the other replicas' mean along it during warm-up, above {SCALED}"
     if of.closest > COPIED:

@@ -184,12 +184,15 @@ def _false_result(app: App, job: Job, source: Path) -> _Complaint:
             commitment = work.digest
             draft = replace(draft, kind=ViolationKind.BAD_COMPUTE, slot=work.message.slot, nonce=work.message.nonce)
         evidence = bundle_digest(directory)
-        examined = examiner.bundle(draft, commitment, evidence, directory)
+        examined = examiner.examine_bundle(draft, commitment, evidence, directory)
         if examined.ruling != UPHELD:
             raise ConfigError(f"{source} does not convict, so you would lose the bond: {examined.reason}")
         if not app.dry_run:
             publish(directory, directory.absolute().parent / "weights", app.coordinator)
     app.note(f"keep {source}: if the coordinator loses it before the ruling, the same command uploads it again")
+    app.note(
+        "if no verifier serves it either, you lose the bond; `sentinel evidence pack` makes a file for the arbitrators"
+    )
     return _Complaint(draft.slot, draft.nonce, draft.kind, commitment, evidence)
 
 

@@ -15,7 +15,7 @@ from sentinel_market.chain.violation_court import Case
 from sentinel_market.court.examine import Examiner
 from sentinel_market.court.examined import UNSERVED, Examined
 from sentinel_market.court.panel import Committee
-from sentinel_market.court.sources import in_time
+from sentinel_market.court.sources import with_time_limit
 from sentinel_market.errors import ConfigError, DownloadFailed, PeerGone, Rejected, SentinelError
 from sentinel_market.waiting import MENDED_LATER
 from sentinel_market.wire import dto
@@ -38,6 +38,15 @@ class Judged:
     trouble: str = ""
 
 
+@dataclass(frozen=True)
+class _Examination:
+    """``votes``: how many the case had then; a new one can bring evidence. ``at``: chain time in seconds."""
+
+    votes: int
+    at: int
+    judged: Judged
+
+
 class Arbitrator:
     """``client`` sends as the member's hot key."""
 
@@ -45,8 +54,7 @@ class Arbitrator:
         self.client, self.key, self.coordinator = client, key, coordinator
         self.examiner = Examiner(client, coordinator)
         self._done: set[bytes] = set()
-        self._judged: dict[bytes, tuple[int, int, Judged]] = {}
-        """Case -> its votes and the chain time when it was examined, and the result. A new vote can bring evidence."""
+        self._examinations: dict[bytes, _Examination] = {}
         self._warned: set[bytes] = set()
         self._decided: dict[bytes, float] = {}
         self._waits: dict[bytes, str] = {}
@@ -74,15 +82,15 @@ class Arbitrator:
             return judged
 
         def verdicts() -> list[dto.VerdictOfMember]:
-            left = committee.left_at(self.coordinator)
-            if any((one.member, one.ruling) == (own.member, own.ruling) for one in left):
-                return left
+            stored = committee.left_at(self.coordinator)
+            if any((one.member, one.ruling) == (own.member, own.ruling) for one in stored):
+                return stored
             self.coordinator.put(judged.found.transcript)
             self.coordinator.post_verdict_of_member(own)
             return committee.left_at(self.coordinator)  # of two members who sign at once, one must see both
 
         try:
-            sent = committee.rule(in_time(verdicts), self.client.now())
+            sent = committee.rule(with_time_limit(verdicts), self.client.now())
         except (PeerGone, Refused) as error:  # the verdict can still go from hand to hand
             return replace(judged, trouble=str(error))
         except Rejected:  # another member was faster
@@ -112,15 +120,17 @@ class Arbitrator:
         if case.state != "arbitrating":
             self._end(case, say)
             return
-        votes, at, judged = self._judged.get(case.case_id, (-1, 0, None))
-        if judged is not None and votes == case.reporters:
-            judged = self._exchange(Committee.of(self.client, case.case_id), judged)
+        last = self._examinations.get(case.case_id)
+        if last is not None and last.votes == case.reporters:
+            judged = self._exchange(Committee.of(self.client, case.case_id), last.judged)
         else:
-            judged, at = self.judge(case), self.client.now()
-            self._judged[case.case_id] = case.reporters, at, judged
+            judged = self.judge(case)
+            last = self._examinations[case.case_id] = _Examination(case.reporters, self.client.now(), judged)
             signed = f"signed {judged.found.ruling}" if judged.verdict else "not signed"
             say(f"{short}: {signed}: {judged.found.reason}")
-        overdue = self.client.now() - at >= (case.arbitrate_until - at) * PATIENCE
+            if judged.trouble:
+                say(f"{short}: the verdict is not at the coordinator yet: {judged.trouble}")
+        overdue = self.client.now() - last.at >= (case.arbitrate_until - last.at) * PATIENCE
         if judged.ruled:
             say(f"{short}: ruled {judged.ruled}")
         elif judged.verdict and overdue and case.case_id not in self._warned:

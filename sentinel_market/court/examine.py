@@ -13,7 +13,7 @@ from sentinel_market.chain.violation_court import Case
 from sentinel_market.check.verdict import VerdictKind
 from sentinel_market.court.examined import OVERTURNED, UNSERVED, UPHELD, Examined, ended
 from sentinel_market.court.log import CourtLog
-from sentinel_market.court.sources import Sources, in_time
+from sentinel_market.court.sources import Sources, with_time_limit
 from sentinel_market.data.batches import Batches
 from sentinel_market.data.job_data import fetch_corpus
 from sentinel_market.domain.false_record import why_false
@@ -68,7 +68,7 @@ class Examiner:
             if found[-1].ruling == UPHELD:
                 return found[-1]
         if any(one.ruling == UNSERVED for one in found):
-            in_time(self.coordinator.health)  # raises if it is this machine that reaches nobody
+            with_time_limit(self.coordinator.health)  # raises if it is this machine that reaches nobody
         # One bundle that convicts is enough. So a bundle that proves nothing acquits only when no other can still come.
         rest = (UNSERVED, OVERTURNED) if self.client.now() < case.serve_until else (OVERTURNED, UNSERVED)
         return min(found, key=lambda one: (None, *rest).index(one.ruling))
@@ -104,7 +104,7 @@ class Examiner:
 
     def _served(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
         if handed is not None and bundle_digest(handed) == evidence:
-            return self.bundle(case, commitment, evidence, handed)
+            return self.examine_bundle(case, commitment, evidence, handed)
         with TemporaryDirectory() as name:
             directory = Path(name) / "bundle"
             try:
@@ -112,9 +112,9 @@ class Examiner:
                     fetch(evidence, self._sources(case.job_id), directory)
             except PeerGone:
                 return ended(case.case_id, UNSERVED, "the evidence is not served", evidence=evidence)
-            return self.bundle(case, commitment, evidence, directory)
+            return self.examine_bundle(case, commitment, evidence, directory)
 
-    def bundle(self, case: Case, commitment: bytes, evidence: bytes, directory: Path) -> Examined:
+    def examine_bundle(self, case: Case, commitment: bytes, evidence: bytes, directory: Path) -> Examined:
         """The ruling that the bundle in ``directory`` supports, by the log as it was polled last. ``evidence``: its
         hash. Errors as of ``examine``."""
         replayed = self._update if case.kind.of_seat else self._work

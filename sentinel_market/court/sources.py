@@ -21,7 +21,7 @@ from sentinel_market.errors import PeerGone, PeerSlow
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.dto import MAX_BLOB_BYTES
 from sentinel_market.wire.http_client import CoordinatorClient, Refused
-from sentinel_market.wire.parts import CHANNEL_OPTIONS, FETCH, SLOWEST_BYTES, grpc_target
+from sentinel_market.wire.parts import CHANNEL_OPTIONS, FETCH, MIN_BYTES_PER_SECOND, grpc_target
 
 _T = TypeVar("_T")
 GRACE_SECONDS = 10.0
@@ -67,7 +67,7 @@ class Sources:
             yield endpoint, partial(_from_seat, endpoint, digest, max_bytes)
 
 
-def in_time(call: Callable[[], _T], received: Callable[[], int] = lambda: 0) -> _T:
+def with_time_limit(call: Callable[[], _T], received: Callable[[], int] = lambda: 0) -> _T:
     """The result of a call to a stranger. PeerSlow when it takes longer than the bytes ``received`` so far justify.
 
     The call has a thread of its own, because an answer that comes byte by byte never reaches a socket's time limit."""
@@ -82,7 +82,7 @@ def in_time(call: Callable[[], _T], received: Callable[[], int] = lambda: 0) -> 
     threading.Thread(target=run, daemon=True).start()
     began = time.monotonic()
     while not result.done():
-        left = began + GRACE_SECONDS + received() / SLOWEST_BYTES - time.monotonic()
+        left = began + GRACE_SECONDS + received() / MIN_BYTES_PER_SECOND - time.monotonic()
         if left <= 0:
             raise PeerSlow("the coordinator or a verifier answers too slowly")
         wait([result], left)
@@ -118,4 +118,4 @@ def _collect(chunks: Iterable[bytes], max_bytes: int) -> bytes:
                     raise PeerGone(f"a file of more than {max_bytes} bytes")
             return held.getvalue()
 
-        return in_time(read, held.tell)
+        return with_time_limit(read, held.tell)

@@ -55,16 +55,16 @@ def play(
         runs["unverified"] = _job(app, market, unverified, hostiles, folder, "unverified-")[0]
 
     failed = results.claim_and_unbond(market, run)
-    after = trained.after()  # meanwhile the stakes unbond
+    before, after = trained.answers()  # meanwhile the stakes unbond
     losses = {name: one.validation[-1][1] for name, one in runs.items()}
-    task = {"exact_before": exact(trained.samples, trained.before), "exact_after": exact(trained.samples, after)}
+    task = {"exact_before": exact(trained.samples, before), "exact_after": exact(trained.samples, after)}
     summary = results.summarize(market, run, losses.get("clean"), losses.get("unverified"))
     summary |= {"task": task, "result": str(trained.folder.absolute())}
     claims = results.check(market, run, summary)
-    answers = zip(trained.samples, trained.before, after, strict=True)
+    answers = zip(trained.samples, before, after, strict=True)
     sample = "\n\n".join(f"{one.prompt}\n  before: {old!r}\n  after:  {new!r}" for one, old, new in answers)
     results.write_files(market, runs, summary, sample)
-    tuning.show_result(app, trained, after)
+    tuning.show_result(app, trained, before, after)
     shares = f"{task['exact_before']:.0%} before, {task['exact_after']:.0%} after".replace("%", " %")
     tuning.say(
         app, f"\nExact answers to {len(after)} held-out requests: {shares}.\n\n{results.who_did_what(run, summary)}"

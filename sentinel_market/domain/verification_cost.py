@@ -23,7 +23,7 @@ RECOMPUTE_PPM: Final = 250_000
 REPEAT: Final = 4 / 3
 """Work of a repeated frame: the mean of 1 and 3, over that of 1 and 2."""
 CROSS_AUDIT: Final = 1 / CROSS_AUDIT_DIVISOR
-"""Cross-audits, and whole-gradient audits, are this share of the audit share (docs/protocol.md, "Cross-audits")."""
+"""Cross-audits, a reviewer's audits and whole-gradient audits are each this share of the audit share."""
 FLOAT_BYTES: Final = 4
 TENSORS_A_TOKEN: Final = 4
 """In and out, forward and backward: what a worker's link carries of the boundary tensors."""
@@ -64,7 +64,13 @@ def seat_share(spec: JobSpec, step: int | None = None) -> float:
     # A spot check is of one sequence: its forward at the first stage, its forward and backward at the last.
     ends = (flops[0] + 3 * flops[-1]) / (3 * sum(flops) * spec.training.microbatch_size)
     whole = CROSS_AUDIT * audits  # all that the replica did in the step, so nothing is done twice
-    return ((audits + flags) * straight + CROSS_AUDIT * audits) * REPEAT + whole + ends * spot
+    reviews = _reviewers(spec) * (flags + CROSS_AUDIT * audits)  # a reviewer asks for no replay
+    return ((audits + flags) * straight + CROSS_AUDIT * audits + reviews) * REPEAT + whole + ends * spot
+
+
+def _reviewers(spec: JobSpec) -> int:
+    """Of each driver."""
+    return enough_for_one_honest(spec.seats.num) - 1 if "confirm" in spec.verification.policy else 0
 
 
 def worker_needs(spec: JobSpec, tflops: int) -> WorkerNeeds:
@@ -80,7 +86,9 @@ def worker_needs(spec: JobSpec, tflops: int) -> WorkerNeeds:
         tflops=tflops,
         tokens_per_second=tokens,
         audit_cores=seat_share(spec) * tflops * 1e3 / CORE_GFLOPS,
-        screen_cores=activations / (CORE_GBYTES * 1e9) if spec.verification.policy != "none" else 0.0,
+        screen_cores=(1 + _reviewers(spec)) * activations / (CORE_GBYTES * 1e9)
+        if spec.verification.policy != "none"
+        else 0.0,
         mbits=8 * (activations + updates) / 1e6,
     )
 
@@ -100,13 +108,15 @@ def cpu_seconds(spec: JobSpec) -> tuple[int, int]:
     agreeing = 2 * steps * (seats - 1) * (4 * seats + keepers * shape.stages) * MESSAGE_SECONDS
     # Further keepers get all sums from the primary. Each keeper writes the weights and two moments.
     keeping = steps * (2 * (keepers - 1) * shape.replicas + 3 * keepers) * weights / WIRE_BYTES
+    # Each frame goes once to each reviewer. That is half of what the driver moves, at both ends.
+    reviewing = _reviewers(spec) * steps * (frames / WIRE_BYTES + 2 * seats * seats * MESSAGE_SECONDS)
     checkpoints = epochs * (3 + seats) * weights / WIRE_BYTES
     share = over_steps(spec, lambda step: round(PPM * seat_share(spec, step)), steps) / (PPM * steps)
     share += epochs * training.validation_sequences / (3 * microbatches * training.microbatch_size)
     share += WAITING_SHARE * seats / shape.num_slots
     return (
         round(shape.num_slots * WORKER_START_SECONDS + both_ends + compute),
-        round(seats * SEAT_START_SECONDS + both_ends + agreeing + keeping + checkpoints + share * compute),
+        round(seats * SEAT_START_SECONDS + both_ends + agreeing + keeping + reviewing + checkpoints + share * compute),
     )
 
 

@@ -9,8 +9,8 @@ from sentinel_market.errors import ProtocolError
 from sentinel_market.wire.relay_pb2 import Part
 
 PART_BYTES = 128 << 10
-SLOWEST_BYTES = 1 << 18
-"""A second, over a whole message or file: who is slower holds memory for nothing."""
+MIN_BYTES_PER_SECOND = 1 << 18
+"""Over a whole message or file: who is slower holds memory for nothing."""
 SERVICE = "sentinel.v1.Relay"
 WORK = f"/{SERVICE}/Work"
 TELL = f"/{SERVICE}/Tell"
@@ -34,7 +34,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 def grpc_target(endpoint: str) -> str:
-    """What to dial for a stranger's host:port. Without the scheme, gRPC would take the host ``unix`` for one."""
+    """What to dial for a stranger's host:port. Without ``dns:///``, gRPC would read ``unix:80`` as a Unix socket."""
     return f"dns:///{endpoint}"
 
 

@@ -59,7 +59,7 @@ def honest_seat(trial: Trial, seat: int, home: Path) -> Iterator[None]:
     """Serves what is in ``home``, and announces where."""
     loop, serving = asyncio.new_event_loop(), AsyncExitStack()
     threading.Thread(target=loop.run_forever, daemon=True).start()
-    server = FileServer(home, SPEC, corpus_for(SPEC.model)).alone("127.0.0.1", 0)
+    server = FileServer(home, SPEC, corpus_for(SPEC.model)).serve_files_only("127.0.0.1", 0)
     port = asyncio.run_coroutine_threadsafe(serving.enter_async_context(server), loop).result()
     trial.seats[seat].hot.seats.announce(trial.job_id, seat, f"127.0.0.1:{port}")
     yield

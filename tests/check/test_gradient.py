@@ -365,3 +365,15 @@ def test_a_copy_is_suspect_also_where_most_replicas_are_copies() -> None:
             means[2] = means[1].clone()
         flagged = one_step(engine, step, means)
     assert flagged[1] and flagged[2], flagged
+
+
+def test_in_warm_up_a_cosine_that_a_recompute_has_cleared_is_not_suspect_again() -> None:
+    baseline, (x, y) = GradientBaseline(), torch.eye(2, N)
+
+    def at(cosine: float) -> Screening:
+        return screened(baseline, 0, cosine * x + math.sqrt(1 - cosine**2) * y, x)
+
+    assert "opposed" in at(-0.2).verdict.reason
+    accept_gradient(baseline, 0, at(-0.3), y, 0)
+    assert at(-0.2).verdict.kind is VerdictKind.ACCEPT
+    assert "opposed" in at(-0.31).verdict.reason

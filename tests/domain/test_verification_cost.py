@@ -12,13 +12,14 @@ from tests.support.models import job_file
 
 
 def test_at_plain_shares_seats_add_about_the_share_that_the_protocol_names() -> None:
-    """About 0.9 % of the workers' FLOP/s, where spot checks of the two ends weigh little.
+    """About 2 % of the workers' FLOP/s, where spot checks of the two ends weigh little.
 
     A quarter of p + 0.5 % of flags and the cross-audits p/4, a repeat being 4/3 of the work, and p/4 whole gradients.
+    The reviewer recomputes all its flags, and p/4.
     """
     text = job_file().replace("stages = 4", "stages = 64").replace("num_layers = 4", "num_layers = 64")
-    by_hand = (0.25 * 0.015 + 0.0025) * 4 / 3 + 0.0025
-    assert 0.009 < by_hand < seat_share(parse_job(text)) < 1.1 * by_hand
+    by_hand = (0.25 * 0.015 + 0.0025 + 0.005 + 0.0025) * 4 / 3 + 0.0025
+    assert 0.02 < by_hand < seat_share(parse_job(text)) < 1.1 * by_hand
 
 
 def test_a_worker_needs_in_proportion_to_its_speed() -> None:

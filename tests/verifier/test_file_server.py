@@ -67,7 +67,7 @@ def agent_at(home: Path) -> Any:
 
 def test_a_restart_needs_no_coordinator(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
     spec, program, home = table.mesh.spec, agent_at(table.home), table.home / "seat-1"
-    monkeypatch.setattr(program, "_home", lambda *_: home)
+    monkeypatch.setattr(agent, "_seat_home", lambda *_: home)
     monkeypatch.setattr(program, "_get_ready", Mock())
     monkeypatch.setattr(agent, "SeatEvents", Mock())
     roster = Mock(job=lambda _: SimpleNamespace(spec_digest=spec.digest(), num_seats=0), seats=lambda _: ())
@@ -86,23 +86,31 @@ def test_after_its_run_a_seat_with_evidence_serves_it_until_the_job_is_settled(
 
     def settle_job(*_: object) -> bool:
         served.append(sources_at(program.port).get(accuse.evidence_hash.hex()))
-        return len(served) == 2
+        return len(served) == 3
 
     monkeypatch.setattr(agent, "settle_job", settle_job)
-    monkeypatch.setattr(agent, "SERVING_SECONDS", 0.0)
+    monkeypatch.setattr(agent, "attempt", released := Mock(return_value=True))
+    for name in ("SERVING_SECONDS", "SETTLE_SECONDS", "SETTLE_PATIENCE_SECONDS"):
+        monkeypatch.setattr(agent, name, 0.0)
 
     async def story() -> None:
-        async with voter.files.alone("127.0.0.1", 0) as program.port:
+        async with voter.files.serve_files_only("127.0.0.1", 0) as program.port:
             table.mesh.endpoints[voter.context.account] = f"127.0.0.1:{program.port}"
             with pytest.raises(PeerGone) as caught:
                 await other.peers.ask(voter.context.account, pb.SeatMessage(vote_query=pb.VoteQuery()))
             assert not isinstance(caught.value, PeerSlow), "the others do not wait for a seat that only serves files"
-        async with program._serving_evidence(Mock(), 1, voter.files):
-            pass
-        assert not served, "without evidence it leaves at once"
         await voter.cosigner.cosign(table.accounts[0], accuse)
-        async with program._serving_evidence(Mock(), 1, voter.files):
-            pass
+        await program._settle(Mock(), 1, 1, Mock(), voter.files)
 
     asyncio.run(story())
-    assert len(served) == 2
+    assert len(served) == 3 and released.call_count == 1
+
+
+def test_a_seat_that_starts_again_takes_no_new_job_while_it_has_evidence_to_serve(tmp_path: Path) -> None:
+    jobs = {1: Mock(state="closing"), 2: Mock(state="open", claim_deadline=10, seats_taken=0, num_seats=4)}
+    client = Mock(address="me", label="here", now=lambda: 0, market=Mock(job_count=lambda: 2, job=jobs.get))
+    client.seats.of_job = {1: [Mock(hot_key="me", index=3)], 2: []}.get
+    assert agent._newest_job(client, (), tmp_path) == 2
+    (bundle := tmp_path / "verifier" / "job-1-seat-3-here" / "evidence" / "one").mkdir(parents=True)
+    (bundle / "manifest.json").touch()
+    assert agent._newest_job(client, (), tmp_path) == 1

@@ -148,7 +148,7 @@ def test_a_lie_that_no_sketch_sees_is_found_by_an_audit_of_the_whole(
 class TrustingReducer(Reducer):
     """Accepts every sum."""
 
-    async def _examined(self, sums: object) -> bool:
+    async def _judge_all(self, sums: object) -> bool:
         return True
 
 

@@ -210,7 +210,7 @@ def test_many_streams_of_one_seat_leave_room_for_the_others(tmp_path: Path, monk
 @pytest.mark.parametrize("drips", [False, True], ids=["silent", "dripping"])
 def test_a_slow_sender_loses_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drips: bool) -> None:
     monkeypatch.setattr(peer_server, "IDLE_SECONDS", 0.3)
-    monkeypatch.setattr(peer_server, "SLOWEST_BYTES", 1 << 40)
+    monkeypatch.setattr(peer_server, "MIN_BYTES_PER_SECOND", 1 << 40)
 
     async def story(c: Council, port: int) -> None:
         caller = Caller(port)

@@ -49,7 +49,7 @@ class Validator:
             check_update(c, account, entry.head.step, body.update)
         elif entry.kind == "suspected":
             _require(0 < len(body.suspected.sums) <= c.num_replicas, "too few or too many sums")
-            stage_of(c, body.suspected)
+            stage_of_sums(c, body.suspected)  # raises for a sum that cannot be read
         elif entry.kind == "proposal":
             _require(
                 len(body.proposal.block) + PROPOSAL_OVERHEAD <= block_bytes(c), "it is too large to be proposed again"
@@ -135,7 +135,7 @@ def check_work(context: SeatContext, state: JobState, work: RoundWork) -> None:
 
 
 def due_reviews(context: SeatContext, work: RoundWork) -> set[tuple[int, bytes]]:
-    """As in ``RoundWork.reviews``, of the Dones that the updates follow."""
+    """(reviewer, hash of a Done) for each review that a block needs."""
     used = ((key[0], work.done_hashes[key]) for key in work.used_dones() & work.done_hashes.keys())
     return {(reviewer, done) for driver, done in used for reviewer in context.reviewers(driver, work.team)}
 
@@ -159,7 +159,7 @@ def dones_behind(work: RoundWork, aggregate: pb.Aggregate) -> dict[int, pb.Done]
         return None
 
 
-def stage_of(context: SeatContext, aggregate: pb.Aggregate) -> int:
+def stage_of_sums(context: SeatContext, aggregate: pb.Aggregate) -> int:
     """By the first of its sums."""
     return context.stage_of(message_of(aggregate.sums[0].signed, StageGradient).slot)
 

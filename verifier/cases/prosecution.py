@@ -65,7 +65,7 @@ class Prosecution:
         """From now on this seat votes for the case. It serves the evidence at once: whoever holds a vote can file it
         later, and a voter whose evidence is missing loses its bond."""
         self._convictions[self.court.case_id(*conviction.accused)] = conviction
-        self._uploads.start(self.serve(conviction.evidence_hash))
+        self._uploads.start(self.upload(conviction.evidence_hash))
 
     async def vote(self, case_id: bytes) -> pb.Vote:
         """This seat's vote, with a new deadline. ProtocolError unless its own recompute convicted."""
@@ -76,7 +76,7 @@ class Prosecution:
         signed = c.sign(ViolationReport(case_id, c.account, own.keep, own.evidence_hash, deadline))
         return pb.Vote(evidence_hash=own.evidence_hash, deadline=deadline, signature=signed.signature)
 
-    async def serve(self, *evidence_hashes: bytes) -> bool:
+    async def upload(self, *evidence_hashes: bytes) -> bool:
         """Upload this seat's bundles to the coordinator, which still has them when this seat is away. The seat's own
         port serves them in any case. False: try again."""
         try:
@@ -145,7 +145,7 @@ class Prosecution:
         if c.me not in case.voted:
             await send([c.seats[c.me]], 1)
         evidence = [one.evidence_hash for one in (*votes, self._convictions.get(case_id)) if one is not None]
-        return await see_through(court, case_id, c.me, told, partial(self.serve, *evidence), patience)
+        return await see_through(court, case_id, c.me, told, partial(self.upload, *evidence), patience)
 
     async def _gather(
         self, case_id: bytes, keep: int, known: list[SignedReport], seats: list[SeatInfo]
@@ -193,6 +193,6 @@ class Prosecution:
         try:
             case_id = await until_async(partial(taken, self.court.complain, *accused, own.evidence_hash), POLL_SECONDS)
             log.warning("no quorum against %s: the arbitrators decide in case 0x%s", who, case_id.hex()[:12])
-            await see_through(self.court, case_id, self._context.me, told, partial(self.serve, own.evidence_hash))
+            await see_through(self.court, case_id, self._context.me, told, partial(self.upload, own.evidence_hash))
         except SentinelError as error:
             log.error("the complaint about %s failed: %s", who, error)

@@ -26,7 +26,7 @@ from sentinel_market.wire.parts import PART_BYTES, SERVICE
 from verifier.links.connections import Connections
 from verifier.links.worker_server import listen
 
-SPEC_FILE, DATA_FILE = "spec.json", "data.safetensors"
+SPEC_FILE, DATA_FILE, EVIDENCE_FOLDER = "spec.json", "data.safetensors", "evidence"
 
 
 def stored_job(home: Path, spec_digest: bytes) -> tuple[JobSpec, Corpus] | None:
@@ -38,12 +38,17 @@ def stored_job(home: Path, spec_digest: bytes) -> tuple[JobSpec, Corpus] | None:
     return None
 
 
+def bundles_in(home: Path) -> set[Path]:
+    """The folders of all bundles in a seat's folder."""
+    return {manifest.parent for manifest in (home / EVIDENCE_FOLDER).glob(f"*/{MANIFEST}")}
+
+
 class FileServer:
     """The call ``Fetch`` of one seat. It knows only what is in the seat's folder, so a restart loses nothing."""
 
     def __init__(self, home: Path, spec: JobSpec, corpus: Corpus) -> None:
         """Writes spec and data into ``home``, the seat's folder. Raises OSError."""
-        self.evidence_dir = home / "evidence"
+        self.home, self.evidence_dir = home, home / EVIDENCE_FOLDER
         self._paths = {spec.digest().hex(): [home / SPEC_FILE], spec.data.digest: [home / DATA_FILE]}
         """Digest -> where the file may be."""
         self._indexed: set[Path] = set()
@@ -54,17 +59,13 @@ class FileServer:
             part.write_bytes(data)
             part.replace(home / name)
 
-    def bundles(self) -> set[Path]:
-        """The folders of all bundles that this seat has."""
-        return {manifest.parent for manifest in self.evidence_dir.glob(f"*/{MANIFEST}")}
-
     def add_to(self, server: grpc.aio.Server) -> None:
         """Call this before the server starts."""
         handler = grpc.unary_stream_rpc_method_handler(self._fetch, pb.FileQuery.FromString, pb.Part.SerializeToString)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Fetch": handler}),))
 
     @asynccontextmanager
-    async def alone(self, host: str, port: int) -> AsyncIterator[int]:
+    async def serve_files_only(self, host: str, port: int) -> AsyncIterator[int]:
         """Serve files and nothing else, as a seat does after its run. Gives the port. ConfigError if that is taken."""
         server, port = listen(host, port)
         self.add_to(server)
@@ -88,7 +89,7 @@ class FileServer:
             offset += len(data)
 
     def _find(self, digest: str) -> Path | None:
-        for directory in self.bundles() - self._indexed:
+        for directory in bundles_in(self.home) - self._indexed:
             with suppress(ProtocolError, OSError):  # it is being written
                 for known, paths in bundle_files(directory, self.evidence_dir / "weights").items():
                     self._paths.setdefault(known, []).extend(paths)

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from sentinel_market.domain.messages import SeatEnvelope
 from sentinel_market.errors import ProtocolError, SentinelError
 from sentinel_market.wire import relay_pb2 as pb
-from sentinel_market.wire.parts import SLOWEST_BYTES, Assembler
+from sentinel_market.wire.parts import MIN_BYTES_PER_SECOND, Assembler
 from sentinel_market.wire.signed import message_of
 from verifier.context import SeatContext
 from verifier.links import timeouts
@@ -151,7 +151,7 @@ class PeerServer:
         assembler = Assembler(envelope.size)
         whole: bytes | None = None
         try:
-            async with timeouts.patience(IDLE_SECONDS + envelope.size / SLOWEST_BYTES):
+            async with timeouts.patience(IDLE_SECONDS + envelope.size / MIN_BYTES_PER_SECOND):
                 while whole is None:
                     async with timeouts.patience(IDLE_SECONDS):
                         part = await anext(parts, None)

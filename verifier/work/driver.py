@@ -268,7 +268,7 @@ class Driver:
             return
         judge = Judge(self._rules, forward)
         judge.accuse(FORWARD, f"a repeated forward differs from the accepted one: {compared.text()}")
-        if not self.context.policy.confirms or await self._confirm(judge, held, forward) is not forward:
+        if not self.context.policy.confirms or await self._accept_or_refuse(judge, held, forward) is not forward:
             raise ProtocolError("forward", f"the forward before this backward was not accepted: {compared.text()}")
 
     def frames(self, held: Held, answer: Answer) -> list[Frame]:
@@ -290,7 +290,7 @@ class Driver:
         if judge.suspect is not None and not self.context.policy.confirms:
             return self._without_confirmation(judge, held, answer, refused_twice)
         if judge.in_doubt:
-            return await self._confirm(judge, held, answer)
+            return await self._accept_or_refuse(judge, held, answer)
         with self._meter.section("check"):
             judge.accept()
         self._accept(answer, held)
@@ -312,10 +312,12 @@ class Driver:
         self._accept(answer, held)
         return answer
 
-    async def _confirm(self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer) -> Answer | None:
+    async def _accept_or_refuse(
+        self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer
+    ) -> Answer | None:
         """The final verdict on an answer in doubt, and what is accepted then. Returns as ``_judge``."""
         assert answer.session is not None
-        replay = await self.confirm(judge, held, answer)
+        replay = await self.final_verdict(judge, held, answer, may_replay=True)
         if judge.verdict.kind is VerdictKind.INCONCLUSIVE:
             # Nothing is proven: neither the answer nor its replay is used.
             self._accident(answer.session, ProtocolError("inconclusive", judge.verdict.reason))
@@ -327,7 +329,9 @@ class Driver:
         self._accept(answer, held)
         return answer
 
-    async def confirm(self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer) -> Answer | None:
+    async def final_verdict(
+        self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer, *, may_replay: bool
+    ) -> Answer | None:
         """Bring ``judge`` to its final verdict, and accuse whom a recompute refutes. Returns the replay, if there was
         one and it stands."""
         step, baselines = self._state.step, judge.rules.engine.baselines
@@ -337,7 +341,7 @@ class Driver:
             for direction, one in judge.screenings
             if one.values
         }
-        replay, reference = await self._fetch_for(judge, held, answer)
+        replay, reference = await self._fetch_for(judge, held, answer, may_replay)
         final, history = judge.verdict, tuple(judge.history)
         self._tell(answer, held, answer.directions[-1], final, history=[one.to_json() for one in history])
         if judge.replay_refuted is not None:
@@ -367,7 +371,7 @@ class Driver:
         return replay
 
     async def _fetch_for(
-        self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer
+        self, judge: Judge[Signed[FrameCommitment]], held: Held, answer: Answer, may_replay: bool
     ) -> tuple[Answer | None, Recomputed | None]:
         """Get the judge of ``answer`` what it needs, until its verdict is final. Returns the replay and the recompute,
         where there were any."""
@@ -379,7 +383,7 @@ class Driver:
                 judge.spot_check = await self._spot_check(held, answer, judge.drawn_sequence(len(held.tokens)))
             elif need is Need.REPLICAS:
                 self.counters.confirmations += 1
-                if answer.session is not None:  # a replay of another driver's work would be in no set
+                if may_replay:
                     others = [s for s in self.choice.live(answer.stage) if s.slot.slot != answer.slot]
                 judge.replicas = len(others)
             elif need is Need.REPLAY:

@@ -73,7 +73,7 @@ class ReplicaSum:
 class Doubt:
     """A sum that is to be recomputed. ``screened`` is an ACCEPT where it was only drawn for an audit."""
 
-    sum: ReplicaSum
+    replica_sum: ReplicaSum
     screened: Verdict
 
     @property
@@ -109,7 +109,7 @@ class Reducer:
             sums = [one for one in found if isinstance(one, ReplicaSum)]
             if len(sums) < len(wanted):
                 continue
-            doubted = self._doubted(sums)
+            doubted = self._screen(sums)
             # A sum that contradicts itself will be dropped, so nobody else needs to look at it.
             if (
                 any(one.suspect for one in doubted)
@@ -119,7 +119,7 @@ class Reducer:
                 self._round.say(
                     pb.EntryBody(suspected=pb.Aggregate(sums=[one.entry for one in sums], revisions=revisions))
                 )
-            if await self._examined(doubted) and self._agreed() == revisions:
+            if await self._judge_all(doubted) and self._agreed() == revisions:
                 return await self._update(sums, revisions)
 
     async def repeat(self) -> Update:
@@ -130,21 +130,23 @@ class Reducer:
         await state.signal.until(lambda: (self.stage, primary) in state.updates or self.stage in state.suspected)
         if (self.stage, primary) not in state.updates:
             with suppress(PeerGone, ProtocolError):  # only the sums of the update count
-                await self._clear_early(state.suspected[self.stage])
+                await self._recompute_ahead(state.suspected[self.stage])
         await state.signal.until(lambda: (self.stage, primary) in state.updates)
         given = state.updates[self.stage, primary]
         await state.signal.until(lambda: dones_behind(state, given) is not None)
         check_inputs(self.context, self._round.job_state, state, given)
         sums = await self._from_primary(given)
-        if not await self._examined(self._doubted(sums)):
+        if not await self._judge_all(self._screen(sums)):
             raise ProtocolError("aggregate", f"seat {primary} has accepted a sum that this seat refuses")
         return await self._update(sums, given.revisions)
 
-    async def _clear_early(self, given: pb.Aggregate) -> None:
-        """Recompute while the primary does. It may take as long as the step. A false sum is left to the primary."""
-        check_sums(self.context, self._round.job_state, self._state, self.stage, given)
-        for one in self._doubted(await self._from_primary(given)):
-            if (await self._recomputed(one)).verdict.kind is not VerdictKind.ACCEPT:
+    async def _recompute_ahead(self, given: pb.Aggregate) -> None:
+        """Recompute suspects while the primary does, to save time. A false sum is left to the primary."""
+        state, update = self._state, (self.stage, self._keepers[0])
+        await state.signal.until(lambda: dones_behind(state, given) is not None or update in state.updates)
+        check_sums(self.context, self._round.job_state, state, self.stage, given)
+        for one in self._screen(await self._from_primary(given)):
+            if (await self._recompute(one)).verdict.kind is not VerdictKind.ACCEPT:
                 return
 
     async def _from_primary(self, given: pb.Aggregate) -> list[ReplicaSum]:
@@ -234,7 +236,7 @@ class Reducer:
 
     # ---- judging
 
-    def _doubted(self, sums: list[ReplicaSum]) -> list[Doubt]:
+    def _screen(self, sums: list[ReplicaSum]) -> list[Doubt]:
         """Screen the sums. Returns those that are suspect or drawn for an audit, and not cleared yet. The worst comes
         first: when it is out, the others' mean says more about the rest."""
         policy = self.context.policy
@@ -254,14 +256,14 @@ class Reducer:
                 found.append(doubt)
         return found
 
-    async def _examined(self, doubted: list[Doubt]) -> bool:
+    async def _judge_all(self, doubted: list[Doubt]) -> bool:
         """Whether every sum may be added up. If not, at least one of them has been dropped."""
         if not self.context.policy.confirms:  # nobody recomputes: what contradicts itself is left out
             for one in doubted:
-                self._drop(one.sum.key, one.screened.reason)
+                self._drop(one.replica_sum.key, one.screened.reason)
             return not doubted
         for one in doubted:
-            if not await self._cleared(one):
+            if not await self._judge_one(one):
                 return False
         return True
 
@@ -270,22 +272,24 @@ class Reducer:
         verdict = self._screenings[one.slot].verdict
         return not one.problem, verdict.kind is VerdictKind.ACCEPT, -_outside(verdict), one.slot
 
-    async def _recomputed(self, doubt: Doubt) -> Whole:
-        one = doubt.sum
+    async def _recompute(self, doubt: Doubt) -> Whole:
+        one = doubt.replica_sum
         whole = await self._seat.stage_gradients.judge(one.signed, one.flat, one.parts)
         self._seat.reporter.gradient(one.slot, self.stage, self._state.step, doubt.screened, whole.verdict)
         if whole.verdict.kind is VerdictKind.ACCEPT:
             self._cleared_sums.add(one.content)
         return whole
 
-    async def _cleared(self, doubt: Doubt) -> bool:
+    async def _judge_one(self, doubt: Doubt) -> bool:
         """Recompute a sum whole. False: it was wrong, or suspect and nobody could say, and is dropped."""
-        whole = await self._recomputed(doubt)
+        whole = await self._recompute(doubt)
         if whole.verdict.kind is VerdictKind.VIOLATION:
-            await self._convict(doubt.sum, doubt.screened, whole)
+            await self._convict(doubt.replica_sum, doubt.screened, whole)
             return False
         if whole.verdict.kind is VerdictKind.INCONCLUSIVE and doubt.suspect:
-            self._drop(doubt.sum.key, f"{doubt.screened.reason}; {whole.verdict.reason}"[:300], whole.unserved_by)
+            self._drop(
+                doubt.replica_sum.key, f"{doubt.screened.reason}; {whole.verdict.reason}"[:300], whole.unserved_by
+            )
             return False
         return True
 
@@ -296,9 +300,7 @@ class Reducer:
             self._drop(one.key, f"{reason}; too large for evidence")
             return
         offence = GradientOffence(one.signed, whole.backwards, one.flat, screened, whole.verdict, self._state.step)
-        if await self._seat.accusations.charge(offence):
-            self._seat.driver.engine.convict(one.slot)
-        else:
+        if not await self._seat.accusations.charge(offence):
             self._drop(one.key, f"{reason}; no quorum agreed")
 
     def _problem(self, flat: torch.Tensor, accepted: list[bytes]) -> str:

@@ -45,8 +45,8 @@ class Reviewer:
     def __init__(self, seat: Seat) -> None:
         c = self._context = seat.context
         self._seat = seat
-        # Baselines of its own: a lying driver must not shape those by which this seat drives. The drivers watch the
-        # workers, so this engine only screens.
+        # Baselines of its own: a lying driver must not shape those by which this seat drives. A policy without
+        # audits, so that it watches no worker and draws nothing: ``_judge`` makes a smaller draw.
         self.engine = Engine(replace(c.policy, name="screen+confirm"), c.num_stages, c.spec.seed)
         self._step = -1
 
@@ -120,14 +120,14 @@ class Reviewer:
         share = audit.audit_share_ppm(c.policy, in_warmup=rules.in_warmup) // CROSS_AUDIT_DIVISOR
         # Whoever has left its slot, or is convicted already, has nothing to lose by a lie.
         holder = answer.slot, answer.commitments[0].message.nonce
-        unstaked = not c.is_present(*holder) or holder in self._seat.accusations.recorded
+        nothing_to_lose = not c.is_present(*holder) or holder in self._seat.accusations.recorded
         with self._seat.meter.section("check"):
             judge.screen(driver.frames(held, answer), held.microbatch, answer.sketch)
-            judge.draw = audit.Sampling(audited=unstaked or audit.is_audited(rules.secret, answer.digest, share))
+            judge.draw = audit.Sampling(audited=nothing_to_lose or audit.is_audited(rules.secret, answer.digest, share))
             if not judge.in_doubt:
                 judge.accept()
                 return
-        await driver.confirm(judge, held, answer)
+        await driver.final_verdict(judge, held, answer, may_replay=False)  # a replay would be in no driver's set
         if judge.verdict.kind is not VerdictKind.ACCEPT:
             await self._seat.accusations.settled()  # the next round should begin without that worker
             raise ProtocolError("review", f"a result of slot {answer.slot} is not accepted: {judge.verdict.reason}")
@@ -135,7 +135,7 @@ class Reviewer:
     def show(self, sender: str, query: pb.ReviewQuery) -> pb.ReviewAnswer:
         """The other side: what this seat's driver has accepted. Raises ProtocolError("held")."""
         c, round_ = self._context, self._seat.round
-        # Not to others: an auditor proves its recompute with a result that it has not seen.
+        # Only reviewers may see results. An auditor that had seen one could fake its proof of work.
         if round_ is None or c.index_of(sender) not in c.reviewers(c.me, round_.state.team):
             raise ProtocolError("held", f"{sender} is no reviewer of this seat now")
         shown, digests, room = pb.ReviewAnswer(), set[bytes](), c.shapes.max_message_bytes
