@@ -54,6 +54,20 @@ class SlotHolders:
             known = self._seat.context.slots.get(slot)
         return known
 
+    async def wait_for(self, slot: int, nonce: int) -> None:
+        """Wait a while for a holder that another seat knows already. This seat's node may be behind, or away."""
+
+        def has_come() -> bool:
+            known = self._seat.context.slots[slot]
+            return known.nonce > nonce or (known.nonce == nonce and int(known.hot_key, 16) != 0)
+
+        async def look() -> bool:
+            if not has_come():
+                await self.refresh()
+            return has_come()
+
+        await until_async(look, 0.5, seconds=NODE_LAG_SECONDS)
+
     async def refresh(self) -> None:
         """Read the slots from the chain; at most once a second, since strangers can make us ask."""
         async with self._refreshing:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,10 @@ import pytest
 import torch
 
 from sentinel_market.check import audit
-from sentinel_market.errors import ProtocolError
+from sentinel_market.check.policy import PPM
+from sentinel_market.domain.cross_audit import CROSS_AUDIT_DIVISOR
+from sentinel_market.errors import ChainUnavailable, ProtocolError
+from sentinel_market.ports import SlotInfo
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.tensors import decode, encode
 from tests.pipeline.test_outages import NO_AUDITS, same_training, seat_pay
@@ -20,6 +24,8 @@ from tests.verifier.rig import prefers
 from verifier.round import Round
 from verifier.seat import Seat
 from verifier.work.answers import Answer, Held
+from verifier.work.driver import Driver
+from verifier.work.reviewer import DrivenWork
 
 LIAR, REVIEWER, FRIEND = 1, 2, 0
 HONEST = (0, 2, 3)
@@ -95,6 +101,50 @@ def test_each_frame_of_a_worker_without_stake_is_recomputed(tmp_path: Path) -> N
 
     play(mesh, corrupt)
     assert (REVIEWER, LIAR) in gave_up(mesh)
+
+
+def test_a_reviewer_audits_as_in_warmup_while_its_fences_are_wide(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A driver can widen them: it shows unusual but true frames of three friends."""
+    mesh = Outages(tmp_path, **JOB | {"steps": 1})
+    monkeypatch.setattr(Driver, "in_warmup", False)
+    monkeypatch.setattr(audit, "audit_share_ppm", lambda _, in_warmup: CROSS_AUDIT_DIVISOR * PPM * in_warmup)
+
+    def corrupt(seat: Seat) -> None:
+        covers_for_friend(mesh, 1.03)(seat)
+        monkeypatch.setattr(mesh.seats[REVIEWER].reviewer.engine, "has_moved", lambda _: True)
+
+    play(mesh, corrupt)
+    assert [slot for slot, _ in mesh.court.reports] == [FRIEND]
+
+
+@pytest.mark.parametrize("node", ["down", "behind"])
+def test_a_reviewer_waits_until_its_node_knows_a_new_worker(tmp_path: Path, node: str) -> None:
+    mesh = Outages(tmp_path, **JOB | {"steps": 1})
+
+    def prepare(driver: Seat) -> None:
+        prefers(driver, FRIEND)
+        seat = mesh.seats[REVIEWER]
+        read, review, slots = seat.holders.read_slots, seat.reviewer.review, seat.context.slots
+
+        def not_yet() -> dict[int, SlotInfo]:
+            seat.holders.read_slots = read
+            if node == "down":
+                raise ChainUnavailable("the node is away")
+            return dict(slots)
+
+        async def unaware(work: DrivenWork, done: pb.Done) -> None:
+            await seat.round.state.signal.until(lambda: REVIEWER in seat.round.state.dones)  # type: ignore[union-attr]
+            slots[FRIEND] = replace(slots[FRIEND], hot_key="0x" + "00" * 20)
+            seat.holders.read_slots, seat.reviewer.review = not_yet, review  # type: ignore[method-assign]
+            seat.holders._refreshed = 0.0
+            await review(work, done)
+
+        seat.reviewer.review = unaware  # type: ignore[method-assign]
+
+    play(mesh, prepare)
+    assert not gave_up(mesh) and mesh.state.last_team == (0, 1, 2, 3)
 
 
 def gives_other_data(seat: Seat) -> None:

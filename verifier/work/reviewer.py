@@ -87,7 +87,7 @@ class Reviewer:
         m = message_of(next(iter(result.commitments), b""), FrameCommitment)
         if m.slot not in c.slots or m.microbatch not in c.microbatches(work.driver, list(done.team)):
             raise ProtocolError("review", f"seat {work.driver} shows a frame of no slot, or of another's microbatch")
-        await seat.holders.slot_of(m.slot, m.nonce)  # it may be new here
+        await seat.holders.wait_for(m.slot, m.nonce)
         stage = c.stage_of(m.slot)
         operation = pb.LOSS if stage == c.num_stages - 1 else pb.FORWARD if m.direction == FORWARD else pb.BACKWARD
         if m.microbatch not in work.held:
@@ -117,7 +117,8 @@ class Reviewer:
             convict=lambda slot, _: self.engine.convict(slot),
         )
         judge = Judge(rules, answer)
-        share = audit.audit_share_ppm(c.policy, in_warmup=rules.in_warmup) // CROSS_AUDIT_DIVISOR
+        wide_fences = rules.in_warmup or self.engine.has_moved(answer.stage)
+        share = audit.audit_share_ppm(c.policy, in_warmup=wide_fences) // CROSS_AUDIT_DIVISOR
         # Whoever has left its slot, or is convicted already, has nothing to lose by a lie.
         holder = answer.slot, answer.commitments[0].message.nonce
         nothing_to_lose = not c.is_present(*holder) or holder in self._seat.accusations.recorded
