@@ -230,6 +230,51 @@ def test_where_a_driver_serves_nothing_a_suspect_is_left_out_without_penalty(tmp
     equals_plain(mesh)
 
 
+def test_a_driver_cannot_call_off_the_audit_of_a_sum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first sum of slot 3 is drawn, and no driver shows its inputs."""
+    mesh, drawn = small(tmp_path, policy=CONFIRM, steps=1), list[bytes]()
+
+    def note(worker: Worker, link: SeatLink, given: pb.GradientSum) -> None:
+        drawn.append(digest(DOMAIN, message_of(given.signed, StageGradient)))
+
+    liar(mesh, 3, in_sum(0, note, []))
+    monkeypatch.setattr(gradient, "screen_gradients", _sees_nothing)
+    monkeypatch.setattr(audit, "is_gradient_audited", lambda _, one, __: one in drawn)
+    monkeypatch.setattr(StageGradients, "_holding", staticmethod(_holds_nothing))
+    asyncio.run(mesh.train())
+    nobody_is_accused(mesh)
+    assert drawn and 3 not in multisets(mesh)[0][1]
+    equals_plain(mesh)
+
+
+def test_a_primary_cannot_try_out_which_sums_another_keeper_audits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It could replace a false sum that is drawn, and keep one that is not. So audits wait for its update."""
+    mesh, ahead, early = small(tmp_path, policy=CONFIRM, steps=1), Reducer._recompute_ahead, list[object]()
+    looked = asyncio.Event()
+
+    class TryingReducer(Reducer):
+        async def _update(self, sums: Any, revisions: Any) -> Any:
+            if self.stage == 0:
+                tried = pb.Aggregate(sums=[one.entry for one in sums], revisions=revisions)
+                self._round.say(pb.EntryBody(suspected=tried))
+                await looked.wait()
+            return await super()._update(sums, revisions)
+
+    async def watched(own: Reducer, given: pb.Aggregate) -> None:
+        await ahead(own, given)
+        early.extend(own._cleared_sums)
+        looked.set()
+
+    mesh.seat_types[0] = type("TryingSeat", (Seat,), {"reducer_type": TryingReducer})
+    monkeypatch.setattr(gradient, "screen_gradients", _sees_nothing)
+    monkeypatch.setattr(audit, "is_gradient_audited", lambda *_: True)
+    monkeypatch.setattr(Reducer, "_recompute_ahead", watched)
+    asyncio.run(mesh.train())
+    assert looked.is_set() and not early
+
+
 def _holds_nothing(query: pb.HeldQuery) -> Any:
     from sentinel_market.errors import ProtocolError
 

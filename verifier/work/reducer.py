@@ -146,7 +146,8 @@ class Reducer:
         await state.signal.until(lambda: dones_behind(state, given) is not None or update in state.updates)
         check_sums(self.context, self._round.job_state, state, self.stage, given)
         for one in self._screen(await self._from_primary(given)):
-            if (await self._recompute(one)).verdict.kind is not VerdictKind.ACCEPT:
+            # No audits yet: the primary would see which sums are drawn, and could still replace them.
+            if one.suspect and (await self._recompute(one)).verdict.kind is not VerdictKind.ACCEPT:
                 return
 
     async def _from_primary(self, given: pb.Aggregate) -> list[ReplicaSum]:
@@ -281,12 +282,13 @@ class Reducer:
         return whole
 
     async def _judge_one(self, doubt: Doubt) -> bool:
-        """Recompute a sum whole. False: it was wrong, or suspect and nobody could say, and is dropped."""
+        """Recompute a sum whole. False: it is dropped. It was wrong, or suspect and nobody could say, or its inputs
+        were not shown. Without the last rule, a driver could call off each audit of a friend's sum."""
         whole = await self._recompute(doubt)
         if whole.verdict.kind is VerdictKind.VIOLATION:
             await self._convict(doubt.replica_sum, doubt.screened, whole)
             return False
-        if whole.verdict.kind is VerdictKind.INCONCLUSIVE and doubt.suspect:
+        if whole.verdict.kind is VerdictKind.INCONCLUSIVE and (doubt.suspect or whole.unserved_by):
             self._drop(
                 doubt.replica_sum.key, f"{doubt.screened.reason}; {whole.verdict.reason}"[:300], whole.unserved_by
             )
