@@ -179,7 +179,7 @@ class _Agent:
         """A seat of the job that was asked for, or else of the newest one that can be served here, now or later."""
         passed: dict[int, UserError] = {}
         waits = False
-        newest = partial(asyncio.to_thread, _newest_job, client, passed, self.settings.home)
+        newest = partial(asyncio.to_thread, partial(_newest_job, client, passed, self.settings.home))
         while True:
             job_id = self.options.job_id or await (until_async(newest, JOB_SECONDS) if waits else newest())
             if job_id is None:

@@ -173,7 +173,9 @@ class Seat:
             self.seat_reports,
             self.updater,
         )
-        self.stage_gradients = StageGradients(context, self.peers, self.recomputer, self.driver, self.batches.hashes)
+        self.stage_gradients = StageGradients(
+            context, self.peers, self.recomputer, self.driver, self.reviewer, self.batches.hashes
+        )
         self.validator = Validator(
             context, self.cosigner.check_certificate, self.audits.faults.check, self.holders.account_of
         )

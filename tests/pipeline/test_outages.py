@@ -306,16 +306,16 @@ def test_a_liar_cannot_make_an_honest_primary_lose_its_pay(
 
 
 def test_a_keeper_blames_the_driver_that_hides_its_inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seat 3 serves seat 0, the primary, and not seat 2, the other keeper."""
+    """Seat 2, the second keeper, gets the inputs of seat 3 neither from there nor from its reviewer."""
     mesh = Outages(tmp_path, steps=1, **NO_AUDITS)
     monkeypatch.setattr(gradient, "screen_gradients", suspect_all)
 
     async def story() -> None:
-        keeper, liar = mesh.seats[2].peers, mesh.state.accounts[3]
+        keeper, liar = mesh.seats[2].peers, mesh.seats[3].driver
         ask = keeper.ask
 
         async def unserved(account: str, message: pb.SeatMessage, time_limit: float = 10.0) -> pb.SeatMessage:
-            if account == liar and message.HasField("held_query"):
+            if message.held_query.commitment in liar.leaves:
                 raise PeerGone("not served")
             return await ask(account, message, time_limit)
 

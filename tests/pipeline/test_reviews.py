@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -236,3 +237,16 @@ def test_frames_come_in_several_messages_and_only_to_the_reviewer(tmp_path: Path
     play(mesh, corrupt)
     same_training(mesh, undisturbed)
     assert refused == ["held"] * 6 and not gave_up(mesh)
+
+
+def test_a_driver_cannot_shield_a_false_sum_by_hiding_its_inputs(tmp_path: Path, undisturbed: Outages) -> None:
+    mesh = Outages(tmp_path, **JOB)
+    mesh.attacks[FRIEND] = ("grad_sign_flip:consistent=0", 0)
+
+    def corrupt(seat: Seat) -> None:
+        prefers(seat, FRIEND)
+        seat.stage_gradients.serve = Mock(side_effect=ProtocolError("held", "no"))  # type: ignore[method-assign]
+
+    play(mesh, corrupt)
+    same_training(mesh, undisturbed)
+    assert [slot for slot, _ in mesh.court.reports] == [FRIEND]

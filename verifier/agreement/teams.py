@@ -34,8 +34,8 @@ def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: Ab
     pool, team = consensus.pool, team_of(consensus, failed)
     if not team or not unfit.isdisjoint(team):
         return set()
-    # Either the seat that gave up lies, or the seat that it blames. They are suspected in turn, so the honest one does
-    # not miss three steps in a row.
+    # Either the seat that gave up lies, or the seat that it blames. They are suspected in turn, so one kind of lie does
+    # not make the honest one miss three steps in a row. A liar that changes its lie still can (docs/limits.md).
     turn = (consensus.state.step + failed) % 2
     if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
         if turn:

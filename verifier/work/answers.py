@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import torch
@@ -52,6 +52,11 @@ class Held:
     def of(cls, microbatch: int, tokens: torch.Tensor, targets: torch.Tensor, num_stages: int) -> Held:
         """Before any work: the first stage gets the tokens [B, T], and the last one the targets [B, T]."""
         return cls(microbatch, tokens, targets, {0: encode(tokens)}, {num_stages - 1: encode(targets)})
+
+    def copy(self) -> Held:
+        """One that ``go_up`` and ``go_down`` of this one do not change. The tensors are shared."""
+        tables = ("inputs", "incoming", "upstream", "downstream", "_hashes")
+        return replace(self, **{name: getattr(self, name).copy() for name in tables})
 
     def passed_on(self, answer: Answer) -> bool:
         """Whether a neighbouring stage got what this answer returned."""

@@ -49,10 +49,12 @@ class Reviewer:
         # audits, so that it watches no worker and draws nothing: ``_judge`` makes a smaller draw.
         self.engine = Engine(replace(c.policy, name="screen+confirm"), c.num_stages, c.spec.seed)
         self._step = -1
+        self.backwards: dict[bytes, tuple[Accepted, Held]] = {}
+        """Those accepted in this round, by digest, each with what it was made from. Keepers may ask for them."""
 
     def begin(self, step: int) -> None:
         """After ``Driver.begin``."""
-        self._step = step
+        self._step, self.backwards = step, {}
         self.engine.begin_step(step)
 
     async def review(self, work: DrivenWork, done: pb.Done) -> None:
@@ -76,6 +78,8 @@ class Reviewer:
             raise ProtocolError("review", f"seat {work.driver} shows a frame that was not asked for")
         await self._judge(held, answer)
         work.answers.update((one.digest, answer) for one in answer.commitments)
+        if answer.backward is not None:  # a copy, because a liar can pass on another result later
+            self.backwards[answer.backward.digest] = Accepted.of(answer), held.copy()
         if shown.passed_on and answer.operation == pb.FORWARD:
             held.go_up(answer.stage, answer, packed=self._context.shapes.packed)
         elif shown.passed_on and answer.stage > 0:
@@ -132,6 +136,22 @@ class Reviewer:
         if judge.verdict.kind is not VerdictKind.ACCEPT:
             await self._seat.accusations.settled()  # the next round should begin without that worker
             raise ProtocolError("review", f"a result of slot {answer.slot} is not accepted: {judge.verdict.reason}")
+
+    async def other_holders(self, driver: str, commitment: bytes) -> list[str]:
+        """The accounts of a driver's reviewers, once they have accepted this commitment. The block needs that too."""
+        c, round_ = self._context, self._seat.round
+        assert round_ is not None, "sums are judged only in a round"
+        state, seat = round_.state, c.index_of(driver)
+        reviewers = c.reviewers(seat, state.team)
+
+        def reviewed() -> bool:
+            dones = [
+                state.done_hashes[seat, at] for at, one in state.dones[seat].items() if commitment in one.leaf_digests
+            ]
+            return all(any((one, done) in state.reviews for done in dones) for one in reviewers)
+
+        await state.signal.until(reviewed)
+        return [c.seats[one].account for one in reviewers]
 
     def show(self, sender: str, query: pb.ReviewQuery) -> pb.ReviewAnswer:
         """The other side: what this seat's driver has accepted. Raises ProtocolError("held")."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
@@ -29,6 +30,7 @@ from verifier.links.peer_client import PeerClient
 from verifier.work.answers import Accepted, Held
 from verifier.work.driver import Driver
 from verifier.work.recompute import Recomputer
+from verifier.work.reviewer import Reviewer
 
 log = logging.getLogger("verifier")
 
@@ -61,7 +63,7 @@ class Whole:
 
 
 class StageGradients:
-    """Asks drivers for what they hold, and answers when others ask."""
+    """Asks drivers and reviewers for what they hold, and answers when others ask."""
 
     def __init__(
         self,
@@ -69,20 +71,21 @@ class StageGradients:
         peers: PeerClient,
         recomputer: Recomputer,
         driver: Driver,
+        reviewer: Reviewer,
         data_hashes: Callable[[int, int], frozenset[bytes]],
     ) -> None:
-        """``driver``: this seat's own. ``data_hashes`` as in ``Cosigner``."""
+        """``driver``, ``reviewer``: this seat's own. ``data_hashes`` as in ``Cosigner``."""
         self.context = context
         self._peers = peers
         self._recomputer = recomputer
-        self._driver = driver
+        self._driver, self._reviewer = driver, reviewer
         self._data_hashes = data_hashes
 
     async def judge(
         self, signed: Signed[StageGradient], submitted: torch.Tensor, parts: Iterable[tuple[str, pb.AcceptedSet]]
     ) -> Whole:
         """Recompute the sum over ``parts``, (driver account, what it accepted), in the order of the accepted set.
-        INCONCLUSIVE where a driver does not serve what it accepted, or serves what does not hold together."""
+        INCONCLUSIVE where neither a driver nor its reviewers serve inputs that hold together."""
         message = signed.message
         stage = self.context.stage_of(message.slot)
         total = RunningSum(submitted.numel())
@@ -110,13 +113,23 @@ class StageGradients:
         return Whole(verdict, tuple(kept) if fits else None)
 
     async def _fetch(self, account: str, gradient: StageGradient, commitment: bytes) -> SummedBackward:
-        """From here or from the driver ``account``, checked as a replay of the evidence would. Raises ProtocolError."""
-        c = self.context
-        if account == c.account:
-            answer = self.serve(pb.HeldQuery(step=gradient.step, commitment=commitment))
+        """From the driver ``account``, or else from its reviewers: a liar must not be able to shield a friend's sum.
+        Raises PeerGone, ProtocolError."""
+        try:
+            return await self._fetch_from(account, account, gradient, commitment)
+        except (PeerGone, ProtocolError):
+            for reviewer in await self._reviewer.other_holders(account, commitment):
+                with suppress(PeerGone, ProtocolError):
+                    return await self._fetch_from(reviewer, account, gradient, commitment)
+            raise
+
+    async def _fetch_from(self, source: str, driver: str, gradient: StageGradient, commitment: bytes) -> SummedBackward:
+        """From the seat ``source``, which may be this one. Checked as a replay of the evidence would."""
+        c, query = self.context, pb.HeldQuery(step=gradient.step, commitment=commitment)
+        if source == c.account:
+            answer = self.serve(query)
         else:
-            query = pb.SeatMessage(held_query=pb.HeldQuery(step=gradient.step, commitment=commitment))
-            answer = (await self._peers.ask(account, query)).held_answer
+            answer = (await self._peers.ask(source, pb.SeatMessage(held_query=query))).held_answer
         one = self._open(answer, c.stage_of(gradient.slot))
         facts = Facts(
             c.domain,
@@ -126,7 +139,7 @@ class StageGradients:
             {slot.slot: slot.hot_key for slot in c.slots.values()},
             self._data_hashes(gradient.step, one.commitment.message.microbatch),
         )
-        if one.commitment.message.verifier != account:
+        if one.commitment.message.verifier != driver:
             raise ProtocolError("held", f"a backward for {one.commitment.message.verifier}")
         problem = await asyncio.to_thread(problem_of, one, gradient, facts)
         if problem:
@@ -157,7 +170,7 @@ class StageGradients:
         )
 
     def serve(self, query: pb.HeldQuery) -> pb.HeldAnswer:
-        """What this seat's driver holds of a backward that it accepted. ProtocolError("held") when it does not."""
+        """What this seat holds of a backward that it drove or reviewed. ProtocolError("held") when it does not."""
         entry, held = self._holding(query)
         answer = pb.HeldAnswer(
             backward=to_wire(entry.signed), input=held.inputs[entry.stage], incoming=held.incoming[entry.stage]
@@ -171,7 +184,9 @@ class StageGradients:
         return answer
 
     def _holding(self, query: pb.HeldQuery) -> tuple[Accepted, Held]:
-        """A backward that the driver accepted in this step, and what it was made from."""
+        """A backward that this seat accepted in this step, and what it was made from."""
+        if reviewed := self._reviewer.backwards.get(query.commitment):
+            return reviewed
         for entry in self._driver.accepted:
             if entry.digest == query.commitment and entry.signed.message.step == query.step:
                 for held in self._driver.held:
