@@ -16,7 +16,7 @@ from sentinel_market.chain.local import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 LAB = Path(sys.executable).with_name("sentinel-lab")
-ALWAYS = ("bad-aggregate", "false-record")
+ALWAYS = ("false-record",)
 """The others run in `make soak`."""
 Done = subprocess.CompletedProcess[str]
 

@@ -67,8 +67,15 @@ def failing(monkeypatch: pytest.MonkeyPatch, stage: int, every: int) -> None:
     monkeypatch.setattr(Recomputer, "run", sometimes)
 
 
-@pytest.mark.parametrize("every", [0, 4], ids=["all recomputes", "recomputes fail"])
-@pytest.mark.parametrize("attacks", [COLLUDING, DIFFERENT], ids=["the same lie", "two lies"])
+@pytest.mark.parametrize(
+    ("attacks", "every"),
+    [
+        pytest.param(COLLUDING, 0, id="the same lie"),
+        pytest.param(COLLUDING, 4, id="the same lie, recomputes fail", marks=pytest.mark.soak),
+        pytest.param(DIFFERENT, 0, id="two lies", marks=pytest.mark.soak),
+        pytest.param(DIFFERENT, 4, id="two lies, recomputes fail"),
+    ],
+)
 def test_two_of_three_cheat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, attacks: Attacks, every: int) -> None:
     mesh = audited(tmp_path, attacks)
     failing(monkeypatch, 0, every)
@@ -101,7 +108,8 @@ def hangs_up(sent: list[int]) -> Tamper:
     return change
 
 
-@pytest.mark.parametrize("fault", [garbles, pytest.param(hangs_up, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("fault", [garbles, hangs_up])
 def test_two_of_three_are_of_no_use_and_recomputes_fail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: Callable[[list[int]], Tamper]
 ) -> None:

@@ -48,6 +48,7 @@ def test_a_seat_has_compiled_its_check_before_anybody_can_ask_it(
 
     monkeypatch.setattr("verifier.seat.warm", lambda: order.append("compiled"))
     monkeypatch.setattr("verifier.work.weight_excerpt.warm", lambda: order.append("compiled, too"))
+    monkeypatch.setattr(seat.files, "add_to", lambda _server: None)
     monkeypatch.setattr(seat.worker_server, "start", serve)
     asyncio.run(seat.start("it", 7))
     assert order == ["compiled", "compiled, too", "it serves on 7"]
