@@ -41,6 +41,7 @@ from tests.verifier.test_seats import Council, council
 from verifier.agreement.consensus import block_of
 from verifier.agreement.log import Log
 from verifier.cases.cosigner import BAD_COMPUTE
+from verifier.context import SeatContext
 from verifier.seat import Seat
 from verifier.work.answers import Held
 from verifier.work.reducer import Reducer
@@ -186,6 +187,43 @@ def test_a_lie_too_large_to_show_costs_its_pay_and_no_stake(tmp_path: Path, monk
 # ---- honest ones
 
 
+@pytest.fixture
+def without_reviews(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reviewer would refuse the lying driver first. Without one, the keepers' own check is tested."""
+    monkeypatch.setattr(SeatContext, "reviewers", lambda *_: ())
+
+
+@pytest.mark.usefixtures("without_reviews")
+def test_a_driver_that_lies_about_a_sketch_convicts_and_excludes_nobody(tmp_path: Path) -> None:
+    """The sum of sketches in a Done is under no worker's signature: the recompute of the whole clears the replica."""
+    mesh = small(tmp_path, policy=CONFIRM, steps=3)
+    start = mesh.start_seats
+
+    async def starting() -> None:
+        await start()
+        driver = mesh.seats[2].driver
+        honest = driver.valid
+
+        def valid() -> list[Any]:
+            found = honest()
+            for entry in found:
+                entry.sketch.add_(1.0)
+            return found
+
+        driver.valid = valid  # type: ignore[method-assign]
+
+    mesh.start_seats = starting  # type: ignore[method-assign]
+    asyncio.run(mesh.train())
+    nobody_is_accused(mesh)
+    assert all(s["excluded"] == 0 for s in mesh.events[0].steps if "excluded" in s)
+    told = [
+        v for events in mesh.events for v in events.verdicts if v["kind"] == "suspect" and "sketch" in str(v["reason"])
+    ]
+    assert len(told) >= 4
+    assert {v["verdict"] for v in wholes(mesh)} == {"ACCEPT"}
+    equals_plain(mesh)
+
+
 def suspect_all(baseline: object, sums: dict[int, object], policy: Policy) -> dict[int, Screening]:
     return {worker: Screening(Verdict(VerdictKind.SUSPECT, "unusual"), policy, worker) for worker in sums}
 
@@ -281,10 +319,11 @@ def _holds_nothing(query: pb.HeldQuery) -> Any:
     raise ProtocolError("held", f"{query.commitment.hex()[:16]} is not held here")
 
 
+@pytest.mark.usefixtures("without_reviews")
 def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_path: Path) -> None:
     """Seat 2 sends an incoming gradient at the end of fp32's range and vouches for what comes back: the honest sum
     holds Inf or NaN, and no seat can be shown where that gradient came from."""
-    mesh, sent = small(tmp_path, policy=CONFIRM, steps=3, seats=4), list[int]()
+    mesh, sent = small(tmp_path, policy=CONFIRM, steps=3), list[int]()
     start = mesh.start_seats
 
     async def starting() -> None:
@@ -315,7 +354,8 @@ def test_an_honest_replica_whose_driver_sends_huge_numbers_is_not_convicted(tmp_
     asyncio.run(mesh.train())
     nobody_is_accused(mesh)
     assert len(sent) == 1
-    assert all(v["verdict"] != "VIOLATION" for v in wholes(mesh))
+    assert sent[0] not in multisets(mesh)[2][0], "its sum is of no use"
+    assert any(v["slot"] == sent[0] and v["verdict"] == "INCONCLUSIVE" for v in wholes(mesh))
     equals_plain(mesh)
 
 
