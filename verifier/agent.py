@@ -216,7 +216,7 @@ class _Agent:
             )
         spec = stored[0] if stored else coordinator.spec(job.spec_digest)
         await asyncio.to_thread(client.market.require_terms, job_id, spec)
-        await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec)
+        await asyncio.to_thread(self._get_ready, roster, coordinator, job_id, spec, held)
         corpus = stored[1] if stored else await asyncio.to_thread(fetch_corpus, spec, coordinator)
         start = await asyncio.to_thread(fetch_start, spec, coordinator)
         # No run begins before all seats are taken. Until then, this seat cannot have signed anything.
@@ -239,11 +239,13 @@ class _Agent:
             events=SeatEvents(home / "events.jsonl", coordinator, job_id),
         )
 
-    def _get_ready(self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec) -> None:
+    def _get_ready(
+        self, roster: ChainRoster, coordinator: CoordinatorClient, job_id: int, spec: JobSpec, held: SeatInfo | None
+    ) -> None:
         """Before stake is locked: check this machine, and fetch the job's base. Raises ConfigError."""
         require_trainable(spec)
         require_budget(spec, roster.client.params.get(roster.client.market.job(job_id).params_version).fee_bps)
-        if roster.held_seat(job_id) is None:
+        if held is None:
             memory, size = seat_bytes(spec)
             disk = {self.settings.home: size, store_folder(): size + missing_base_bytes(spec.model)}
             require_ready(roster, coordinator, job_id, memory, disk, committees=self.settings.committees, seat=True)

@@ -19,7 +19,7 @@ from verifier.agreement.teams import choose_team, team_of
 from verifier.links import timeouts
 from verifier.tasks import first_of
 from verifier.work.accepted_work import accepted_work
-from verifier.work.reviewer import DrivenWork
+from verifier.work.reviewer import ReviewedWork
 from verifier.work.updates import Update
 
 if TYPE_CHECKING:
@@ -195,7 +195,7 @@ class Round:
 
     async def _review(self, driver: int) -> None:
         """Judge the frames behind each Done of another seat, and say so."""
-        state, work, reviewed = self.state, DrivenWork(driver), set[int]()
+        state, work, reviewed = self.state, ReviewedWork(driver), set[int]()
         while True:
             await state.signal.until(lambda: bool(state.dones.get(driver, {}).keys() - reviewed))
             revision = min(state.dones[driver].keys() - reviewed)
@@ -259,7 +259,7 @@ class Round:
             if entry.kind == "done":
                 needed = (entry.seat, entry.head.index) in dones
             elif entry.kind == "review":
-                needed = (entry.seat, entry.body.review) in reviews - work.reviews
+                needed = (review := (entry.seat, entry.body.review)) in reviews and review not in work.reviews
             else:
                 needed = True
             if needed and (entry.kind == "stop") == stops:

@@ -54,7 +54,7 @@ class SlotHolders:
             known = self._seat.context.slots.get(slot)
         return known
 
-    async def wait_for(self, slot: int, nonce: int) -> None:
+    async def wait_for_holder(self, slot: int, nonce: int) -> None:
         """Wait a while for a holder that another seat knows already. This seat's node may be behind, or away."""
 
         def has_come() -> bool:

@@ -23,7 +23,7 @@ from sentinel_market.wire.http_client import CoordinatorClient, Refused
 
 TURN_SECONDS = 1.5
 """The parties of a case come first, then each member: whoever comes too late pays for a transaction that fails."""
-PATIENCE = 0.1
+WARN_AFTER_SHARE = 0.1
 """A member that has signed waits for this part of the time that is left before it warns that no ruling comes."""
 
 
@@ -130,7 +130,7 @@ class Arbitrator:
             say(f"{short}: {signed}: {judged.found.reason}")
             if judged.trouble:
                 say(f"{short}: the verdict is not at the coordinator yet: {judged.trouble}")
-        overdue = self.client.now() - last.at >= (case.arbitrate_until - last.at) * PATIENCE
+        overdue = self.client.now() - last.at >= (case.arbitrate_until - last.at) * WARN_AFTER_SHARE
         if judged.ruled:
             say(f"{short}: ruled {judged.ruled}")
         elif judged.verdict and overdue and case.case_id not in self._warned:

@@ -64,7 +64,7 @@ class Examiner:
             return self._record(case, opened.commitment_hash)
         found: list[Examined] = []
         for evidence in dict.fromkeys(opened.evidence):
-            found.append(self._served(case, opened.commitment_hash, evidence, handed))
+            found.append(self._fetch_and_examine(case, opened.commitment_hash, evidence, handed))
             if found[-1].ruling == UPHELD:
                 return found[-1]
         if any(one.ruling == UNSERVED for one in found):
@@ -102,7 +102,7 @@ class Examiner:
     def _sources(self, job_id: int) -> Sources:
         return Sources(self.client, self.coordinator, job_id)
 
-    def _served(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
+    def _fetch_and_examine(self, case: Case, commitment: bytes, evidence: bytes, handed: Path | None) -> Examined:
         if handed is not None and bundle_digest(handed) == evidence:
             return self.examine_bundle(case, commitment, evidence, handed)
         with TemporaryDirectory() as name:

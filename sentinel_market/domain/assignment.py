@@ -35,10 +35,15 @@ def keepers_of(stage: int, team: Sequence[int], num_seats: int) -> tuple[int, ..
     return tuple(team[(stage + copy * len(team) // number) % len(team)] for copy in range(number))
 
 
+def num_reviewers(num_seats: int) -> int:
+    """f for each driver: with the driver, they are enough for one honest seat."""
+    return enough_for_one_honest(num_seats) - 1
+
+
 def reviewers_of(driver: int, team: Sequence[int], num_seats: int) -> tuple[int, ...]:
     """The f seats that judge a driver's frames again: those after it in the team."""
     first = team.index(driver) + 1
-    return tuple(team[(first + one) % len(team)] for one in range(enough_for_one_honest(num_seats) - 1))
+    return tuple(team[(first + one) % len(team)] for one in range(num_reviewers(num_seats)))
 
 
 def draw_seed(job_seed: int, step: int, seat: int) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.domain.assignment import enough_for_one_honest
+from sentinel_market.domain.assignment import enough_for_one_honest, num_reviewers
 from sentinel_market.domain.cross_audit import CROSS_AUDIT_DIVISOR
 from sentinel_market.domain.job_settings import PPM
 from sentinel_market.domain.job_spec import JobSpec
@@ -69,8 +69,8 @@ def seat_share(spec: JobSpec, step: int | None = None) -> float:
 
 
 def _reviewers(spec: JobSpec) -> int:
-    """Of each driver."""
-    return enough_for_one_honest(spec.seats.num) - 1 if "confirm" in spec.verification.policy else 0
+    """How many each driver has under the job's policy."""
+    return num_reviewers(spec.seats.num) if "confirm" in spec.verification.policy else 0
 
 
 def worker_needs(spec: JobSpec, tflops: int) -> WorkerNeeds:

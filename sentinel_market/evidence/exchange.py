@@ -24,12 +24,17 @@ from sentinel_market.ports import BlobSource, BlobStore
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
+def bundle_folders(evidence_directory: Path) -> list[Path]:
+    """Of all bundles that a seat keeps, sorted."""
+    return [manifest.parent for manifest in sorted(evidence_directory.glob(f"*/{MANIFEST}"))]
+
+
 def find_bundle(evidence_directory: Path, evidence_hash: bytes) -> Path | None:
     """A seat's own copy of a bundle, among all that it keeps."""
-    for path in sorted(evidence_directory.glob(f"*/{MANIFEST}")):
+    for folder in bundle_folders(evidence_directory):
         try:
-            if bundle_digest(path.parent) == evidence_hash:
-                return path.parent
+            if bundle_digest(folder) == evidence_hash:
+                return folder
         except ProtocolError:
             continue
     return None

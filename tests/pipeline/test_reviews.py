@@ -26,7 +26,7 @@ from verifier.round import Round
 from verifier.seat import Seat
 from verifier.work.answers import Answer, Held
 from verifier.work.driver import Driver
-from verifier.work.reviewer import DrivenWork
+from verifier.work.reviewer import ReviewedWork
 
 LIAR, REVIEWER, FRIEND = 1, 2, 0
 HONEST = (0, 2, 3)
@@ -135,7 +135,7 @@ def test_a_reviewer_waits_until_its_node_knows_a_new_worker(tmp_path: Path, node
                 raise ChainUnavailable("the node is away")
             return dict(slots)
 
-        async def unaware(work: DrivenWork, done: pb.Done) -> None:
+        async def unaware(work: ReviewedWork, done: pb.Done) -> None:
             await seat.round.state.signal.until(lambda: REVIEWER in seat.round.state.dones)  # type: ignore[union-attr]
             slots[FRIEND] = replace(slots[FRIEND], hot_key="0x" + "00" * 20)
             seat.holders.read_slots, seat.reviewer.review = not_yet, review  # type: ignore[method-assign]

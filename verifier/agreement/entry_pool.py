@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 
 from sentinel_market.agreement.entries import Entry
 from sentinel_market.chain.eip712 import number, pair_digest
-from sentinel_market.domain.assignment import enough_for_one_honest
+from sentinel_market.domain.assignment import num_reviewers
 from sentinel_market.domain.messages import RoundMessage, Signed
 from sentinel_market.errors import ProtocolError
 from sentinel_market.wire import relay_pb2 as pb
@@ -28,7 +28,7 @@ def limits_of(context: SeatContext, kind: str) -> tuple[int, int]:
     return {
         "proposal": (1, block_bytes(context)),
         "done": (revisions, control_bytes(context)),
-        "review": (revisions * (enough_for_one_honest(len(context.seats)) - 1), _SMALL_BYTES),
+        "review": (revisions * num_reviewers(len(context.seats)), _SMALL_BYTES),
         "update": (context.num_stages, control_bytes(context)),
         "suspected": (context.num_stages, control_bytes(context)),
         "exclude": (16 + 4 * slots, _SMALL_BYTES),

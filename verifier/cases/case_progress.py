@@ -30,8 +30,8 @@ Accused = tuple[int, int, int, ViolationKind, bytes]
 """Job, slot (or a seat's number), nonce, kind, hash of the statement: what a case is about."""
 Told = Callable[[str, str], Awaitable[None]]
 """(event, transaction) of each transaction that was sent."""
-Serve = Callable[[], Awaitable[bool]]
-"""Puts the evidence where arbitrators look for it; says whether that was possible."""
+Upload = Callable[[], Awaitable[bool]]
+"""Uploads the evidence to the coordinator; says whether that was possible."""
 
 
 def tell_verdict(events: Events, kind: str, slot: int, nonce: int, step: int, **more: object) -> None:
@@ -64,19 +64,19 @@ async def report_equivocation(
 
 
 async def see_through(
-    court: Court, case_id: bytes, seat: int, told: Told, serve: Serve | None = None, patience: float = 0.0
+    court: Court, case_id: bytes, seat: int, told: Told, upload: Upload | None = None, patience: float = 0.0
 ) -> CaseInfo:
-    """Wait the windows out, execute, settle the bond of this seat. ``serve`` is called once arbitrators are asked.
+    """Wait the windows out, execute, settle the bond of this seat. ``upload`` is called once arbitrators are asked.
     ``patience``: chain seconds in which others may execute first. Raises Fatal when the case does not end."""
-    state, due, served = "", 0.0, False
+    state, due, uploaded = "", 0.0, False
 
     async def look() -> CaseInfo | None:
-        nonlocal state, due, served
+        nonlocal state, due, uploaded
         case = await asyncio.to_thread(court.case, case_id)
         if case.state == "executed":
             return case
-        if case.state == "arbitrating" and serve is not None and not served:
-            served = await serve()
+        if case.state == "arbitrating" and upload is not None and not uploaded:
+            uploaded = await upload()
         now = await asyncio.to_thread(court.now)
         if case.state != state:
             state, due = case.state, max(now, case.deadline) + patience

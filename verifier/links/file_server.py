@@ -19,8 +19,8 @@ from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.job_data import read_corpus
 from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError, JobSpecError, ProtocolError
-from sentinel_market.evidence.exchange import bundle_files
-from sentinel_market.evidence.files import MANIFEST
+from sentinel_market.evidence.exchange import bundle_files, bundle_folders
+from sentinel_market.machine import write_whole
 from sentinel_market.wire import relay_pb2 as pb
 from sentinel_market.wire.parts import PART_BYTES, SERVICE
 from verifier.links.connections import Connections
@@ -40,7 +40,7 @@ def stored_job(home: Path, spec_digest: bytes) -> tuple[JobSpec, Corpus] | None:
 
 def bundles_in(home: Path) -> set[Path]:
     """The folders of all bundles in a seat's folder."""
-    return {manifest.parent for manifest in (home / EVIDENCE_FOLDER).glob(f"*/{MANIFEST}")}
+    return set(bundle_folders(home / EVIDENCE_FOLDER))
 
 
 class FileServer:
@@ -54,10 +54,8 @@ class FileServer:
         self._indexed: set[Path] = set()
         # One thread, so that strangers cannot take the threads that the steps need.
         self._disk = ThreadPoolExecutor(1)
-        for name, data in ((SPEC_FILE, spec.canonical_json()), (DATA_FILE, corpus.to_bytes())):
-            part = home / f"{name}.part"
-            part.write_bytes(data)
-            part.replace(home / name)
+        write_whole(home / SPEC_FILE, spec.canonical_json())
+        write_whole(home / DATA_FILE, corpus.to_bytes())
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Call this before the server starts."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class DrivenWork:
+class ReviewedWork:
     """What a reviewer has accepted of the seat ``driver`` in one round."""
 
     driver: int
@@ -57,7 +57,7 @@ class Reviewer:
         self._step, self.backwards = step, {}
         self.engine.begin_step(step)
 
-    async def review(self, work: DrivenWork, done: pb.Done) -> None:
+    async def review(self, work: ReviewedWork, done: pb.Done) -> None:
         """Judge what is new in a Done. A worker whose result is false is accused.
 
         Raises ProtocolError if the Done must not count, and PeerGone."""
@@ -72,7 +72,7 @@ class Reviewer:
         if any(one.backward is None for one in summed) or accepted_sets(map(Accepted.of, summed)) != list(done.sets):
             raise ProtocolError("review", f"seat {work.driver} lists other work than its frames show")
 
-    async def _take(self, work: DrivenWork, done: pb.Done, shown: pb.ReviewAnswer.Accepted) -> None:
+    async def _take(self, work: ReviewedWork, done: pb.Done, shown: pb.ReviewAnswer.Accepted) -> None:
         held, answer = await self._open(work, done, shown.result)
         if answer.digest in work.answers or answer.digest not in done.leaf_digests:
             raise ProtocolError("review", f"seat {work.driver} shows a frame that was not asked for")
@@ -85,13 +85,13 @@ class Reviewer:
         elif shown.passed_on and answer.stage > 0:
             held.go_down(answer.stage, answer)
 
-    async def _open(self, work: DrivenWork, done: pb.Done, result: pb.Result) -> tuple[Held, Answer]:
+    async def _open(self, work: ReviewedWork, done: pb.Done, result: pb.Result) -> tuple[Held, Answer]:
         """Tie a result to the task that an honest driver would have given. Raises ProtocolError."""
         c, seat, step = self._context, self._seat, self._step
         m = message_of(next(iter(result.commitments), b""), FrameCommitment)
         if m.slot not in c.slots or m.microbatch not in c.microbatches(work.driver, list(done.team)):
             raise ProtocolError("review", f"seat {work.driver} shows a frame of no slot, or of another's microbatch")
-        await seat.holders.wait_for(m.slot, m.nonce)
+        await seat.holders.wait_for_holder(m.slot, m.nonce)
         stage = c.stage_of(m.slot)
         operation = pb.LOSS if stage == c.num_stages - 1 else pb.FORWARD if m.direction == FORWARD else pb.BACKWARD
         if m.microbatch not in work.held:
@@ -137,8 +137,10 @@ class Reviewer:
             await self._seat.accusations.settled()  # the next round should begin without that worker
             raise ProtocolError("review", f"a result of slot {answer.slot} is not accepted: {judge.verdict.reason}")
 
-    async def other_holders(self, driver: str, commitment: bytes) -> list[str]:
-        """The accounts of a driver's reviewers, once they have accepted this commitment. The block needs that too."""
+    async def wait_for_reviews(self, driver: str, commitment: bytes) -> list[str]:
+        """Wait until a driver's reviewers have accepted this commitment. Returns their accounts.
+
+        The wait delays nothing, because the block needs these reviews too."""
         c, round_ = self._context, self._seat.round
         assert round_ is not None, "sums are judged only in a round"
         state, seat = round_.state, c.index_of(driver)

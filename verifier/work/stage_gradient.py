@@ -118,7 +118,7 @@ class StageGradients:
         try:
             return await self._fetch_from(account, account, gradient, commitment)
         except (PeerGone, ProtocolError):
-            for reviewer in await self._reviewer.other_holders(account, commitment):
+            for reviewer in await self._reviewer.wait_for_reviews(account, commitment):
                 with suppress(PeerGone, ProtocolError):
                     return await self._fetch_from(reviewer, account, gradient, commitment)
             raise
