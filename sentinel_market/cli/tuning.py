@@ -42,19 +42,16 @@ _QUIET_SECONDS: Final = 30.0
 
 @dataclass(frozen=True)
 class Trained:
-    """A result in its folder, and the held-out samples to try it on."""
+    """A result in its folder, held-out samples to try it on, and what the base answers to them."""
 
     folder: Path
     receipt: Receipt
     samples: Sequence[Sample]
+    before: Sequence[str]
 
-    def answers(self) -> tuple[list[str], list[str]]:
-        """What the model answers to the samples, before and after training."""
-        if not self.samples:
-            return [], []
-        spec = self.receipt.spec
-        before = _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), self.samples)
-        return before, _answers(TextGenerator.of_result(self.folder), self.samples)
+    def answers(self) -> list[str]:
+        """What the trained model answers to the samples."""
+        return _answers(TextGenerator.of_result(self.folder), self.samples) if self.samples else []
 
 
 def say(app: App, text: str = "") -> None:
@@ -119,13 +116,13 @@ def run(app: App, offer: Offer, *, out: Path | None, key: str, merge: bool, yes:
             _ask(yes)
             trained = _train_there(app, client, payer, offer, out, merge=merge)
         spent = f"Once the job is settled, take back the rest: sentinel pay claim {payer}"
-    before, after = trained.answers()
-    show_result(app, trained, before, after)
+    after = trained.answers()
+    show_result(app, trained, after)
     say(app, spent)
     if app.as_json:
         answers = [
             {"prompt": sample.prompt, "expected": sample.answer, "before": old, "after": new}
-            for sample, old, new in zip(trained.samples, before, after, strict=True)
+            for sample, old, new in zip(trained.samples, trained.before, after, strict=True)
         ]
         told = trained.receipt.model_dump(include={"job_id", "steps", "figures"})
         app.emit({**told, "result": str(out), "answers": answers}, "")
@@ -165,8 +162,10 @@ def train_here(
     try:
         crew.start(job_id)
         follow(app, client, job_id, crew, on_step)
+        torch.set_num_threads(threads)
+        asked = _ask_base(offer, samples)  # meanwhile the job settles
         crew.wait()
-        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, samples))
+        return Trained(out, client.result(job_id, out, merge=merge), *asked)
     except (KeyboardInterrupt, Exception) as error:
         say(app, "\nThe job stops here, because its network ends with this command.")
         again = _save_checkpoint(app, crew, client, job_id, out, merge=merge)
@@ -210,7 +209,7 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         if client.chain.network.local:
             say(app, "You start the workers and verifiers of this network. --local starts its own.")
         follow(app, client, job_id)
-        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, SAMPLES_SHOWN))
+        return Trained(out, client.result(job_id, out, merge=merge), *_ask_base(offer, SAMPLES_SHOWN))
     except KeyboardInterrupt:
         say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
         say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
@@ -247,9 +246,13 @@ def follow(
             crew.check(begun=now.step > 0)
 
 
-def _samples(offer: Offer, count: int) -> list[Sample]:
-    held_out = offer.prepared.held_out if offer.prepared else []
-    return [one for one in held_out if len(one.prompt_tokens) < max_seq_len(offer.spec.model)][:count]
+def _ask_base(offer: Offer, count: int) -> tuple[list[Sample], list[str]]:
+    """The first held-out samples, and what the untrained model answers to them."""
+    held_out, spec = offer.prepared.held_out if offer.prepared else [], offer.spec
+    samples = [one for one in held_out if len(one.prompt_tokens) < max_seq_len(spec.model)][:count]
+    if not samples:
+        return [], []
+    return samples, _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), samples)
 
 
 def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
@@ -258,9 +261,9 @@ def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
     return model.answers([one.prompt_tokens for one in samples], min(64, longest + 4))
 
 
-def show_result(app: App, trained: Trained, before: Sequence[str], after: Sequence[str]) -> None:
+def show_result(app: App, trained: Trained, after: Sequence[str]) -> None:
     """The first samples before and after, the loss, and how to use the folder."""
-    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], before, after, strict=False):
+    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], trained.before, after, strict=False):
         say(app)
         for label, text in (("Prompt", sample.prompt), ("  before", old), ("  after", new)):
             line = f"{label:10}" + "".join(filter(str.isprintable, " ".join(text.split())))

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from sentinel_market.agreement.state import MISSES_TO_LEAVE, Absence
+from sentinel_market.agreement.state import MISSES_TO_LEAVE, Absence, JobState
 from sentinel_market.domain.cross_audit import Fault, FaultKind
 from sentinel_market.wire import relay_pb2 as pb
-from tests.verifier.first_step import ALL, SESSION, WORD, FirstStep
+from tests.verifier.first_step import ALL, SESSION, WORD, FirstStep, Team
 from tests.verifier.rig import small_mesh
 from verifier.agreement.consensus import Consensus
 from verifier.agreement.teams import choose_team, team_of
@@ -51,9 +55,53 @@ def test_the_seat_that_all_waited_for_is_left_out(
 
 def test_a_seat_that_gave_up_and_the_one_it_blames_take_turns(step: FirstStep, consensus: Consensus) -> None:
     consensus.receive(step.entry(2, give_up=0).wire)
-    assert teams(step, consensus) == {(1, 2, 3)}
-    consensus.state = replace(step.state, step=1)
     assert teams(step, consensus) == {(0, 1, 3)}
+    consensus.state = replace(step.state, absences={2: Absence(-1)})
+    assert teams(step, consensus) == {(1, 2, 3)}
+
+
+def test_one_seat_that_two_blame_is_left_out_again(step: FirstStep, consensus: Consensus) -> None:
+    consensus.state = replace(step.state, absences={0: Absence(-1)})
+    for seat in (2, 3):
+        consensus.receive(step.entry(seat, give_up=0).wire)
+    assert teams(step, consensus) == {(1, 2, 3)}
+
+
+def test_no_choice_of_disputes_and_teams_makes_an_honest_seat_away(step: FirstStep) -> None:
+    """Seat 0 lies. It can blame anybody, make anybody blame it, and name any team when it proposes. All ways are tried."""
+
+    def outcomes(state: JobState, rounds: list[tuple[Team, int, int]], team: Team) -> Iterator[Team]:
+        """The teams that may finish the step. ``rounds``: (team, who gave up, whom it blamed) of those that failed."""
+        yield team
+        others = [seat for seat in team if seat and 0 in team and len(rounds) < len(ALL)]
+        for pair in [(0, seat) for seat in others] + [(seat, 0) for seat in others]:
+            failed = [*rounds, (team, *pair)]
+            if state.proposers[len(failed) % len(ALL)] == 0:
+                yield from combinations(ALL, 3)
+            else:
+                chosen = choose_team(step.context, after(state, failed), len(failed), set())
+                yield from outcomes(state, failed, tuple(chosen))
+
+    reached: set[tuple[tuple[int, int], ...]] = {()}
+    for number in range(12):
+        before, reached = reached, set()
+        for misses in before:
+            state = replace(step.state, step=number, absences={seat: Absence(since) for seat, since in misses})
+            assert state.away <= {0}
+            for team in set(outcomes(state, [], ALL)) if not state.away else ():
+                reached.add(tuple((seat, dict(misses).get(seat, number)) for seat in ALL if seat not in team))
+
+
+def after(state: JobState, rounds: list[tuple[Team, int, int]]) -> Any:
+    """What ``choose_team`` reads of a ``Consensus`` whose rounds have failed in these ways."""
+
+    def find(kind: str, round_: int, _seat: int = 0) -> list[SimpleNamespace]:
+        team, seat, blamed = rounds[round_]
+        body = pb.EntryBody(give_up=blamed) if kind == "give_up" else pb.EntryBody(team=pb.Team(seats=team))
+        return [SimpleNamespace(seat=seat, body=body)]
+
+    order = SimpleNamespace(proposer=lambda round_: state.proposers[round_ % len(ALL)])
+    return SimpleNamespace(state=state, pool=SimpleNamespace(find=find), rounds=order)
 
 
 def test_a_primary_and_a_driver_that_keeps_a_dropped_sum_take_turns(step: FirstStep, consensus: Consensus) -> None:
@@ -65,7 +113,7 @@ def test_a_primary_and_a_driver_that_keeps_a_dropped_sum_take_turns(step: FirstS
     for wire in (*step.block().entries[6:8], step.entry(0, exclude=pb.SlotSession(session=SESSION)).wire):
         consensus.receive(wire)
     assert teams(step, consensus) == {(1, 2, 3)}
-    consensus.state = replace(step.state, step=1)
+    consensus.state = replace(step.state, absences={0: Absence(-1)})
     assert teams(step, consensus) == {(0, 1, 2)}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Set as AbstractSet
 
 from sentinel_market.agreement.entries import update_of
@@ -23,32 +24,44 @@ def choose_team(context: SeatContext, consensus: Consensus, round_: int, unfit: 
     seats, away = random.sample(range(len(context.seats)), len(context.seats)), consensus.state.away
     if round_ > len(seats):  # liars can mislead every guess, but not a draw
         return sorted(sorted(seats, key=unfit.__contains__)[: context.quorum])
-    suspected = {seat: failed + 1 for failed in range(round_) for seat in _suspects(context, consensus, failed, unfit)}
+    sides = [_suspects(context, consensus, failed, unfit) for failed in range(round_)]
+    chosen = [_side_to_leave_out(consensus, sides[: failed + 1]) for failed in range(round_)]
+    suspected = {seat: failed + 1 for failed, side in enumerate(chosen) for seat in side}
     against = {seat: (seat in unfit, suspected.get(seat, 0), seat in away) for seat in seats}
     size = max(context.quorum, sum(not any(reasons) for reasons in against.values()))
     return sorted(sorted(seats, key=against.__getitem__)[:size])
 
 
-def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: AbstractSet[int]) -> set[int]:
-    """Who may have made that round fail."""
+def _side_to_leave_out(consensus: Consensus, rounds: list[list[set[int]]]) -> set[int]:
+    """``rounds``: the ``_suspects`` of each failed round so far. Returns one side of the last round.
+
+    Nobody can know which side lies. But a liar is in every dispute that it starts, and it must not be able to keep an
+    honest seat out until that is away."""
+    disputes = Counter(seat for sides in rounds for side in sides for seat in side)
+    absent, next_proposer = consensus.state.absences, consensus.rounds.proposer(len(rounds) + 1)
+
+    def weight(side: set[int]) -> tuple[int, int, bool, bool]:
+        # The next proposer could make this round fail too, and then name any team.
+        return max(map(disputes.__getitem__, side)), -len(side), side.isdisjoint(absent), next_proposer in side
+
+    return max(filter(None, rounds[-1]), key=weight, default=set())
+
+
+def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: AbstractSet[int]) -> list[set[int]]:
+    """Who may have made that round fail. Two sets are the sides of a dispute: one of them is at fault."""
     pool, team = consensus.pool, team_of(consensus, failed)
     if not team or not unfit.isdisjoint(team):
-        return set()
-    # Either the seat that gave up lies, or the seat that it blames. They are suspected in turn, so one kind of lie does
-    # not make the honest one miss three steps in a row. A liar that changes its lie still can (docs/limits.md).
-    turn = (consensus.state.step + failed) % 2
+        return []
     if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
-        if turn:
-            return {one.seat for one in gave_up}
-        return {one.body.give_up for one in gave_up if one.body.give_up != one.seat}
+        blamed = {one.body.give_up for one in gave_up if one.body.give_up != one.seat}
+        return [blamed.intersection(team), {one.seat for one in gave_up}]
     if late := set(team) - {one.seat for one in pool.find("done", failed)}:
-        return late
+        return [late]
     excluded = {(one.body.exclude.slot, one.body.exclude.session) for one in pool.find("exclude", failed)}
     newest = {one.seat: one for one in sorted(pool.find("done", failed), key=lambda one: one.head.index)}
     sets = ((seat, one) for seat, entry in newest.items() for one in entry.body.done.sets)
+    # A driver counts on a sum that was dropped. Either that is its fault, or a primary drops sums without cause.
     stale = {seat for seat, one in sets if (one.slot, one.session) in excluded}
-    if stale and turn:  # a driver counts on a sum that was dropped; or a primary drops sums without cause
-        return stale
     updated = {(update_of(one.body.update).stage, one.seat) for one in pool.find("update", failed)}
     for stage in range(context.num_stages if consensus.state.training else 0):
         late.update([seat for seat in context.keepers(stage, team) if (stage, seat) not in updated][:1])
@@ -56,4 +69,4 @@ def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: Ab
     for driver in team if consensus.state.training else ():
         done = newest[driver].head.content
         late.update(seat for seat in context.reviewers(driver, team) if (seat, done) not in reviews)
-    return late or {consensus.rounds.proposer(failed)}
+    return [late or {consensus.rounds.proposer(failed)}, stale]
