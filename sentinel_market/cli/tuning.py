@@ -26,6 +26,7 @@ from sentinel_market.client.offer import make_offer
 from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.data.prepare import Sample
 from sentinel_market.domain.amounts import show_amount
+from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import ConfigError, SentinelError
 from sentinel_market.models.architecture import max_seq_len
@@ -163,7 +164,7 @@ def train_here(
         crew.start(job_id)
         follow(app, client, job_id, crew, on_step)
         torch.set_num_threads(threads)
-        asked = _ask_base(offer, samples)  # meanwhile the job settles
+        asked = _ask_base(offer, client.spec(job_id), samples)  # meanwhile the job settles
         crew.wait()
         return Trained(out, client.result(job_id, out, merge=merge), *asked)
     except (KeyboardInterrupt, Exception) as error:
@@ -209,7 +210,8 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         if client.chain.network.local:
             say(app, "You start the workers and verifiers of this network. --local starts its own.")
         follow(app, client, job_id)
-        return Trained(out, client.result(job_id, out, merge=merge), *_ask_base(offer, SAMPLES_SHOWN))
+        receipt = client.result(job_id, out, merge=merge)
+        return Trained(out, receipt, *_ask_base(offer, receipt.spec, SAMPLES_SHOWN))
     except KeyboardInterrupt:
         say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
         say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
@@ -246,9 +248,9 @@ def follow(
             crew.check(begun=now.step > 0)
 
 
-def _ask_base(offer: Offer, count: int) -> tuple[list[Sample], list[str]]:
-    """The first held-out samples, and what the untrained model answers to them."""
-    held_out, spec = offer.prepared.held_out if offer.prepared else [], offer.spec
+def _ask_base(offer: Offer, spec: JobSpec, count: int) -> tuple[list[Sample], list[str]]:
+    """The first held-out samples, and what the untrained model answers to them. ``spec``: the job as it was posted."""
+    held_out = offer.prepared.held_out if offer.prepared else []
     samples = [one for one in held_out if len(one.prompt_tokens) < max_seq_len(spec.model)][:count]
     if not samples:
         return [], []

@@ -42,7 +42,7 @@ def deployed(operator: Operator, decimals: int, folder: Path) -> LocalNet:
     return LocalNet(net.chain, load_network(file), net.node)
 
 
-@pytest.mark.parametrize("decimals", [0, 6])  # every other test has 18
+@pytest.mark.parametrize("decimals", [pytest.param(0, marks=pytest.mark.soak), 6])  # every other test has 18
 def test_the_way_of_the_money(operator: Operator, decimals: int, tmp_path: Path) -> None:
     net, unit = deployed(operator, decimals, tmp_path), 10**decimals
     assert net.network.manifest.decimals == decimals

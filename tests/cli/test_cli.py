@@ -522,6 +522,7 @@ def test_stake_is_deposited_once_though_the_command_was_cut_short(up: Cli, end: 
 
 
 @pytest.mark.chain
+@pytest.mark.soak
 def test_the_same_command_beside_one_that_still_waits_tells_the_same_job(up: Cli, tmp_path: Path) -> None:
     command = ("job", "post", "tess", job_file(tmp_path), "--json")
     with Mempool(up, person(up, "tess")) as mempool, started(up, *command) as first:

@@ -156,6 +156,7 @@ def test_no_key_is_logged(finished: tuple[Path, str]) -> None:
         assert secret not in path.read_text(errors="replace")
 
 
+@pytest.mark.soak
 def test_ctrl_c_stops_everything_and_a_second_run_can_start_at_once(tmp_path: Path) -> None:
     process, rpc_port, port = start(tmp_path, "--steps", "5000")
     until_step_one(process)

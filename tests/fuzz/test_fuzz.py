@@ -27,7 +27,9 @@ def fuzz(name: str, runs: int, home: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240)
 
 
-@pytest.mark.parametrize("name", sorted(TARGETS))
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=() if one in ("frames", "codec") else pytest.mark.soak) for one in sorted(TARGETS)]
+)
 def test_a_short_run_finds_nothing(name: str, tmp_path: Path) -> None:
     done = fuzz(name, RUNS[name], tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]

@@ -50,7 +50,7 @@ def plain_losses(mesh: Mesh) -> list[float]:
     return losses
 
 
-@pytest.mark.parametrize("stages", [1, 2])
+@pytest.mark.parametrize("stages", [pytest.param(1, marks=pytest.mark.soak), 2])
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_twenty_steps_have_the_losses_of_a_plain_loop(folders, tmp_path, method, stages):
     model, corpus = model_of(folders["llama-3.2"], method=method), two_documents()

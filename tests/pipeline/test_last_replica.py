@@ -55,12 +55,14 @@ def audited(tmp_path: Path, attacks: Attacks | None = None) -> Mesh:
 
 
 def failing(monkeypatch: pytest.MonkeyPatch, stage: int, every: int) -> None:
-    """Each ``every``-th recompute of a stage fails: its weights cannot be got, say."""
+    """Each ``every``-th recompute of a stage fails, ten times: its weights cannot be got, say.
+
+    Each failure of a reviewer costs a round, so without a limit the length of the run would be a matter of luck."""
     calls, run = [0], Recomputer.run
 
     async def sometimes(self: Recomputer, step: int, at: int, *rest: torch.Tensor, **how: bool) -> Recomputed:
         calls[0] += at == stage
-        if every and at == stage and calls[0] % every == 0:
+        if every and at == stage and calls[0] % every == 0 and calls[0] <= 10 * every:
             raise PeerGone("the weights are not served")
         return await run(self, step, at, *rest, **how)  # type: ignore[arg-type]
 

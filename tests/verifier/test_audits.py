@@ -299,7 +299,7 @@ def test_a_primary_cannot_go_on_paying_a_friend_that_has_left_its_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The friend's stake is free by then, so nothing answers for its work. The hostile seat is primary of stage 2."""
-    monkeypatch.setattr("verifier.slot_holders.LEFT_SECONDS", 0.0)
+    monkeypatch.setattr("verifier.slot_holders.LEFT_SECONDS", -1.0)
     m, slot = mesh(tmp_path, stages=3, layers=3, replicas=2, audit_ppm=1, warmup_audit_ppm=1), 5
     friend = m.holders[slot]
 
@@ -314,6 +314,7 @@ def test_a_primary_cannot_go_on_paying_a_friend_that_has_left_its_slot(
                 for other in (one for one in m.seats if one is not seat):
                     other.context.slots[slot], other.context.former[slot, friend.nonce] = m.holders[slot], friend
                     other.accusations.distrusted[slot, m.holders[slot].nonce] = b""
+                    other.worker_server.sessions.pop(slot)
             await ready()
 
         seat.ready_for_step = after_leaving  # type: ignore[method-assign]

@@ -68,7 +68,7 @@ def test_one_seat_that_two_blame_is_left_out_again(step: FirstStep, consensus: C
 
 
 def test_no_choice_of_disputes_and_teams_makes_an_honest_seat_away(step: FirstStep) -> None:
-    """Seat 0 lies. It can blame anybody, make anybody blame it, and name any team when it proposes. All ways are tried."""
+    """Seat 0 lies in every possible way: it blames anybody, makes anybody blame it, and proposes any team."""
 
     def outcomes(state: JobState, rounds: list[tuple[Team, int, int]], team: Team) -> Iterator[Team]:
         """The teams that may finish the step. ``rounds``: (team, who gave up, whom it blamed) of those that failed."""

@@ -94,6 +94,7 @@ def test_without_verification_the_same_attack_hurts_and_nobody_is_banned() -> No
     assert found.val_loss > 1.05 * ran(policy="unverified").val_loss
 
 
+@pytest.mark.soak
 def test_accomplices_that_vouch_for_each_other_get_away_where_nobody_recomputes() -> None:
     """Half of the replicas of a stage clear each other's frames; they cheat in one step only."""
     plot = {"attack": "noise", "malicious": 0.5, "collude": True, "policy": "screen+confirm", "duty": 20, "steps": 20}
@@ -103,6 +104,7 @@ def test_accomplices_that_vouch_for_each_other_get_away_where_nobody_recomputes(
     assert sum(run.recall or 0.0 for run in with_recompute) > sum(run.recall or 0.0 for run in without) + 0.5
 
 
+@pytest.mark.soak
 def test_a_driver_in_the_plot_lets_frames_pass_and_others_find_them() -> None:
     """Its accepted frames are drawn for cross-audits like anybody's."""
     found = ran(attack="zeros", corrupt_drivers=1, audit_ppm=400_000, seed=2)
