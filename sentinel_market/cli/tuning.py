@@ -50,7 +50,7 @@ class Trained:
     samples: Sequence[Sample]
     before: Sequence[str]
 
-    def answers(self) -> list[str]:
+    def answers_after(self) -> list[str]:
         """What the trained model answers to the samples."""
         return _answers(TextGenerator.of_result(self.folder), self.samples) if self.samples else []
 
@@ -117,7 +117,7 @@ def run(app: App, offer: Offer, *, out: Path | None, key: str, merge: bool, yes:
             _ask(yes)
             trained = _train_there(app, client, payer, offer, out, merge=merge)
         spent = f"Once the job is settled, take back the rest: sentinel pay claim {payer}"
-    after = trained.answers()
+    after = trained.answers_after()
     show_result(app, trained, after)
     say(app, spent)
     if app.as_json:
@@ -211,7 +211,6 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
             say(app, "You start the workers and verifiers of this network. --local starts its own.")
         follow(app, client, job_id)
         receipt = client.result(job_id, out, merge=merge)
-        return Trained(out, receipt, *_ask_base(offer, receipt.spec, SAMPLES_SHOWN))
     except KeyboardInterrupt:
         say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
         say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
@@ -221,6 +220,7 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         say(app, _advice(error, f"  go on from it:  sentinel job continue {job_id}"))
         say(app, f"Once it is settled, take back the rest: sentinel pay claim {payer}")
         raise
+    return Trained(out, receipt, *_ask_base(offer, receipt.spec, SAMPLES_SHOWN))
 
 
 def follow(

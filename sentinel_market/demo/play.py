@@ -55,7 +55,7 @@ def play(
         runs["unverified"] = _job(app, market, unverified, hostiles, folder, "unverified-")[0]
 
     failed = results.claim_and_unbond(market, run)
-    before, after = trained.before, trained.answers()  # meanwhile the stakes unbond
+    before, after = trained.before, trained.answers_after()  # meanwhile the stakes unbond
     losses = {name: one.validation[-1][1] for name, one in runs.items()}
     task = {"exact_before": exact(trained.samples, before), "exact_after": exact(trained.samples, after)}
     summary = results.summarize(market, run, losses.get("clean"), losses.get("unverified"))

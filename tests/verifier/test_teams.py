@@ -19,6 +19,8 @@ from tests.verifier.rig import small_mesh
 from verifier.agreement.consensus import Consensus
 from verifier.agreement.teams import choose_team, team_of
 
+MISSED_LAST_STEP = Absence(since=-1)
+
 
 def teams(step: FirstStep, consensus: Consensus, *unfit: int, round_: int = 1) -> set[tuple[int, ...]]:
     """All that it may choose. Ties are drawn."""
@@ -56,30 +58,47 @@ def test_the_seat_that_all_waited_for_is_left_out(
 def test_a_seat_that_gave_up_and_the_one_it_blames_take_turns(step: FirstStep, consensus: Consensus) -> None:
     consensus.receive(step.entry(2, give_up=0).wire)
     assert teams(step, consensus) == {(0, 1, 3)}
-    consensus.state = replace(step.state, absences={2: Absence(-1)})
+    consensus.state = replace(step.state, absences={2: MISSED_LAST_STEP})
     assert teams(step, consensus) == {(1, 2, 3)}
 
 
+def test_two_seats_that_blame_each_other_take_turns(step: FirstStep, consensus: Consensus) -> None:
+    for seat, blamed in ((0, 3), (3, 0)):
+        consensus.receive(step.entry(seat, give_up=blamed).wire)
+    for absent, team in ((0, (0, 1, 2)), (3, (1, 2, 3))):
+        consensus.state = replace(step.state, absences={absent: MISSED_LAST_STEP})
+        assert teams(step, consensus) == {team}
+
+
+def test_a_done_without_the_work_counts_as_none(step: FirstStep, consensus: Consensus) -> None:
+    for seat in ALL:
+        done = step.done(seat) if seat != 3 else pb.Done(team=ALL, secret_hash=WORD, last_secret=WORD)
+        consensus.receive(step.entry(seat, done=done).wire)
+    assert teams(step, consensus) == {(0, 1, 2)}
+
+
 def test_one_seat_that_two_blame_is_left_out_again(step: FirstStep, consensus: Consensus) -> None:
-    consensus.state = replace(step.state, absences={0: Absence(-1)})
+    consensus.state = replace(step.state, absences={0: MISSED_LAST_STEP})
     for seat in (2, 3):
         consensus.receive(step.entry(seat, give_up=0).wire)
     assert teams(step, consensus) == {(1, 2, 3)}
 
 
 def test_no_choice_of_disputes_and_teams_makes_an_honest_seat_away(step: FirstStep) -> None:
-    """Seat 0 lies in every possible way: it blames anybody, makes anybody blame it, and proposes any team."""
+    """Seat 0 lies. Each failed round has one blame, by it or against it. As proposer it names any three seats."""
 
     def outcomes(state: JobState, rounds: list[tuple[Team, int, int]], team: Team) -> Iterator[Team]:
         """The teams that may finish the step. ``rounds``: (team, who gave up, whom it blamed) of those that failed."""
         yield team
-        others = [seat for seat in team if seat and 0 in team and len(rounds) < len(ALL)]
+        if 0 not in team or len(rounds) == len(ALL):
+            return
+        others = team[1:]
         for pair in [(0, seat) for seat in others] + [(seat, 0) for seat in others]:
             failed = [*rounds, (team, *pair)]
             if state.proposers[len(failed) % len(ALL)] == 0:
                 yield from combinations(ALL, 3)
             else:
-                chosen = choose_team(step.context, after(state, failed), len(failed), set())
+                chosen = choose_team(step.context, consensus_after(state, failed), len(failed), set())
                 yield from outcomes(state, failed, tuple(chosen))
 
     reached: set[tuple[tuple[int, int], ...]] = {()}
@@ -88,11 +107,13 @@ def test_no_choice_of_disputes_and_teams_makes_an_honest_seat_away(step: FirstSt
         for misses in before:
             state = replace(step.state, step=number, absences={seat: Absence(since) for seat, since in misses})
             assert state.away <= {0}
-            for team in set(outcomes(state, [], ALL)) if not state.away else ():
+            if state.away:
+                continue  # the liar is out
+            for team in set(outcomes(state, [], ALL)):
                 reached.add(tuple((seat, dict(misses).get(seat, number)) for seat in ALL if seat not in team))
 
 
-def after(state: JobState, rounds: list[tuple[Team, int, int]]) -> Any:
+def consensus_after(state: JobState, rounds: list[tuple[Team, int, int]]) -> Any:
     """What ``choose_team`` reads of a ``Consensus`` whose rounds have failed in these ways."""
 
     def find(kind: str, round_: int, _seat: int = 0) -> list[SimpleNamespace]:
@@ -113,7 +134,7 @@ def test_a_primary_and_a_driver_that_keeps_a_dropped_sum_take_turns(step: FirstS
     for wire in (*step.block().entries[6:8], step.entry(0, exclude=pb.SlotSession(session=SESSION)).wire):
         consensus.receive(wire)
     assert teams(step, consensus) == {(1, 2, 3)}
-    consensus.state = replace(step.state, absences={0: Absence(-1)})
+    consensus.state = replace(step.state, absences={0: MISSED_LAST_STEP})
     assert teams(step, consensus) == {(0, 1, 2)}
 
 
