@@ -26,7 +26,6 @@ from sentinel_market.client.offer import make_offer
 from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.data.prepare import Sample
 from sentinel_market.domain.amounts import show_amount
-from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import ConfigError, SentinelError
 from sentinel_market.models.architecture import max_seq_len
@@ -43,16 +42,19 @@ _QUIET_SECONDS: Final = 30.0
 
 @dataclass(frozen=True)
 class Trained:
-    """A result in its folder, held-out samples to try it on, and what the base answers to them."""
+    """A result in its folder, and the held-out samples to try it on."""
 
     folder: Path
     receipt: Receipt
     samples: Sequence[Sample]
-    before: Sequence[str]
 
-    def answers_after(self) -> list[str]:
-        """What the trained model answers to the samples."""
-        return _answers(TextGenerator.of_result(self.folder), self.samples) if self.samples else []
+    def answers(self) -> tuple[list[str], list[str]]:
+        """What the model answers to the samples, before and after training."""
+        if not self.samples:
+            return [], []
+        spec = self.receipt.spec
+        before = _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), self.samples)
+        return before, _answers(TextGenerator.of_result(self.folder), self.samples)
 
 
 def say(app: App, text: str = "") -> None:
@@ -117,13 +119,13 @@ def run(app: App, offer: Offer, *, out: Path | None, key: str, merge: bool, yes:
             _ask(yes)
             trained = _train_there(app, client, payer, offer, out, merge=merge)
         spent = f"Once the job is settled, take back the rest: sentinel pay claim {payer}"
-    after = trained.answers_after()
-    show_result(app, trained, after)
+    before, after = trained.answers()
+    show_result(app, trained, before, after)
     say(app, spent)
     if app.as_json:
         answers = [
             {"prompt": sample.prompt, "expected": sample.answer, "before": old, "after": new}
-            for sample, old, new in zip(trained.samples, trained.before, after, strict=True)
+            for sample, old, new in zip(trained.samples, before, after, strict=True)
         ]
         told = trained.receipt.model_dump(include={"job_id", "steps", "figures"})
         app.emit({**told, "result": str(out), "answers": answers}, "")
@@ -163,10 +165,8 @@ def train_here(
     try:
         crew.start(job_id)
         follow(app, client, job_id, crew, on_step)
-        torch.set_num_threads(threads)
-        asked = _ask_base(offer, client.spec(job_id), samples)  # meanwhile the job settles
         crew.wait()
-        return Trained(out, client.result(job_id, out, merge=merge), *asked)
+        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, samples))
     except (KeyboardInterrupt, Exception) as error:
         say(app, "\nThe job stops here, because its network ends with this command.")
         again = _save_checkpoint(app, crew, client, job_id, out, merge=merge)
@@ -210,7 +210,7 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         if client.chain.network.local:
             say(app, "You start the workers and verifiers of this network. --local starts its own.")
         follow(app, client, job_id)
-        receipt = client.result(job_id, out, merge=merge)
+        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, SAMPLES_SHOWN))
     except KeyboardInterrupt:
         say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
         say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
@@ -220,7 +220,6 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         say(app, _advice(error, f"  go on from it:  sentinel job continue {job_id}"))
         say(app, f"Once it is settled, take back the rest: sentinel pay claim {payer}")
         raise
-    return Trained(out, receipt, *_ask_base(offer, receipt.spec, SAMPLES_SHOWN))
 
 
 def follow(
@@ -248,13 +247,9 @@ def follow(
             crew.check(begun=now.step > 0)
 
 
-def _ask_base(offer: Offer, spec: JobSpec, count: int) -> tuple[list[Sample], list[str]]:
-    """The first held-out samples, and what the untrained model answers to them. ``spec``: the job as it was posted."""
+def _samples(offer: Offer, count: int) -> list[Sample]:
     held_out = offer.prepared.held_out if offer.prepared else []
-    samples = [one for one in held_out if len(one.prompt_tokens) < max_seq_len(spec.model)][:count]
-    if not samples:
-        return [], []
-    return samples, _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), samples)
+    return [one for one in held_out if len(one.prompt_tokens) < max_seq_len(offer.spec.model)][:count]
 
 
 def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
@@ -263,9 +258,9 @@ def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
     return model.answers([one.prompt_tokens for one in samples], min(64, longest + 4))
 
 
-def show_result(app: App, trained: Trained, after: Sequence[str]) -> None:
+def show_result(app: App, trained: Trained, before: Sequence[str], after: Sequence[str]) -> None:
     """The first samples before and after, the loss, and how to use the folder."""
-    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], trained.before, after, strict=False):
+    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], before, after, strict=False):
         say(app)
         for label, text in (("Prompt", sample.prompt), ("  before", old), ("  after", new)):
             line = f"{label:10}" + "".join(filter(str.isprintable, " ".join(text.split())))

@@ -21,7 +21,7 @@ sentinel demo --offline --steps 150 --json
 
 @verb(click.Group(), "demo", example=EXAMPLE)
 @click.option("--seed", type=click.IntRange(0, 2**31), default=0, show_default=True, help="Data order, and who fails.")
-@click.option("--steps", type=click.IntRange(2, 100_000), help="Optimizer steps; by default 20.")
+@click.option("--steps", type=click.IntRange(2, 100_000), help="Optimizer steps; by default 14.")
 @click.option("--offline", is_flag=True, help="Download nothing: train a tiny model from random weights.")
 @click.option("--compare", is_flag=True, help="Train the tiny model three times: also clean, and without checks.")
 @click.option("--honest", is_flag=True, help="No attackers, and nobody is killed.")
@@ -43,7 +43,7 @@ def demo(
 ) -> None:
     """`sentinel tune` on this machine: a small public model learns our commands, while 2 of its 6 workers cheat.
 
-    In a run of 20 steps or more, a verifier and a worker are killed and started again.
+    In a run of 14 steps or more, a verifier and a worker are killed and started again.
     Exit code 0 only if everything that it claims is true on the chain.
     """
     if compare and honest:

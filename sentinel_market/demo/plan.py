@@ -10,7 +10,7 @@ ATTACKS: tuple[tuple[str, ...], ...] = (
     ("ones:direction=backward", "random_value:direction=backward", "grad_sign_flip:consistent=0"),
 )
 """For each of the two stages, attacks that spoil the result if nobody stops them."""
-MIN_STEPS_TO_KILL = 20
+MIN_STEPS_TO_KILL = 14
 """A shorter run would be over before the killed are back."""
 
 

@@ -27,9 +27,9 @@ from sentinel_market.errors import Fatal
 MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA: Final = Path(__file__).with_name("commands")
 OPTIONS: Final = Options(
-    budget="5", epochs=1.5, stages=2, replicas=3, learning_rate=0.002, held_out=str(DATA / "held_out.jsonl")
+    budget="5", epochs=1, stages=2, replicas=3, learning_rate=0.003, held_out=str(DATA / "held_out.jsonl")
 )
-"""The learning rate is twice the default, because the run has only 20 steps."""
+"""The learning rate is three times the default, because the run has only 14 steps."""
 _HELD_OUT: Final = 40
 _UNVERIFIED: Final = VerificationSection(policy="none", audit_ppm=0, warmup_audit_ppm=0)
 
@@ -55,7 +55,7 @@ def play(
         runs["unverified"] = _job(app, market, unverified, hostiles, folder, "unverified-")[0]
 
     failed = results.claim_and_unbond(market, run)
-    before, after = trained.before, trained.answers_after()  # meanwhile the stakes unbond
+    before, after = trained.answers()  # meanwhile the stakes unbond
     losses = {name: one.validation[-1][1] for name, one in runs.items()}
     task = {"exact_before": exact(trained.samples, before), "exact_after": exact(trained.samples, after)}
     summary = results.summarize(market, run, losses.get("clean"), losses.get("unverified"))
@@ -64,7 +64,7 @@ def play(
     answers = zip(trained.samples, before, after, strict=True)
     sample = "\n\n".join(f"{one.prompt}\n  before: {old!r}\n  after:  {new!r}" for one, old, new in answers)
     results.write_files(market, runs, summary, sample)
-    tuning.show_result(app, trained, after)
+    tuning.show_result(app, trained, before, after)
     shares = f"{task['exact_before']:.0%} before, {task['exact_after']:.0%} after".replace("%", " %")
     tuning.say(
         app, f"\nExact answers to {len(after)} held-out requests: {shares}.\n\n{results.who_did_what(run, summary)}"
