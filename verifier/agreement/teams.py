@@ -52,10 +52,10 @@ def _side_to_leave_out(consensus: Consensus, rounds: list[list[set[int]]]) -> se
 
 
 def _suspects(context: SeatContext, consensus: Consensus, failed: int, unfit: AbstractSet[int]) -> list[set[int]]:
-    """Who may have made that round fail. Several sets are the sides of a dispute: one of them is at fault."""
+    """Who may have made that round fail. Several sets are the sides of a dispute. A set may be empty."""
     pool, team = consensus.pool, team_of(consensus, failed)
     if not team or not unfit.isdisjoint(team):
-        return []  # that explains the failure
+        return []  # it failed for lack of a team, or for a seat that is left out anyway
     if gave_up := [one for one in pool.find("give_up", failed) if one.seat in team]:
         blamed = {one.body.give_up for one in gave_up if one.body.give_up != one.seat}.intersection(team)
         blaming = {one.seat for one in gave_up}
