@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from statistics import median_low
 from typing import Any, Final, TypeVar
@@ -17,7 +18,7 @@ from sentinel_market.coordinator.job_members import JobMembers, SeatState, membe
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.domain.cross_audit import LAG
 from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.ledger import JobMoney, Ledger
+from sentinel_market.domain.ledger import Ledger
 from sentinel_market.domain.merkle import address_bytes
 from sentinel_market.errors import JobSpecError, ProtocolError
 from sentinel_market.store import BlobStore, Store, UnitOfWork
@@ -41,7 +42,7 @@ class Service:
     def __init__(self, settings: CoordinatorSettings, store: Store, blobs: BlobStore, unsigned: BlobStore) -> None:
         """``blobs``: what seats stored, which runs and stakes depend on. ``unsigned``: what anybody else did."""
         self.settings, self.store, self.blobs, self.unsigned = settings, store, blobs, unsigned
-        self._lock = threading.Lock()
+        self._ledger_lock = threading.Lock()
         self._ledger = Ledger()
         self._position = (-1, -1)
         self._ledger_hash: str | None = None
@@ -240,9 +241,10 @@ class Service:
 
     # --- money
 
-    def ledger(self) -> tuple[Ledger, threading.Lock]:
-        """The ledger up to the index, and the lock under which it is read."""
-        with self._lock, self.store.read() as unit:
+    @contextmanager
+    def read_with_ledger(self) -> Iterator[tuple[UnitOfWork, Ledger]]:
+        """A view of the store, and the ledger at the same block. Holds a lock: use the ledger only inside."""
+        with self._ledger_lock, self.store.read() as unit:
             if not unit.events.has_block(self._ledger_hash):  # reorganised, or too long ago to tell
                 self._ledger, self._position = Ledger(), (-1, -1)
             self._ledger_hash = unit.events.cursor_hash()
@@ -250,13 +252,7 @@ class Service:
             self._ledger.replay(rows)
             if rows:
                 self._position = (rows[-1]["block"], rows[-1]["log_index"])
-        return self._ledger, self._lock
-
-    def money(self, job_id: int) -> dto.MoneyView:
-        """The money of a job."""
-        ledger, lock = self.ledger()
-        with lock:
-            return money_view(ledger.jobs.get(job_id, JobMoney(job_id)))
+            yield unit, self._ledger
 
     # --- health
 
@@ -311,12 +307,6 @@ def _problem(record: dto.SeatsRecord, holders: Collection[str]) -> str | None:
                     f"in the record of step {record.step}"
                 )
     return None
-
-
-def money_view(job: JobMoney) -> dto.MoneyView:
-    """The money of a job as it is answered."""
-    values = {name: getattr(job, name) for name in dto.MoneyView.model_fields}
-    return dto.MoneyView(**{**values, "claimed": job.claimed_total})
 
 
 def merge_steps(rows: Sequence[Mapping[str, Any]]) -> list[dto.StepView]:

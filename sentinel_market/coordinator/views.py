@@ -6,8 +6,9 @@ from dataclasses import asdict
 from typing import Any
 
 from sentinel_market.coordinator.progress import status
-from sentinel_market.coordinator.service import Service, money_view
+from sentinel_market.coordinator.service import Service
 from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.domain.ledger import JobMoney
 from sentinel_market.domain.verdict_text import ACQUITTED, Finding, in_words, punishment
 from sentinel_market.domain.violations import ViolationKind
 from sentinel_market.store import UnitOfWork
@@ -23,6 +24,11 @@ def _summary(unit: UnitOfWork, row: dict[str, Any], spec: JobSpec | None) -> dic
     }
 
 
+def _money(job: JobMoney) -> dto.MoneyView:
+    values = {name: getattr(job, name) for name in dto.MoneyView.model_fields}
+    return dto.MoneyView(**{**values, "claimed": job.claimed_total})
+
+
 def job_list(service: Service, before: int | None, limit: int) -> dto.JobList:
     """A page of jobs, newest first."""
     with service.store.read() as unit:
@@ -33,8 +39,7 @@ def job_list(service: Service, before: int | None, limit: int) -> dto.JobList:
 
 def job_view(service: Service, job_id: int) -> dto.JobView:
     """One job."""
-    money = service.money(job_id)
-    with service.store.read() as unit:
+    with service.read_with_ledger() as (unit, book):
         row = service.job_row(unit, job_id)
         spec = service.spec_of(unit, row)
         people = service.members(unit, job_id)
@@ -49,7 +54,7 @@ def job_view(service: Service, job_id: int) -> dto.JobView:
             policy=spec.verification.policy if spec else None,
             slots_claimed=people.slots_claimed(),
             seats=[dto.SeatView.model_validate(one) for _, one in sorted(people.seats.items())],
-            money=money,
+            money=_money(book.job(job_id)),
         )
 
 
@@ -60,14 +65,12 @@ def stage_and_replica(slot: int, spec: JobSpec | None) -> tuple[int | None, int 
 
 def workers(service: Service, job_id: int) -> list[dto.WorkerView]:
     """Every assignment of a job, by slot and nonce."""
-    ledger, lock = service.ledger()
-    with service.store.read() as unit:
+    with service.read_with_ledger() as (unit, book):
         spec = service.spec_of(unit, service.job_row(unit, job_id))
         people = service.members(unit, job_id)
         counts = unit.verdicts.counts(job_id)
         quarantines = unit.quarantines.of_job(job_id)
-    with lock:
-        banned = {one.account.lower() for one in ledger.accounts.values() if one.banned}
+        banned = {one.account.lower() for one in book.accounts.values() if one.banned}
     last_nonce: dict[int, int] = {}
     for slot, nonce in people.assignments:
         last_nonce[slot] = max(nonce, last_nonce.get(slot, 0))
@@ -112,22 +115,19 @@ def cases(service: Service, job_id: int) -> list[dto.CaseView]:
 
 def ledger(service: Service, job_id: int) -> dto.LedgerView:
     """Who earned, was promised, drew and lost what."""
-    book, lock = service.ledger()
     now = int(service.settings.clock())
-    with service.store.read() as unit:
-        row = service.job_row(unit, job_id)
-        people = service.members(unit, job_id)
-        block = unit.events.cursor()
-    roles = {row["submitter"]: "submitter", **people.accounts()}
     lines = []
-    with lock:
+    with service.read_with_ledger() as (unit, book):
+        row = service.job_row(unit, job_id)
+        block = unit.events.cursor()
+        roles = {row["submitter"]: "submitter", **service.members(unit, job_id).accounts()}
         known = {account.lower() for account in roles}
         paid = {f"0x{account.hex()}" for _, leaves in book.job(job_id).records for account in leaves}
         roles |= dict.fromkeys(paid - known, "stranger")  # only a false record pays one
         for account, role in roles.items():
             line = asdict(book.row(job_id, account, now))
             lines.append(dto.LedgerLine(**{**line, "account": account, "role": role}))
-        money = money_view(book.job(job_id))
+        money = _money(book.job(job_id))
         problems = book.problems()
     lines.sort(key=lambda one: (one.role, one.account.lower()))
     return dto.LedgerView(job_id=job_id, block=block, rows=lines, money=money, problems=problems)

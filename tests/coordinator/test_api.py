@@ -8,6 +8,7 @@ import json
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -17,7 +18,7 @@ from fastapi.testclient import TestClient
 from sqlalchemy import event
 
 from sentinel_market.chain.signing import HotKey
-from sentinel_market.coordinator import CoordinatorSettings, create_app, limits
+from sentinel_market.coordinator import CoordinatorSettings, create_app, limits, views
 from sentinel_market.coordinator.service import Refusal
 from sentinel_market.domain.cheque import pack_leaves
 from sentinel_market.domain.job_spec import JobSpec
@@ -326,6 +327,24 @@ def test_verdicts_that_are_refused(http: TestClient, app: FastAPI) -> None:
 def post_record(chain: FakeChain, step: int, amounts: dict[str, int], active_at: int) -> None:
     args = {"recordId": bytes([step]) * 32, "step": step, "activeAt": active_at, "leaves": pack_leaves(amounts)}
     chain.add("JobEscrow", "RecordPosted", jobId=1, **args)
+
+
+def test_the_ledger_is_that_of_the_block_that_it_names(
+    chain: FakeChain, app: FastAPI, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service, deposits = app.state.service, list[int]()
+    store = service.store
+
+    def read_after_a_deposit() -> Any:
+        deposits.append(chain.length)
+        chain.add("StakeVault", "Deposited", account=WORKERS[0], amount=1)
+        service.indexer.tick()
+        return store.read()
+
+    monkeypatch.setattr(service, "store", SimpleNamespace(read=read_after_a_deposit))
+    ledger = views.ledger(service, 1)
+    (row,) = [one for one in ledger.rows if one.account == WORKERS[0]]
+    assert (ledger.block, int(row.bonded)) == (deposits[-1], 200 + len(deposits))
 
 
 def test_the_ledger_follows_the_chain(http: TestClient, chain: FakeChain, app: FastAPI) -> None:

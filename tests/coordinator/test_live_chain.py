@@ -58,11 +58,12 @@ def test_the_ledger_is_that_of_the_chain(tmp_path: Path) -> None:
                 assert int(row["claimed"]) == client.escrow.claimed(job_id, actor.account)
                 assert int(row["earned"]) == (TOKEN if actor is trial.accused else amounts[actor.account])
             assert rows[workers[1].account]["banned"] and int(rows[workers[1].account]["slashed"]) == 20 * TOKEN
-            book, _ = app.state.service.ledger()
+            with app.state.service.read_with_ledger() as (_, book):
+                accounts = list(book.accounts.values())
             bonded, unbonding, credits_ = client.call("StakeVault", "totals")
-            assert sum(one.bonded for one in book.accounts.values()) == bonded
-            assert sum(one.unbonding for one in book.accounts.values()) == unbonding
-            assert sum(one.credits for one in book.accounts.values()) == credits_
+            assert sum(one.bonded for one in accounts) == bonded
+            assert sum(one.unbonding for one in accounts) == unbonding
+            assert sum(one.credits for one in accounts) == credits_
             lines = http.get(f"/jobs/{job_id}/workers").json()
             assert sorted(line["state"] for line in lines) == ["claimed", "claimed", "terminated"]
             (case,) = http.get(f"/jobs/{job_id}/cases").json()
