@@ -45,6 +45,7 @@ from sentinel_market.evidence.replay import (
     check_domain,
     check_known,
     check_signature,
+    loaded_stage,
     missing_weights,
     replayed,
 )
@@ -347,21 +348,22 @@ def replay_gradient(bundle: GradientBundle, hashed: bytes, known: Known) -> Repl
     inner: list[torch.Tensor] = []
 
     def judged() -> tuple[Verdict, tuple[Comparison, ...]]:
-        reference = _recompute(bundle, inner)
+        module = loaded_stage(bundle)
+        reference = _recompute(bundle, module, inner)
         found = judge_sum(bundle.submitted, reference, bundle.tolerance)
         if found[0].kind is VerdictKind.VIOLATION:
-            found = judge_sum(bundle.submitted, reference, bundle.tolerance, _recompute(bundle, inner, precise=True))
+            precise = _recompute(bundle, module, inner, precise=True)
+            found = judge_sum(bundle.submitted, reference, bundle.tolerance, precise)
         return found
 
     return replace(replayed(bundle, hashed, checks, judged), inner=tuple(inner))
 
 
-def _recompute(bundle: GradientBundle, inner: list[torch.Tensor], *, precise: bool = False) -> RunningSum:
+def _recompute(
+    bundle: GradientBundle, module: Stage, inner: list[torch.Tensor], *, precise: bool = False
+) -> RunningSum:
     """The true sum. Appends the inner activations of all its passes, added up to [T, D], to ``inner``."""
-    assert bundle.weights is not None, "_check_weights refuses a bundle without weights"
-    module = Stage(bundle.model, bundle.stage, bundle.num_stages)
-    module.load_flat(bundle.weights)
-    total = RunningSum(len(bundle.weights))
+    total = RunningSum(len(module.flat))
     inner.append(torch.zeros(bundle.model.seq_len, bundle.model.dim))
     for one in bundle.backwards:
         with module.inner_activations() as seen:

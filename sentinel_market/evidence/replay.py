@@ -135,10 +135,11 @@ def replay(bundle: Bundle, hashed: bytes, known: Known) -> ReplayResult:
     inner: list[torch.Tensor] = []
 
     def judged() -> tuple[Verdict, tuple[Comparison, ...]]:
-        claimed, reference = FrameContent(bundle.output, bundle.sketch), _recompute(bundle, inner)
+        module = loaded_stage(bundle)
+        claimed, reference = FrameContent(bundle.output, bundle.sketch), _recompute(bundle, module, inner)
         found = judge(claimed, reference, bundle.tolerance)
         if found[0].kind is VerdictKind.VIOLATION:
-            found = judge(claimed, reference, bundle.tolerance, _recompute(bundle, inner, precise=True))
+            found = judge(claimed, reference, bundle.tolerance, _recompute(bundle, module, inner, precise=True))
         checks.extend(_supporting(bundle, reference, known.signers))
         return found
 
@@ -168,12 +169,17 @@ def admissibility(bundle: Bundle, known: Known) -> list[Check]:
     return checks
 
 
-def _recompute(bundle: Bundle, inner: list[torch.Tensor], *, precise: bool = False) -> FrameContent:
-    """What should have been returned. Appends the stage's inner activation to ``inner``."""
-    weights, message = bundle.weights, bundle.commitment.message
-    assert weights is not None, "_check_content refuses a bundle without weights"
+def loaded_stage(bundle: Bundle | GradientBundle) -> Stage:
+    """The stage of an admissible bundle, with its weights."""
+    assert bundle.weights is not None, "a bundle without weights is not admissible"
     module = Stage(bundle.model, bundle.stage, bundle.num_stages)
-    module.load_flat(weights)
+    module.load_flat(bundle.weights)
+    return module
+
+
+def _recompute(bundle: Bundle, module: Stage, inner: list[torch.Tensor], *, precise: bool = False) -> FrameContent:
+    """What should have been returned. Appends the stage's inner activation to ``inner``."""
+    message = bundle.commitment.message
     with module.inner_activations() as seen:
         found = recompute_frame(
             module,

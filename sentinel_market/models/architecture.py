@@ -78,10 +78,16 @@ def lora_config(model: ModelSection) -> Any:
     )
 
 
-@lru_cache(maxsize=16)
 def skeleton(model: ModelSection) -> Any:
     """The whole model, adapters included. Its parameters have shapes and no values; ``requires_grad`` says which of
     them train. It is shared: copy it before you change it. Raises ConfigError."""
+    # Building takes a second. So the key of the cache holds only the fields that the building reads.
+    shaping = {name: getattr(model, name) for name in ("architecture", "method", "lora_rank", "lora_alpha")}
+    return _cached_skeleton(ModelSection(name="", **shaping))
+
+
+@lru_cache(maxsize=16)
+def _cached_skeleton(model: ModelSection) -> Any:
     from transformers import AutoModelForCausalLM
 
     try:

@@ -109,7 +109,7 @@ def _seat_own(spec: JobSpec) -> int:
     model, stages, sizes = spec.model, spec.parallelism.stages, _stage_bytes(spec)
     driven = len(microbatches_of(0, spec.training.microbatches, range(spec.seats.num)))
     frames = 4 * 2 * 2 * driven * (stages - 1) * spec.training.microbatch_size * model.seq_len * model.dim
-    recompute = 2 * max(_pass_bytes(spec, s, saving=True) for s in range(stages)) + 8 * model.vocab_size * model.dim
+    recompute = 2 * max(_pass_bytes(spec, s, saving=True) for s in range(stages))
     return recompute + SEAT_COPIES * _updated_bytes(spec) + 2 * sum(sizes) + frames
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple, replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import torch
 from lab.bench.uncut import differences, random_flats
 from sentinel_market.errors import ConfigError
 from sentinel_market.evidence.recompute import recompute
+from sentinel_market.models.architecture import skeleton
 from sentinel_market.models.device import device, use_device
 from sentinel_market.models.evaluate import build_stages, token_losses
 from sentinel_market.models.layout import layout, table_names
@@ -68,6 +70,29 @@ def test_the_precise_recompute_is_fp64_and_leaves_the_stage_as_it_was(folders, f
         assert 0 < (precise.sketch - plain.sketch).norm() < 1e-4 * plain.sketch.norm()
         assert torch.equal(again.sketch, plain.sketch)
     assert plain.gradient.shape == between.shape
+
+
+@pytest.mark.parametrize("method", ["lora", "full"])
+@pytest.mark.parametrize("family", CONFIGS)
+def test_a_base_that_is_cast_in_parts_gives_what_a_base_in_fp64_gives(folders, family, method, monkeypatch):
+    monkeypatch.setattr("sentinel_market.models.stage._CAST_ROWS", 7)
+    (first, last), cast = stages_of(folders[family], 2, method), stages_of(folders[family], 2, method)
+    between = first(TOKENS).detach()
+    for stage, x, incoming in ((first, TOKENS, between), (last, between, TARGETS)):
+        for one in cast[stage.stage].model.parameters():
+            one.data = one.data if one.requires_grad else one.data.double()
+        found, expected = (
+            recompute(one, job_id=1, step=0, input=x, incoming=incoming, backward=True, precise=True)
+            for one in (stage, cast[stage.stage])
+        )
+        torch.testing.assert_close(astuple(found), astuple(expected), rtol=1e-10, atol=1e-12)
+
+
+def test_name_digest_and_seq_len_do_not_build_a_new_skeleton(folders):
+    model = model_of(folders["qwen3"])
+    assert skeleton(replace(model, name="other", digest="", seq_len=8)) is skeleton(model)
+    for change in ({"method": "full"}, {"lora_rank": model.lora_rank + 1}, {"lora_alpha": model.lora_alpha + 1}):
+        assert skeleton(replace(model, **change)) is not skeleton(model)
 
 
 def test_a_tied_embedding_trains_in_one_stage_and_is_frozen_in_two(folders):

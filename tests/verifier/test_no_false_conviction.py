@@ -14,7 +14,7 @@ from transformers import PreTrainedModel
 from lab.bench.uncut import random_flats
 from sentinel_market.check import BACKWARD, FORWARD, Tolerance, VerdictKind
 from sentinel_market.evidence.recompute import FrameContent, judge, recompute
-from sentinel_market.models.architecture import skeleton
+from sentinel_market.models import architecture
 from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.packing import IGNORED
 from sentinel_market.models.stage import Stage
@@ -32,7 +32,7 @@ def test_stages_that_threads_build_at_once_have_their_head(tmp_path: Path, monke
     monkeypatch.delattr(PreTrainedModel, "from_pretrained")
 
     def gradient(_: int) -> torch.Tensor | None:
-        skeleton.cache_clear()
+        architecture._cached_skeleton.cache_clear()
         stage = Stage(model, 1, 2)
         assert not any(one.is_meta for one in (*stage.model.parameters(), *stage.model.buffers()))
         stage.load_flat(flat)
