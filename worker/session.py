@@ -108,17 +108,22 @@ class Dialler:
 
     def keep_open(self, link: SeatLink) -> None:
         """Blocks until the end, so run it in a thread."""
+        last_trouble = ""
         while not self._stopping.is_set():
-            endpoint = None
+            endpoint, level, trouble = None, logging.INFO, ""
             try:
                 endpoint = self._endpoint_of(link.seat.account)
                 if endpoint is not None:
                     with grpc.insecure_channel(grpc_target(endpoint), options=CHANNEL_OPTIONS) as channel:
                         self._converse(link, channel)
             except grpc.RpcError as error:
-                log.info("seat %s at %s: %s", link.seat.account, endpoint, _grpc_reason(error))
+                trouble = _grpc_reason(error)
             except (SentinelError, ValueError) as error:
-                log.warning("seat %s at %s: %s", link.seat.account, endpoint, error)
+                level, trouble = logging.WARNING, str(error)
+            # A seat may be away for hours. So log only what ends an open session, or differs from the last try.
+            if trouble and (link.open or trouble != last_trouble):
+                log.log(level, "seat %s at %s: %s", link.seat.account, endpoint, trouble)
+            last_trouble = trouble
             link.open = False
             self._on_close(link)
             self._stopping.wait(RECONNECT_SECONDS)

@@ -3,9 +3,11 @@ nobody who does not prove a seat, and goes on for the honest ones."""
 
 from __future__ import annotations
 
+import queue
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 import torch
@@ -22,6 +24,7 @@ from tests.support.mesh import key
 from tests.worker.rig import DOMAIN, FakeSeat, Rig
 from worker import worker as worker_module
 from worker.backlog import Backlog
+from worker.session import Dialler
 from worker.signing_protection import BLOCK, Watermark
 from worker.worker import MAX_MADE_AGAIN
 
@@ -599,3 +602,20 @@ def test_stop_says_bye_to_the_seats(rig: Rig) -> None:
     rig.worker.stop("SIGTERM")
     assert rig.seats[0].hear("bye").bye.reason == "SIGTERM"
     rig.ended()
+
+
+def test_a_seat_that_stays_away_is_logged_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("worker.session.RECONNECT_SECONDS", 0)
+    rig, stopping, troubles = Rig(tmp_path), threading.Event(), ["away", "away", "away", "refused", "refused"]
+
+    def endpoint_of(_: str) -> str:
+        if len(troubles) == 1:
+            stopping.set()
+        raise ValueError(troubles.pop(0))
+
+    dialler = Dialler(rig.worker.context, endpoint_of, queue.SimpleQueue(), stopping, print, lambda _: None)
+    dialler.keep_open(rig.worker.links[0])
+    rig.close()
+    assert [one.rpartition(": ")[2] for one in caplog.messages] == ["away", "refused"]
