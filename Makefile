@@ -15,6 +15,7 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 HARDHAT := $(BIN)/node node_modules/hardhat/dist/src/cli.js
 SOLIDITY := $(shell find contracts -name '*.sol' -not -path 'contracts/test/*' 2>/dev/null)
+SOLIDITY_TESTS := $(shell find contracts/test -name '*.sol' 2>/dev/null)
 ABI := sentinel_market/chain/abi
 WIRE := sentinel_market/wire
 VENDOR := sentinel_market/web/static/vendor
@@ -33,7 +34,7 @@ help: ## list the targets
 
 # Programs in a virtual environment know its path, so that of a moved or copied checkout is made again.
 ifneq ($(shell cat $(VENV)/.made 2>/dev/null),$(CURDIR))
-$(shell rm -f $(VENV)/.made $(VENV)/.runtime $(VENV)/.package $(VENV)/.dev)
+$(shell rm -f $(VENV)/.made $(VENV)/.runtime $(VENV)/.torch $(VENV)/.package $(VENV)/.dev)
 endif
 
 # Complete only with its stamp, which names this folder. One that was interrupted while it was made is made again.
@@ -45,20 +46,27 @@ $(VENV)/.made:
 	@"$(PYTHON)" -m venv $(VENV) || { echo "The venv module of this Python does not work (on Debian: install python3-venv)." >&2; exit 1; }
 	@echo '$(CURDIR)' > $@
 
-$(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock requirements/torch.lock
-	@echo "Installing the pinned runtime set into $(VENV): about 500 MB of wheels to download (torch is 200 MB, Node"
-	@echo "comes as a wheel too), 2 GB on disk. Where the package index offers torch with CUDA only, several GB more:"
-	@echo "see docs/troubleshooting.md. Takes some minutes; later calls skip it."
-	@$(PIP) --no-deps -r requirements/runtime.lock
-	@$(PIP) -r requirements/torch.lock
+$(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock
+	@echo "Installing the pinned runtime set into $(VENV): about 300 MB of wheels to download, with Node. With torch"
+	@echo "it takes 2 GB on disk and some minutes; later calls skip it."
+	@$(PIP) --no-compile --no-deps -r requirements/runtime.lock
+	@touch $@
+
+# A step of its own, so that npm can start before it.
+$(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
+	@echo "Installing torch: 200 MB. Where the package index offers it with CUDA only, several GB: see docs/troubleshooting.md."
+	@$(PIP) --no-compile -r requirements/torch.lock
+# pip would write the bytecode on one core. Some files fail, because they are for other versions of Python.
+	@$(BIN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
 	@touch $@
 
 # The command `sentinel`, run from this checkout.
-$(VENV)/.package: $(VENV)/.runtime pyproject.toml requirements/runtime.in
+$(VENV)/.package: $(VENV)/.torch pyproject.toml requirements/runtime.in
 	@$(PIP) --no-deps --editable .
 	@touch $@
 
-$(VENV)/.dev: $(VENV)/.runtime requirements/dev.lock
+# After .package: two pips must not write to the environment at once.
+$(VENV)/.dev: $(VENV)/.runtime requirements/dev.lock | $(VENV)/.package
 	@echo "Installing the pinned test tools into $(VENV): about 100 MB to download."
 	@$(PIP) --no-deps -r requirements/dev.lock
 	@touch $@
@@ -73,16 +81,28 @@ artifacts/.compiled: node_modules/.installed hardhat.config.js $(SOLIDITY)
 	@out=$$($(HARDHAT) build --quiet --no-tests 2>&1) || { echo "$$out" >&2; exit 1; }
 	@touch $@
 
+artifacts/.tests-compiled: artifacts/.compiled $(SOLIDITY_TESTS)
+	@echo "Compiling the contracts' tests."
+	@out=$$($(HARDHAT) build --quiet 2>&1) || { echo "$$out" >&2; exit 1; }
+	@touch $@
+
 # The coordinator serves the page's chart library itself, so the page loads nothing from other hosts.
 $(VENDOR)/uPlot.iife.min.js: node_modules/.installed
 	@mkdir -p $(VENDOR)
 	@cp node_modules/uplot/{LICENSE,dist/uPlot.min.css,dist/uPlot.iife.min.js} $(VENDOR)
 
-setup: $(VENV)/.package $(VENDOR)/uPlot.iife.min.js artifacts/.compiled ## virtual environment, Node, npm packages, compiled contracts
+INSTALLED := $(VENV)/.package $(VENDOR)/uPlot.iife.min.js artifacts/.compiled
 # Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
-	@$(BIN)/python -m compileall -q sentinel_market worker verifier lab
+COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifier lab
 
-setup-dev: setup $(VENV)/.dev ## the same and the test tools
+# With two jobs, Python's packages are installed while the contracts are compiled.
+setup: ## virtual environment, Node, npm packages, compiled contracts
+	@$(MAKE) --silent --jobs=2 $(INSTALLED)
+	@$(COMPILE_SOURCES)
+
+setup-dev: ## the same, the test tools, and the contracts' tests compiled
+	@$(MAKE) --silent --jobs=2 $(INSTALLED) $(VENV)/.dev artifacts/.tests-compiled
+	@$(COMPILE_SOURCES)
 
 contracts: artifacts/.compiled ## compile the contracts
 

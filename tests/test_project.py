@@ -158,8 +158,8 @@ def test_the_solidity_tests_come_before_pytest() -> None:
 
 def test_stamps_are_written_last() -> None:
     """A step of the set-up that was interrupted must be done again."""
-    rules = re.findall(r"^((?:\$\(VENV\)|node_modules|artifacts)/\.\w+):.*\n((?:\t.*\n)+)", MAKEFILE, re.MULTILINE)
-    assert len(rules) >= 6
+    rules = re.findall(r"^((?:\$\(VENV\)|node_modules|artifacts)/\.[\w-]+):.*\n((?:\t.*\n)+)", MAKEFILE, re.MULTILINE)
+    assert len(rules) >= 8
     for target, recipe in rules:
         assert recipe.rstrip().splitlines()[-1].strip() in {"@touch $@", "@echo '$(CURDIR)' > $@"}, target
 
