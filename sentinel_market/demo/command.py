@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -56,8 +57,10 @@ def demo(
         nursery = Nursery()  # it loads its libraries while this process loads the same
         from sentinel_market.cli.local.market import LocalMarket
 
-        with closing(LocalMarket(folder.absolute(), rpc_port, port, nursery)) as market:
-            market.start()
+        market = LocalMarket(folder.absolute(), rpc_port, port, nursery)
+        with closing(market), ThreadPoolExecutor(1) as thread:
+            started = thread.submit(market.start)  # this mostly waits for other processes
             from sentinel_market.demo.play import play
 
+            started.result()
             play(app, market, folder, seed, steps or 0, offline=offline or compare, honest=honest, compare=compare)

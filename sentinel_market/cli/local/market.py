@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, fields
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -71,8 +72,13 @@ class LocalMarket:
         self.network = self.net.network
         self.chain = LocalChain(self.network.rpc)
         self.chain.give(self.network, gas=members)
-        self.coordinator = self._net.enter_context(CoordinatorClient(str(self.network.coordinator), timeout=30.0))
         self.reader = ChainClient.connect(self.network)
+
+    @cached_property
+    def coordinator(self) -> CoordinatorClient:
+        """Made at first use, because that imports libraries. The demo runs ``start`` in a thread while it imports the
+        same ones, and two threads that do so can fail."""
+        return self._net.enter_context(CoordinatorClient(str(self.network.coordinator), timeout=30.0))
 
     @property
     def network_file(self) -> Path:
