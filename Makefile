@@ -6,6 +6,10 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 MAKEFLAGS += --no-builtin-rules
+# Only the steps of one set-up run in parallel. `make -j demo test` would run two set-ups in the same folders.
+ifndef IN_SETUP
+.NOTPARALLEL:
+endif
 
 # More than cores: the tests of the chain mostly wait for its clock.
 TEST_PROCESSES ?= 3
@@ -52,11 +56,11 @@ $(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock
 	@$(PIP) --no-compile --no-deps -r requirements/runtime.lock
 	@touch $@
 
-# A step of its own, so that npm can start before it.
+# A step of its own, so that npm can start before it. compileall writes the bytecode of all libraries, because pip would
+# use one core for that. Some files fail there: they are for other versions of Python.
 $(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
 	@echo "Installing torch: 200 MB. Where the package index offers it with CUDA only, several GB: see docs/troubleshooting.md."
 	@$(PIP) --no-compile -r requirements/torch.lock
-# pip would write the bytecode on one core. Some files fail, because they are for other versions of Python.
 	@$(BIN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
 	@touch $@
 
@@ -97,11 +101,11 @@ COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifie
 
 # With two jobs, Python's packages are installed while the contracts are compiled.
 setup: ## virtual environment, Node, npm packages, compiled contracts
-	@$(MAKE) --silent --jobs=2 $(INSTALLED)
+	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(INSTALLED)
 	@$(COMPILE_SOURCES)
 
 setup-dev: ## the same, the test tools, and the contracts' tests compiled
-	@$(MAKE) --silent --jobs=2 $(INSTALLED) $(VENV)/.dev artifacts/.tests-compiled
+	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(INSTALLED) $(VENV)/.dev artifacts/.tests-compiled
 	@$(COMPILE_SOURCES)
 
 contracts: artifacts/.compiled ## compile the contracts

@@ -164,6 +164,12 @@ def test_stamps_are_written_last() -> None:
         assert recipe.rstrip().splitlines()[-1].strip() in {"@touch $@", "@echo '$(CURDIR)' > $@"}, target
 
 
+def test_two_goals_never_run_at_once(tmp_path: Path) -> None:
+    """Each would begin its own set-up."""
+    (tmp_path / "Makefile").write_text(MAKEFILE + "\none two:\n\t@mkdir busy && sleep 0.5 && rmdir busy\n")
+    assert subprocess.run(["make", "--jobs=2", "one", "two"], cwd=tmp_path, check=False).returncode == 0
+
+
 def test_this_python_is_admitted() -> None:
     assert sys.version_info >= (3, 11)
     assert PYPROJECT["project"]["requires-python"] == ">=3.11"
