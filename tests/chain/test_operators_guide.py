@@ -19,7 +19,8 @@ from sentinel_market.keys import Keystore
 from sentinel_market.wire.http_client import CoordinatorClient
 from tests.support.localnet import TOKEN, LocalNet, local_net
 
-pytestmark = [pytest.mark.chain, pytest.mark.e2e, pytest.mark.timeout(1200)]  # twenty starts of the command
+# It starts the command twenty times.
+pytestmark = [pytest.mark.chain, pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(1200)]
 PAGE = (Path(__file__).parents[2] / "docs" / "operators.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 

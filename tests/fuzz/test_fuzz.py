@@ -28,7 +28,7 @@ def fuzz(name: str, runs: int, home: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(one, marks=() if one in ("frames", "codec") else pytest.mark.soak) for one in sorted(TARGETS)]
+    "name", [pytest.param(one, marks=() if one == "codec" else pytest.mark.soak) for one in sorted(TARGETS)]
 )
 def test_a_short_run_finds_nothing(name: str, tmp_path: Path) -> None:
     done = fuzz(name, RUNS[name], tmp_path)
@@ -37,6 +37,7 @@ def test_a_short_run_finds_nothing(name: str, tmp_path: Path) -> None:
     assert len(list((tmp_path / name).iterdir())) > len(TARGETS[name][1]), "nothing new was kept: no coverage is seen"
 
 
+@pytest.mark.soak
 def test_a_planted_bug_is_found(tmp_path: Path) -> None:
     done = fuzz("planted", 400_000, tmp_path)
     assert done.returncode != 0 and "the planted bug" in done.stdout + done.stderr

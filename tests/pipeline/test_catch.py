@@ -92,7 +92,8 @@ def test_an_audit_convicts_what_the_screen_cannot_see_and_the_bundle_replays(tmp
 
 
 @pytest.mark.parametrize(
-    ("slot", "attack"), [(1, "noise:strength=0.004"), (10, "noise:strength=0.004,direction=backward")]
+    ("slot", "attack"),
+    [pytest.param(1, "noise:strength=0.004", marks=pytest.mark.soak), (10, "noise:strength=0.004,direction=backward")],
 )
 def test_a_spot_check_convicts_at_both_ends_and_the_bundle_replays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slot: int, attack: str

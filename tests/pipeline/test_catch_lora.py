@@ -28,8 +28,8 @@ def trained(home: Path, stages: int, attacks: dict[int, tuple[str, int]], **opti
     ("stages", "slot", "attack", "reason"),
     [
         (1, 1, "grad_scale:factor=100", "norm"),
-        (1, 2, "ones:direction=both", "masked"),
-        (2, 0, "identity", "identity"),
+        pytest.param(1, 2, "ones:direction=both", "masked", marks=pytest.mark.soak),
+        pytest.param(2, 0, "identity", "identity", marks=pytest.mark.soak),
         (2, 4, "sign_flip:direction=backward", "opposed"),
     ],
 )

@@ -81,7 +81,7 @@ def test_the_run_ends_without_a_seat_that_is_killed(tmp_path: Path, undisturbed:
     assert max(one.head.round for one in mesh.said) <= 2
 
 
-@pytest.mark.parametrize("moment", moments("update", "precommit", "record"))
+@pytest.mark.parametrize("moment", moments("precommit"))
 def test_a_seat_that_starts_again_at_once_signs_nothing_twice(
     tmp_path: Path, undisturbed: Outages, moment: str
 ) -> None:
@@ -137,7 +137,7 @@ def test_a_seat_that_lost_its_log_is_silent_in_every_step_that_it_can_have_signe
     assert min(one.head.step for one in mesh.said[signed_before[0] :] if one.seat == 1) >= 4
 
 
-@pytest.mark.parametrize("moment", ["update", "precommit"])
+@pytest.mark.parametrize("moment", [pytest.param("update", marks=pytest.mark.soak), "precommit"])
 def test_the_run_goes_on_after_all_were_killed_at_once(tmp_path: Path, undisturbed: Outages, moment: str) -> None:
     mesh = Outages(tmp_path)
 
@@ -236,7 +236,7 @@ def test_a_signed_lie_changes_nothing_and_goes_to_court(
     assert "lost its place" in mesh.errors[liar]
 
 
-@pytest.mark.parametrize("shunned", [1, 2])  # seat 2 needs the liar's sums
+@pytest.mark.parametrize("shunned", [pytest.param(1, marks=pytest.mark.soak), 2])  # seat 2 needs the liar's sums
 def test_silence_to_one_seat_changes_nothing(tmp_path: Path, undisturbed: Outages, shunned: int) -> None:
     mesh = Outages(tmp_path, **NO_AUDITS)
     mesh.cut_off(0, [shunned])

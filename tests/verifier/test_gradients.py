@@ -87,7 +87,7 @@ def wholes(mesh: Mesh) -> list[dict[str, object]]:
 # ---- lies
 
 
-@pytest.mark.parametrize(("slot", "consistent"), [(1, 0), (1, 1), (4, 1)])
+@pytest.mark.parametrize(("slot", "consistent"), [(1, 0), pytest.param(1, 1, marks=pytest.mark.soak), (4, 1)])
 def test_a_flipped_gradient_is_convicted_by_a_quorum_and_the_run_goes_on(
     tmp_path: Path, slot: int, consistent: int
 ) -> None:

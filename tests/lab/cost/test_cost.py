@@ -235,6 +235,7 @@ def test_two_modes_take_turns_and_neither_is_always_first(monkeypatch: pytest.Mo
     assert [(turn.step, turn.mode[0]) for turn in late.turns] == [(5, "d"), (2, "u"), (3, "u"), (6, "d")]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("mode", ["screen", "unverified"])
 def test_a_mesh_of_real_processes_takes_its_turns(mode: str, tmp_path: Path) -> None:
     """The smallest one in which seats fetch tensors from each other."""
@@ -248,6 +249,7 @@ def test_a_mesh_of_real_processes_takes_its_turns(mode: str, tmp_path: Path) -> 
     assert turn.cpu > turn.compute + turn.watching
 
 
+@pytest.mark.soak
 def test_traffic_is_counted_with_tensors_apart() -> None:
     found = traffic.measure(2, 1)
     one_sum = 4 * flat_size(CostSettings(dim=64, stages=2).spec().model, 0, 2)

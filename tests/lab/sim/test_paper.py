@@ -71,6 +71,7 @@ def test_a_cheat_is_banned_six_to_ten_steps_after_its_onset(direction: int, sigm
     assert 6 <= run.bans[0] - ONSET + 1 <= 10  # counted in steps in which it cheated
 
 
+@pytest.mark.soak
 def test_honest_flags_stay_under_one_in_a_hundred() -> None:
     flags = checks = 0
     for seed in range(3):

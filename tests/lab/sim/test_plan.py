@@ -252,7 +252,7 @@ def test_a_failed_run_does_not_stop_the_others() -> None:
     assert {c.policy for c in record.cells.values() if c.attack == "zeros"} >= {UNVERIFIED, "paper", DEFAULT}
 
 
-@pytest.mark.parametrize("jobs", [1, 2])
+@pytest.mark.parametrize("jobs", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_an_attack_that_ends_the_program_fails_its_run_alone(jobs: int) -> None:
     record = Record()
     failed = measure(small_plan(), record, fakes.leaves_on_noise, jobs)
@@ -260,6 +260,7 @@ def test_an_attack_that_ends_the_program_fails_its_run_alone(jobs: int) -> None:
     assert {c.attack for c in record.cells.values()} == {"clean", "zeros"}
 
 
+@pytest.mark.soak
 def test_processes_find_what_one_finds() -> None:
     record, plan = Record(), small_plan()
     assert measure(plan, record, fakes.run_cell, jobs=2) == {}
