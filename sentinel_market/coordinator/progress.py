@@ -15,8 +15,9 @@ from sentinel_market.wire import dto
 MAX_POINTS: Final = 1000
 """Points in the curve of the training loss, and in that of the held-out loss."""
 RECENT_STEPS: Final = 20
-SILENT_STEPS: Final = 5
-"""A run seems stopped after a silence of so many usual steps, and of at least ``SILENT_SECONDS``."""
+SILENT_STEPS: Final = 10
+"""A run seems stopped after a silence of so many usual steps, and of at least ``SILENT_SECONDS``. A step with a
+conviction has taken seven."""
 SILENT_SECONDS: Final = 30
 FIRST_STEP_SECONDS: Final = 120
 """Taken for a usual step until two steps are known."""
