@@ -64,9 +64,10 @@ $(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
 	@$(BIN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
 	@touch $@
 
-# The command `sentinel`, run from this checkout.
+# The command `sentinel`, run from this checkout. The import makes numba compile the detector, once.
 $(VENV)/.package: $(VENV)/.torch pyproject.toml requirements/runtime.in
 	@$(PIP) --no-deps --editable .
+	@$(BIN)/python -c 'import sentinel_market.cli.local.preload'
 	@touch $@
 
 # After .package: two pips must not write to the environment at once.

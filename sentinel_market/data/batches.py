@@ -13,6 +13,9 @@ from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.models.packing import IGNORED, marks_of
 from sentinel_market.wire.tensors import tensor_hash
 
+_VALIDATION_TOKENS = 192
+"""In one held-out batch. A CPU needs much more time for each token of a smaller one."""
+
 
 class Batches:
     """Tokens and targets [B, T] of each (step, microbatch). Every sequence comes once in each pass over the data, in an
@@ -37,7 +40,8 @@ class Batches:
     def validation(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """The held-out sequences that the loss is measured on, in batches."""
         training, held_out = self._spec.training, self._corpus.validation
-        rows, size = _order(0, 0, len(held_out))[: training.validation_sequences], training.microbatch_size
+        rows = _order(0, 0, len(held_out))[: training.validation_sequences]
+        size = max(training.microbatch_size, _VALIDATION_TOKENS // self._spec.model.seq_len)
         return [held_out.take(part.tolist()) for part in rows.split(size)]  # type: ignore[no-untyped-call]
 
     def hashes(self, step: int, *microbatches: int) -> frozenset[bytes]:

@@ -25,8 +25,9 @@ class Hostile:
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        """What its command line says besides."""
-        return "--attack", self.attack, "--attack-seed", str(self.seed), "--attack-onset", str(self.onset)
+        """What its command line says besides. It knows that it is guilty, so it does not recompute the evidence."""
+        attack = "--attack", self.attack, "--attack-seed", str(self.seed), "--attack-onset", str(self.onset)
+        return *attack, "--no-appeal"
 
 
 def draw_hostiles(seed: int, steps: int, replicas: int) -> tuple[Hostile, ...]:
