@@ -16,8 +16,8 @@ MAX_POINTS: Final = 1000
 """Points in the curve of the training loss, and in that of the held-out loss."""
 RECENT_STEPS: Final = 20
 SILENT_STEPS: Final = 10
-"""A run seems stopped after a silence of so many usual steps, and of at least ``SILENT_SECONDS``. A step with a
-conviction has taken seven."""
+"""A run seems stopped after a silence of so many usual steps, and of at least ``SILENT_SECONDS``. A step in
+which a cheat is convicted can take as long as seven usual ones."""
 SILENT_SECONDS: Final = 30
 FIRST_STEP_SECONDS: Final = 120
 """Taken for a usual step until two steps are known."""

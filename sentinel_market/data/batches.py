@@ -14,7 +14,7 @@ from sentinel_market.models.packing import IGNORED, marks_of
 from sentinel_market.wire.tensors import tensor_hash
 
 _VALIDATION_TOKENS = 192
-"""In one held-out batch. A CPU needs much more time for each token of a smaller one."""
+"""Small held-out batches are filled up to so many tokens, because a CPU computes small batches inefficiently."""
 
 
 class Batches:

@@ -25,7 +25,7 @@ class Hostile:
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        """What its command line says besides. It knows that it is guilty, so it does not recompute the evidence."""
+        """Its extra options. It does not appeal: that would recompute evidence that it knows to be right."""
         attack = "--attack", self.attack, "--attack-seed", str(self.seed), "--attack-onset", str(self.onset)
         return *attack, "--no-appeal"
 
