@@ -19,6 +19,10 @@ settings.load_profile("steady")
 # The tests share the cores. torch's threads would spin while they wait for each other.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
+# A test's threads and processes wake each other very often. As batch work, they do not also interrupt each other.
+if hasattr(os, "SCHED_BATCH"):
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
 # A shell that starts a job in the background lets it ignore Ctrl-C, and so would all processes that the tests start:
 # then nothing that is tested with Ctrl-C would ever stop.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

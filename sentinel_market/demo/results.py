@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import time
 from dataclasses import asdict
 from statistics import median
 from typing import Any
@@ -16,8 +15,6 @@ from sentinel_market.demo.run import JobRun, evidence_dirs, verification_share
 from sentinel_market.domain.amounts import show_amount
 from sentinel_market.domain.pay import last_step
 from sentinel_market.web.report import Curve, DistanceSeries, ReportExtras, killed_in_words, write_report
-
-UNBOND_PATIENCE_SECONDS = 90.0
 
 
 def detections(run: JobRun) -> list[tuple[int, float]]:
@@ -133,12 +130,11 @@ def claim_and_unbond(market: LocalMarket, run: JobRun) -> list[str]:
 
 
 def withdraw(market: LocalMarket, run: JobRun) -> list[str]:
-    """`stake withdraw` once the unbonding time is over; then nothing of anybody may be left in the vault."""
+    """Move the chain's clock past the unbonding time, then `stake withdraw`. Returns complaints, also if anything of
+    anybody is left in the vault."""
     people = [*run.cast.workers, *run.cast.verifiers]
     matures = [one.matures_at for name in people for one in market.reader.vault.unbonds(market.people[name].account)]
-    until = time.monotonic() + UNBOND_PATIENCE_SECONDS
-    while matures and market.reader.now() < max(matures) and time.monotonic() < until:
-        time.sleep(0.5)
+    market.chain.warp(max(0, max(matures, default=0) - market.reader.now()))
     complaints = _all_run(market, people, "stake", "withdraw")
     owed = [name for name, one in market.people.items() if market.reader.vault.stake_of(one.account).credits]
     complaints += _all_run(market, owed, "pay", "claim")

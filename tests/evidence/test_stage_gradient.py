@@ -35,6 +35,7 @@ from sentinel_market.evidence.files import MAX_TENSORS
 from sentinel_market.evidence.gradient import RunningSum, judge_sum
 from sentinel_market.evidence.replay import Known
 from sentinel_market.models.layout import ALIGNMENT
+from sentinel_market.models.packing import IGNORED
 from sentinel_market.wire.tensors import encode, encoded_hash, tensor_hash
 from tests.evidence.sums import SUMMED, Lie, flipped, make_worlds, sign_sum, summed
 from tests.evidence.world import CONFIG, DOMAIN, JOB, KEYS, NUM_REPLICAS, NUM_STAGES, STEP, World, sign, with_ffn_dim
@@ -72,6 +73,19 @@ def test_replay_convicts_a_false_sum_and_clears_an_honest_one(
     assert result.verdict.kind is kind, result.lines()
     assert result.admissible and result.bundle_digest == hashed
     assert all(check.ok for check in result.checks), result.lines()
+
+
+def test_replay_convicts_where_each_microbatch_has_another_amount_of_padding(
+    worlds: list[World], tmp_path: Path
+) -> None:
+    padded = []
+    for number, world in enumerate(worlds):
+        targets = world.incoming[-1].clone()
+        targets[:, 2 + number :] = IGNORED
+        padded.append(replace(world, incoming=[*world.incoming[:-1], targets]))
+    write_gradient_bundle(tmp_path, summed(padded, NUM_STAGES - 1, flipped))
+    result = replay_bundle(tmp_path)
+    assert result.verdict.kind is VerdictKind.VIOLATION, result.lines()
 
 
 def test_a_sum_that_lies_in_the_null_space_of_the_sketch_is_convicted(worlds: list[World], tmp_path: Path) -> None:

@@ -56,6 +56,21 @@ def test_a_position_without_a_target_has_no_loss(folders):
     torch.testing.assert_close(token_losses(stages, TOKENS, masked), expected)
 
 
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("family", CONFIGS)
+def test_padding_after_the_last_target_is_not_computed_and_changes_no_gradient(folders, family, count):
+    stages, masked = stages_of(folders[family], count), TARGETS.clone()
+    masked[0, 11:] = masked[1, 9:] = IGNORED
+    (token_losses(stages, TOKENS, TARGETS) * (masked != IGNORED)).mean().backward()
+    expected = [stage.flat_grad.clone() for stage in stages]
+    for stage in stages:
+        stage.zero_grad_flat()
+    with stages[-1].inner_activations() as seen:
+        token_losses(stages, TOKENS, masked).mean().backward()
+    assert seen[0].shape[1] == 11
+    torch.testing.assert_close([stage.flat_grad for stage in stages], expected)
+
+
 @pytest.mark.parametrize("method", ["lora", "full"])
 @pytest.mark.parametrize("family", CONFIGS)
 def test_the_precise_recompute_is_fp64_and_leaves_the_stage_as_it_was(folders, family, method):
