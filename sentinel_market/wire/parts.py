@@ -15,7 +15,7 @@ SERVICE = "sentinel.v1.Relay"
 WORK = f"/{SERVICE}/Work"
 TELL = f"/{SERVICE}/Tell"
 FETCH = f"/{SERVICE}/Fetch"
-WIRE_VERSION = 6
+WIRE_VERSION = 7
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", PART_BYTES + 64),
