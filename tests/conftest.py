@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ settings.load_profile("steady")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 # A test's threads and processes wake each other very often. As batch work, they do not also interrupt each other.
-if hasattr(os, "SCHED_BATCH"):
+with suppress(AttributeError, OSError):  # not Linux, or a sandbox that refuses it
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 # A shell that starts a job in the background lets it ignore Ctrl-C, and so would all processes that the tests start:

@@ -26,7 +26,6 @@ from sentinel_market.client.offer import make_offer
 from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.data.prepare import Sample
 from sentinel_market.domain.amounts import show_amount
-from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import ConfigError, SentinelError
 from sentinel_market.models.architecture import max_seq_len
@@ -43,13 +42,19 @@ _QUIET_SECONDS: Final = 30.0
 
 @dataclass(frozen=True)
 class Trained:
-    """A result in its folder, and what the model answers to held-out samples before and after training."""
+    """A result in its folder, and the held-out samples to try it on."""
 
     folder: Path
     receipt: Receipt
     samples: Sequence[Sample]
-    before: Sequence[str]
-    after: Sequence[str]
+
+    def answers(self) -> tuple[list[str], list[str]]:
+        """What the model answers to the samples, before and after training."""
+        if not self.samples:
+            return [], []
+        spec = self.receipt.spec
+        before = _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), self.samples)
+        return before, _answers(TextGenerator.of_result(self.folder), self.samples)
 
 
 def say(app: App, text: str = "") -> None:
@@ -114,12 +119,13 @@ def run(app: App, offer: Offer, *, out: Path | None, key: str, merge: bool, yes:
             _ask(yes)
             trained = _train_there(app, client, payer, offer, out, merge=merge)
         spent = f"Once the job is settled, take back the rest: sentinel pay claim {payer}"
-    show_result(app, trained)
+    before, after = trained.answers()
+    show_result(app, trained, before, after)
     say(app, spent)
     if app.as_json:
         answers = [
             {"prompt": sample.prompt, "expected": sample.answer, "before": old, "after": new}
-            for sample, old, new in zip(trained.samples, trained.before, trained.after, strict=True)
+            for sample, old, new in zip(trained.samples, before, after, strict=True)
         ]
         told = trained.receipt.model_dump(include={"job_id", "steps", "figures"})
         app.emit({**told, "result": str(out), "answers": answers}, "")
@@ -145,7 +151,7 @@ def train_here(
     crew: Crew,
     offer: Offer,
     out: Path,
-    num_samples: int,
+    samples: int,
     *,
     merge: bool = False,
     on_step: Callable[[int], None] | None = None,
@@ -153,15 +159,14 @@ def train_here(
     """Train on a network that ends with this command. If the job stops, its last checkpoint is saved first."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # the cores are shared: more threads would spin while they wait for each other
-    client, samples = crew.market.submitter(crew.cast.submitter), _samples(offer, num_samples)
+    client = crew.market.submitter(crew.cast.submitter)
     job_id = client.tune(offer)
     say(app, f"Job {job_id} is posted. Watch it in a browser: {client.coordinator.url}/")
     try:
         crew.start(job_id)
         follow(app, client, job_id, crew, on_step)
-        before = _answers_before(client.spec(job_id), samples)  # meanwhile the job is settled
         crew.wait()
-        receipt = client.result(job_id, out, merge=merge)
+        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, samples))
     except (KeyboardInterrupt, Exception) as error:
         say(app, "\nThe job stops here, because its network ends with this command.")
         again = _save_checkpoint(app, crew, client, job_id, out, merge=merge)
@@ -169,7 +174,6 @@ def train_here(
         raise
     finally:
         torch.set_num_threads(threads)
-    return Trained(out, receipt, samples, before, _answers_after(out, samples))
 
 
 def _advice(error: BaseException, again: str) -> str:
@@ -206,7 +210,7 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         if client.chain.network.local:
             say(app, "You start the workers and verifiers of this network. --local starts its own.")
         follow(app, client, job_id)
-        receipt = client.result(job_id, out, merge=merge)
+        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, SAMPLES_SHOWN))
     except KeyboardInterrupt:
         say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
         say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
@@ -216,8 +220,6 @@ def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, 
         say(app, _advice(error, f"  go on from it:  sentinel job continue {job_id}"))
         say(app, f"Once it is settled, take back the rest: sentinel pay claim {payer}")
         raise
-    samples = _samples(offer, SAMPLES_SHOWN)
-    return Trained(out, receipt, samples, _answers_before(receipt.spec, samples), _answers_after(out, samples))
 
 
 def follow(
@@ -250,23 +252,15 @@ def _samples(offer: Offer, count: int) -> list[Sample]:
     return [one for one in held_out if len(one.prompt_tokens) < max_seq_len(offer.spec.model)][:count]
 
 
-def _answers_before(spec: JobSpec, samples: Sequence[Sample]) -> list[str]:
-    return _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), samples) if samples else []
-
-
-def _answers_after(folder: Path, samples: Sequence[Sample]) -> list[str]:
-    return _answers(TextGenerator.of_result(folder), samples) if samples else []
-
-
 def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
     """With room for the true answers and their end, up to 64 tokens: an untrained model would go on and on."""
     longest = max(len(model.tokenizer.encode(one.answer)) for one in samples)
     return model.answers([one.prompt_tokens for one in samples], min(64, longest + 4))
 
 
-def show_result(app: App, trained: Trained) -> None:
+def show_result(app: App, trained: Trained, before: Sequence[str], after: Sequence[str]) -> None:
     """The first samples before and after, the loss, and how to use the folder."""
-    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], trained.before, trained.after, strict=False):
+    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], before, after, strict=False):
         say(app)
         for label, text in (("Prompt", sample.prompt), ("  before", old), ("  after", new)):
             line = f"{label:10}" + "".join(filter(str.isprintable, " ".join(text.split())))

@@ -55,7 +55,7 @@ def play(
         runs["unverified"] = _job(app, market, unverified, hostiles, folder, "unverified-")[0]
 
     failed = results.claim_and_unbond(market, run)
-    before, after = trained.before, trained.after
+    before, after = trained.answers()
     losses = {name: one.validation[-1][1] for name, one in runs.items()}
     task = {"exact_before": exact(trained.samples, before), "exact_after": exact(trained.samples, after)}
     summary = results.summarize(market, run, losses.get("clean"), losses.get("unverified"))
@@ -64,7 +64,7 @@ def play(
     answers = zip(trained.samples, before, after, strict=True)
     sample = "\n\n".join(f"{one.prompt}\n  before: {old!r}\n  after:  {new!r}" for one, old, new in answers)
     results.write_files(market, runs, summary, sample)
-    tuning.show_result(app, trained)
+    tuning.show_result(app, trained, before, after)
     shares = f"{task['exact_before']:.0%} before, {task['exact_after']:.0%} after".replace("%", " %")
     tuning.say(
         app, f"\nExact answers to {len(after)} held-out requests: {shares}.\n\n{results.who_did_what(run, summary)}"

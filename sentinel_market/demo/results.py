@@ -134,7 +134,8 @@ def withdraw(market: LocalMarket, run: JobRun) -> list[str]:
     anybody is left in the vault."""
     people = [*run.cast.workers, *run.cast.verifiers]
     matures = [one.matures_at for name in people for one in market.reader.vault.unbonds(market.people[name].account)]
-    market.chain.warp(max(0, max(matures, default=0) - market.reader.now()))
+    if (seconds := max(matures, default=0) - market.reader.now()) > 0:
+        market.chain.warp(seconds)
     complaints = _all_run(market, people, "stake", "withdraw")
     owed = [name for name, one in market.people.items() if market.reader.vault.stake_of(one.account).credits]
     complaints += _all_run(market, owed, "pay", "claim")
