@@ -130,8 +130,9 @@ def claim_and_unbond(market: LocalMarket, run: JobRun) -> list[str]:
 
 
 def withdraw(market: LocalMarket, run: JobRun) -> list[str]:
-    """Move the chain's clock past the unbonding time, then `stake withdraw`. Returns complaints, also if anything of
-    anybody is left in the vault."""
+    """Move the chain's clock past the unbonding time, withdraw the stakes, and claim credits.
+
+    Returns a complaint for each failed command, and for each worker or verifier with money left in the vault."""
     people = [*run.cast.workers, *run.cast.verifiers]
     matures = [one.matures_at for name in people for one in market.reader.vault.unbonds(market.people[name].account)]
     if (seconds := max(matures, default=0) - market.reader.now()) > 0:

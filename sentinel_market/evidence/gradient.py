@@ -368,7 +368,7 @@ def _recompute(
     for one in bundle.backwards:
         with module.inner_activations() as seen:
             total.add(module, one.input, one.incoming, precise=precise)
-        inner[-1][: seen[0].shape[1]] += seen[0].sum(0)  # a pass of the last stage ends at its last target
+        inner[-1][: seen[0].shape[1]] += seen[0].sum(0)  # positions that the last stage left out count as zero
     return total
 
 

@@ -16,6 +16,8 @@ WORK = f"/{SERVICE}/Work"
 TELL = f"/{SERVICE}/Tell"
 FETCH = f"/{SERVICE}/Fetch"
 WIRE_VERSION = 7
+"""Raise it also when verifiers' proofs change (``Stage.inner_activations``). A verifier serves only workers of its own
+version, so verifiers of two versions cannot train together."""
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", PART_BYTES + 64),
