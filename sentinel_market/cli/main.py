@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
@@ -92,6 +93,9 @@ def cli() -> None:
 
 def main() -> NoReturn:
     """Entry point of the command."""
+    # By default torch's threads spin while they wait for each other. If another program uses a core, an answer then
+    # takes minutes. torch reads this when it is imported.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     cli.main()
 
 

@@ -51,7 +51,7 @@ class Offer:
 
     @property
     def tokens(self) -> int:
-        """Positions of text that are computed over the whole job, padding included."""
+        """Positions of text in the whole job, padding included."""
         return self.spec.training.steps * self.spec.step_tokens
 
     def __str__(self) -> str:

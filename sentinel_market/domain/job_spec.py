@@ -102,7 +102,7 @@ class JobSpec:
 
     @property
     def step_tokens(self) -> int:
-        """Positions of text that one step computes, padding included."""
+        """Positions of text in one step, padding included."""
         return self.training.microbatches * self.training.microbatch_size * self.model.seq_len
 
     def checked(self) -> JobSpec:
