@@ -187,6 +187,7 @@ class Seat:
         self._step_seconds = float(context.pace.step)
         self._has_workers = False
         self._returning = self.step > 0 or self.consensus.abstains or bool(self.consensus.pool.entries)
+        self._started_in_step = self.step
 
     def _first_state(self) -> JobState:
         """Before step 0. Every seat makes or fetches the same first weights."""
@@ -365,7 +366,8 @@ class Seat:
     def _commit(self, decided: pb.Decided, after: JobState) -> None:
         """The step has its record: write it down, then act on it."""
         c, before, events, round_ = self.context, self.consensus.state, self.outside.events, self.round
-        if self._returning and self.consensus.pool.find("record", 0, c.me):
+        # Its signature in the step that it started in can be from before the crash.
+        if self._returning and before.step > self._started_in_step and self.consensus.pool.find("record", 0, c.me):
             self._returning = False
             events.seat({"kind": "rejoined", "step": before.step})
         self.cheques.store(self.consensus.commit(decided, after))

@@ -39,7 +39,7 @@ class JobRun:
     costs: list[dict[str, Any]] = field(default_factory=list)
     first_bad_step: dict[int, int] = field(default_factory=dict)
     rejoined: dict[str, int] = field(default_factory=dict)
-    """By name, the first step that a verifier signed after a restart."""
+    """By name, the first new step that a verifier signed after a restart."""
     killed: list[Killed] = field(default_factory=list)
     stopped: str = ""
     """What the seats said when the run stopped before its last step."""
