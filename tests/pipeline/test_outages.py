@@ -98,6 +98,22 @@ def test_a_seat_that_starts_again_at_once_signs_nothing_twice(
     assert mesh.seats[victim].consensus.state.record == mesh.state.record
 
 
+def test_a_record_that_a_seat_signed_before_its_crash_is_not_its_return(tmp_path: Path) -> None:
+    mesh = Outages(tmp_path, **NO_AUDITS)
+    mesh.escrow.allowance = most_pay(mesh.spec, 3)
+
+    async def story() -> None:
+        await mesh.cut_at(1, "record", 1, PeerGone)
+        await mesh.kill(1)
+        await mesh.until(lambda: mesh.state.step == 3)
+        await mesh.start(1)
+        await mesh.until(lambda: mesh.seats[1].step == 3)
+        mesh.escrow.allowance = 2**95
+
+    mesh.play(story)
+    assert 1 not in [one["step"] for one in mesh.events[1].seats if one["kind"] == "rejoined"]
+
+
 def test_a_seat_that_was_cut_off_catches_up_and_gets_work_again(tmp_path: Path) -> None:
     mesh = Outages(tmp_path, steps=22, **NO_AUDITS)
     mesh.escrow.allowance = most_pay(mesh.spec, 6)
