@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 import click
-import torch
 from blake3 import blake3
 
 from sentinel_market.chain.local import free_port
@@ -157,8 +156,6 @@ def train_here(
     on_step: Callable[[int], None] | None = None,
 ) -> Trained:
     """Train on a network that ends with this command. If the job stops, its last checkpoint is saved first."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # the cores are shared: more threads would spin while they wait for each other
     client = crew.market.submitter(crew.cast.submitter)
     job_id = client.tune(offer)
     say(app, f"Job {job_id} is posted. Watch it in a browser: {client.coordinator.url}/")
@@ -172,8 +169,6 @@ def train_here(
         again = _save_checkpoint(app, crew, client, job_id, out, merge=merge)
         say(app, _advice(error, again))
         raise
-    finally:
-        torch.set_num_threads(threads)
 
 
 def _advice(error: BaseException, again: str) -> str:
