@@ -366,7 +366,7 @@ class Seat:
     def _commit(self, decided: pb.Decided, after: JobState) -> None:
         """The step has its record: write it down, then act on it."""
         c, before, events, round_ = self.context, self.consensus.state, self.outside.events, self.round
-        # Its signature in the step that it started in can be from before the crash.
+        # In the step where this seat started again, its signature can be from before the crash.
         if self._returning and before.step > self._started_in_step and self.consensus.pool.find("record", 0, c.me):
             self._returning = False
             events.seat({"kind": "rejoined", "step": before.step})
