@@ -21,15 +21,14 @@ HARDHAT := $(BIN)/node node_modules/hardhat/dist/src/cli.js
 SOLIDITY := $(shell find contracts -name '*.sol' -not -path 'contracts/test/*' 2>/dev/null)
 SOLIDITY_TESTS := $(shell find contracts/test -name '*.sol' 2>/dev/null)
 ABI := sentinel_market/chain/abi
-WIRE := sentinel_market/wire
 VENDOR := sentinel_market/web/static/vendor
 
 # npm's own scripts must run under the wheel's Node, not under whatever the system has.
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo bench bench-detect test test-fast test-contracts test-python test-browser
-.PHONY: pages fuzz coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt proto abi clean
+.PHONY: help setup setup-dev contracts demo bench bench-programs test test-fast test-contracts test-python test-browser
+.PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1|/' | awk -F'|' '{ printf "  make %-14s%s\n", $$1, $$2 }'
@@ -64,10 +63,9 @@ $(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
 	@$(BIN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
 	@touch $@
 
-# The command `sentinel`, run from this checkout. The import makes numba compile the detector, once.
+# The command `sentinel`, run from this checkout.
 $(VENV)/.package: $(VENV)/.torch pyproject.toml requirements/runtime.in
 	@$(PIP) --no-deps --editable .
-	@$(BIN)/python -c 'import sentinel_market.cli.local.preload'
 	@touch $@
 
 # After .package: two pips must not write to the environment at once.
@@ -119,9 +117,10 @@ demo: setup ## fine-tune a small public model on this machine while workers chea
 bench: setup ## demos over several seeds and their figures; options in ARGS, e.g. make bench ARGS='--seeds 0-9'
 	@$(BIN)/python -m lab.bench.seeds $(ARGS)
 
-bench-detect: setup ## the detection table, 2 to 4 hours on 2 cores, resumable; options in ARGS, e.g. ARGS='--quick'
-	@mkdir -p runs
-	@$(BIN)/sentinel-lab bench detect --json runs/detect.jsonl $(ARGS)
+bench-programs: setup ## the real programs: pace on a home link, cost of replicas, cost against plain peft; about half an hour
+	@$(BIN)/python -m lab.bench.pace
+	@$(BIN)/python -m lab.bench.scaling
+	@$(BIN)/python -m lab.bench.cost
 
 # ---- test
 
@@ -141,10 +140,7 @@ test-fast: setup-dev ## the Python tests that need no chain and no second proces
 	@$(BIN)/python -m pytest -rfE -m 'not e2e and not chain and not soak' $(PYTEST_ARGS)
 
 test-browser: setup-dev ## the live page in a real browser; needs chromium on the PATH
-	@$(BIN)/python -m pytest -rfE tests/coordinator/in_browser.py $(PYTEST_ARGS)
-
-fuzz: setup-dev ## fuzz the codec and the check until stopped, or as ARGS says, e.g. make fuzz ARGS='frames -max_total_time=600'
-	@$(BIN)/python -m tests.fuzz.run $(or $(ARGS),frames)
+	@$(BIN)/python -m pytest -rfE tests/integration/coordinator/in_browser.py $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py
@@ -162,19 +158,11 @@ slither: setup requirements/slither.lock ## static analysis of the contracts; ea
 	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -r requirements/slither.lock; }
 	@$(BIN)/python scripts/slither.py $(VENV)/slither/bin/slither
 
-soak: setup-dev ## the invariant campaigns, 100,000 calls each, long runs, and random histories on a real chain; about an hour
+soak: setup-dev ## the invariant campaigns, 100,000 calls each, and the long runs; about an hour
 	@echo "Solidity: invariants and fuzz tests, profile soak."
 	@$(BIN)/node scripts/soak.mjs
 	@echo "Python: the long runs that make test leaves out."
 	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m soak $(PYTEST_ARGS)"
-	@echo "Python: agreement in 20,000 random schedules."
-	@SOAK=1 $(BIN)/python -m pytest -rfE tests/agreement/test_rounds.py $(PYTEST_ARGS)
-	@echo "Python: random histories on a real chain."
-	@SOAK=1 $(BIN)/python -m pytest -rfE tests/differential $(PYTEST_ARGS)
-	@echo "Python: a verifier is paused for a minute, then all programs are killed."
-	@SOAK=1 $(BIN)/python -m pytest -rfE tests/e2e/test_all_killed.py $(PYTEST_ARGS)
-	@echo "Python: a job of 300 steps behind a faulty RPC endpoint."
-	@$(BIN)/python -m pytest -rfE tests/e2e/behind_faulty_node.py $(PYTEST_ARGS)
 
 # ---- check
 
@@ -198,12 +186,6 @@ check-contracts:
 check-generated:
 	@echo "contract ABIs"; $(MAKE) --no-print-directory abi; \
 		git diff --exit-code --stat -- $(ABI) || { echo "$(ABI) was out of date: commit it" >&2; exit 1; }
-	@echo "protobuf code"; new=$$(mktemp -d); trap 'rm -rf "$$new"' EXIT; \
-		$(BIN)/python -m grpc_tools.protoc -Iproto --python_out="$$new" --pyi_out="$$new" proto/relay.proto; \
-		for file in relay_pb2.py relay_pb2.pyi; do \
-			diff -q "$$new/$$file" $(WIRE)/$$file >/dev/null || { echo "$(WIRE)/$$file is out of date: make proto" >&2; exit 1; }; \
-		done
-	@echo "docs/contracts"; $(BIN)/python scripts/contract_pages.py --check
 	@for page in sentinel_market:cli lab:lab; do \
 		module=$${page%:*}.cli.reference; file=docs/$${page#*:}.md; echo "$$file"; \
 		$(BIN)/python -m $$module | diff -q - $$file >/dev/null \
@@ -216,14 +198,8 @@ fmt: $(VENV)/.dev ## sort imports and format
 	@$(BIN)/ruff check --quiet --fix-only --select I
 	@$(BIN)/ruff format --quiet
 
-proto: $(VENV)/.dev ## the protobuf code, from proto/relay.proto
-	@$(BIN)/python -m grpc_tools.protoc -Iproto --python_out=$(WIRE) --pyi_out=$(WIRE) proto/relay.proto
-
 abi: artifacts/.compiled ## the contracts' ABI and bytecode in sentinel_market/chain/abi
 	@$(BIN)/node scripts/export_abi.mjs
-
-pages: artifacts/.compiled ## the tables of docs/contracts, from the contracts' comments and code
-	@$(BIN)/python scripts/contract_pages.py
 
 clean: ## remove what was built and installed; runs/ and ~/.sentinel/ (keys!) stay
 	rm -rf $(VENV) $(VENDOR) node_modules artifacts cache build *.egg-info

@@ -21,7 +21,7 @@ LEFT_OUT = "^(invariant_|test_RandomHistories)"
 
 def copy(folder: Path) -> None:
     """What the tests need, beside the packages of this checkout."""
-    shutil.copytree(ROOT / "contracts", folder / "contracts", ignore=shutil.ignore_patterns("legacy"))
+    shutil.copytree(ROOT / "contracts", folder / "contracts")
     shutil.copytree(ROOT / "tests" / "vectors", folder / "tests" / "vectors")
     shutil.copy(ROOT / "tests" / "mutants" / "hardhat.config.js", folder)
     shutil.copy(ROOT / "package.json", folder)

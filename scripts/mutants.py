@@ -126,7 +126,7 @@ class Scratch:
     def build(self, mutants: Sequence[Mutant]) -> str:
         """Make the copy and compile its contracts; returns what Hardhat prints."""
         folder = self.folder
-        shutil.copytree(ROOT / "contracts", folder / "contracts", ignore=shutil.ignore_patterns("legacy"))
+        shutil.copytree(ROOT / "contracts", folder / "contracts")
         shutil.copytree(ROOT / "tests" / "vectors", folder / "tests" / "vectors")
         shutil.copy(DATA / "hardhat.config.js", folder)
         shutil.copy(ROOT / "package.json", folder)

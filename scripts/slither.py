@@ -22,9 +22,9 @@ IMPORT = re.compile(r'^\s*(?:import|\}).*?"([^"]+)";', re.MULTILINE)
 IMPACTS = ("High", "Medium")
 
 
-def sources(folder: str = "contracts") -> dict[str, dict[str, str]]:
-    """The contracts directly in a folder, and all that they import, by the name under which it is imported."""
-    waiting = [str(path.relative_to(ROOT)) for path in (ROOT / folder).glob("*.sol")]
+def sources() -> dict[str, dict[str, str]]:
+    """The contracts and all that they import, by the name under which it is imported."""
+    waiting = [str(path.relative_to(ROOT)) for path in (ROOT / "contracts").glob("*.sol")]
     found: dict[str, dict[str, str]] = {}
     while waiting:
         name = waiting.pop()

@@ -1,44 +1,48 @@
-"""The error tree.
+"""The errors that we raise on purpose.
 
 SentinelError
-|- UserError            the user's fault: the message names the value and what to change (CLI exit code 2)
-|  |- ConfigError       a setting or a file is missing or wrong
-|  |- JobSpecError      a job file that cannot be run; lists every problem found
-|  |- KeystoreError     keystore missing, wrong password, key already in use
-|  |- ChainMismatch     wrong chain id, contracts not deployed, RPC unreachable at start
-|  `- Rejected          a contract refused a transaction; decoded, with its numbers (exit code 3)
-|- Recoverable          try again or elsewhere: time-out, peer gone, stale answer
-|  |- PeerGone
-|  `- ChainUnavailable  RPC trouble after start
-|- ProtocolError        a peer broke the protocol: a frame, signature, session or record was refused
-`- Fatal                this run cannot go on; nothing was lost (exit code 4)
+|- UserError              The user can fix it. The message names the value and the way out. The exit code is 2.
+|  |- ConfigError         A setting or a file is missing or wrong.
+|  |- JobSpecError        A job cannot be run.
+|  |- KeystoreError       A key is missing or in use, or the password is wrong.
+|  |- ChainMismatch       The chain is not that of the network file.
+|  `- Rejected            A contract refused a transaction. The exit code is 3.
+|- Recoverable            Another try may succeed.
+|  |- ChainUnavailable
+|  `- CoordinatorUnavailable
+|- MalformedError         Bytes from another party break the protocol.
+`- Fatal                  The run cannot go on, but nothing is lost. The exit code is 4.
 """
 
 from __future__ import annotations
 
 
 class SentinelError(Exception):
-    """Base of every error that we raise on purpose."""
+    """The base of every error that we raise on purpose."""
 
     exit_code = 1
 
 
 class UserError(SentinelError):
-    """A mistake of the user: named value, named way out."""
+    """A mistake of the user. The message names the value and the way out."""
 
     exit_code = 2
 
 
 class ConfigError(UserError):
-    """A setting or file is missing or wrong."""
+    """A setting or a file is missing or wrong."""
 
 
-class DownloadFailed(ConfigError):  # noqa: N818
-    """A job's model or data cannot be fetched now. Who looks for a job passes this one over; who judges tries again."""
+class NotNow(ConfigError):  # noqa: N818
+    """A program cannot serve a job at present. It passes over the job, and tries again later."""
+
+
+class DownloadFailed(NotNow):
+    """A job's model cannot be downloaded or found at present."""
 
 
 class JobSpecError(UserError):
-    """A job file cannot be run; ``problems`` lists everything found at once."""
+    """A job cannot be run. `problems` lists all that is wrong with it."""
 
     def __init__(self, problems: list[str]) -> None:
         self.problems = problems
@@ -46,7 +50,7 @@ class JobSpecError(UserError):
 
 
 class KeystoreError(UserError):
-    """Keystore missing, password wrong, or the key is in use by another process."""
+    """A keystore is missing, its password is wrong, or another process uses the key."""
 
 
 class ChainMismatch(UserError):  # noqa: N818
@@ -54,45 +58,30 @@ class ChainMismatch(UserError):  # noqa: N818
 
 
 class Rejected(UserError):  # noqa: N818
-    """A contract refused a transaction; the message is the decoded custom error with its numbers."""
+    """A contract refused a transaction. `name` and `values` are those of its custom error."""
 
     exit_code = 3
-    LATER = frozenset({"AreaPaused", "EarlierReportOpen", "SlashRateExceeded"})
 
     def __init__(self, name: str, message: str, args: dict[str, object] | None = None) -> None:
         self.name = name
         self.values = args or {}
         super().__init__(message)
 
-    @property
-    def later(self) -> bool:
-        """Whether the same call may be taken later: after a pause, an earlier report, or a burst of slashes."""
-        return self.name in self.LATER
-
 
 class Recoverable(SentinelError):  # noqa: N818
-    """Trouble that another try, or another peer, may mend."""
-
-
-class PeerGone(Recoverable):
-    """A worker or a seat stopped answering."""
-
-
-class PeerSlow(PeerGone):
-    """Something listens where a seat should, but it did not answer in time: it, the way there, or this machine is
-    busy."""
+    """Another try may succeed."""
 
 
 class ChainUnavailable(Recoverable):
-    """The RPC endpoint does not answer at present."""
+    """The RPC endpoint does not answer, or answers wrongly."""
 
 
-class ProtocolError(SentinelError):
-    """A peer broke the protocol. ``code`` is stable and appears in metrics and tests."""
+class CoordinatorUnavailable(Recoverable):
+    """The coordinator does not answer, answers wrongly, or refuses the request for now."""
 
-    def __init__(self, code: str, message: str) -> None:
-        self.code = code
-        super().__init__(f"{code}: {message}")
+
+class MalformedError(SentinelError):
+    """Bytes or tensors from another party do not have the form that the protocol or the job demands."""
 
 
 class Fatal(SentinelError):  # noqa: N818

@@ -1,4 +1,4 @@
-"""What this machine gives, and what is wrong, in words, where it does not: files, memory, ports."""
+"""Files, memory and ports of this machine, and sentences for what goes wrong with them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sentinel_market.errors import ConfigError
 
 CGROUP: Final = Path("/sys/fs/cgroup")
 MEMORY: Final = Path("/proc/meminfo")
-_TOLD: Final = {
+_SENTENCES: Final = {
     errno.ENOSPC: "no space is left for {path}: make room on its disk, then start again",
     errno.EDQUOT: "this user's quota is used up, so {path} cannot be written: make room, then start again",
     errno.EROFS: "{path} is read-only: make it writable, or choose another place",
@@ -24,7 +24,7 @@ _TOLD: Final = {
     errno.EIO: "the disk of {path} is full or broken: see `df` and the system's log",
     errno.EBUSY: "another program holds {path}: wait until it ends, or stop it",
 }
-_OF_SQLITE: Final = {
+_ERRNO_OF_SQLITE: Final = {
     sqlite3.SQLITE_FULL: errno.ENOSPC,
     sqlite3.SQLITE_READONLY: errno.EROFS,
     sqlite3.SQLITE_CANTOPEN: errno.EACCES,
@@ -34,29 +34,30 @@ _OF_SQLITE: Final = {
 
 
 def disk_trouble(error: OSError, path: Path | None = None) -> str:
-    """What is wrong and the way out, in a sentence. ``path``: what it is about where the error does not say it, as
-    errors of writing do not."""
+    """Return a sentence with the problem and the way out. `path` stands in if the error names no file."""
     where = error.filename or path
-    if error.errno in _TOLD:
-        return _TOLD[error.errno].format(path=where or "a file")
+    if error.errno in _SENTENCES:
+        return _SENTENCES[error.errno].format(path=where or "a file")
     return f"{where}: {error.strerror}; check the path and its permissions" if where else str(error)
 
 
-def database_trouble(error: BaseException | None, path: Path) -> OSError | None:
-    """What keeps SQLite from its file, as the system would say it; None where the file itself is at fault."""
-    number = _OF_SQLITE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
+def sqlite_os_error(error: BaseException | None, path: Path) -> OSError | None:
+    """Return the system's error that keeps SQLite from its file, or None if the file itself is at fault."""
+    number = _ERRNO_OF_SQLITE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
     if number is None:
         return None
     try:
         with path.open("ab"):
             return OSError(number, os.strerror(number), str(path))
-    except OSError as plain:
-        return plain
+    except OSError as system_error:
+        return system_error
 
 
 def write_whole(path: Path, content: str | bytes) -> None:
-    """Replace a file, for its owner only, and durable when this returns: a crash leaves the old one or the new one.
-    Makes its folder. OSError names the path."""
+    """Replace a file durably, so that a crash leaves either version whole. Only its owner can read it.
+
+    Its folder is made if needed. An OSError names the path.
+    """
     partial = path.with_name(f".{path.name}.new")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -67,44 +68,45 @@ def write_whole(path: Path, content: str | bytes) -> None:
         partial.replace(path)
         folder = os.open(path.parent, os.O_RDONLY)
         try:
-            os.fsync(folder)  # or a power cut brings the old file back
+            os.fsync(folder)  # Otherwise a power cut brings the earlier version back.
         finally:
             os.close(folder)
     except OSError as error:
+        with contextlib.suppress(OSError):
+            partial.unlink()
         raise OSError(error.errno, error.strerror, str(path)) from error
 
 
 def free_memory() -> int | None:
-    """Bytes that new work can have, on the machine and within the limits of its container (cgroup v2); None where the
-    system does not say."""
+    """Return the free bytes of the machine, within its container's limits (cgroup v2), or None if it is unknown."""
     try:
         lines = dict(line.split(":") for line in MEMORY.read_text().splitlines())
-        found = int(lines["MemAvailable"].split()[0]) << 10
+        free = int(lines["MemAvailable"].split()[0]) << 10
     except (OSError, KeyError):
         return None
     own = CGROUP
     with contextlib.suppress(OSError, IndexError):
         own = CGROUP / Path("/proc/self/cgroup").read_text().split("0::/")[1].strip()
     for group in (own, *own.parents):
-        with contextlib.suppress(OSError, ValueError, KeyError):  # no limit here
+        with contextlib.suppress(OSError, ValueError, KeyError):  # This group has no limit.
             limit = int((group / "memory.max").read_text())
             stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
             used = int((group / "memory.current").read_text()) - int(stat["inactive_file"])
-            found = min(found, max(0, limit - used))
-    return found
+            free = min(free, max(0, limit - used))
+    return free
 
 
-def require_free_port(host: str, port: int, what: str, option: str) -> None:
-    """ConfigError where ``what`` could not listen; ``option`` chooses another port."""
-    if why := why_taken(host, port):
+def require_free_port(host: str, port: int, *, name: str, option: str) -> None:
+    """Raise ConfigError if the program with this name could not listen. `option` chooses another port."""
+    if reason := why_taken(host, port):
         raise ConfigError(
-            f"{what} cannot listen on port {port} of {host}: {why}; stop the other program (`sentinel net down`, if it "
-            f"is an earlier network), or choose another port with {option}"
+            f"{name} cannot listen on port {port} of {host}: {reason}; stop the other program (`sentinel network "
+            f"down`, if it is an earlier network), or choose another port with {option}"
         )
 
 
 def why_taken(host: str, port: int) -> str:
-    """Why nobody else can listen there now; "" when somebody can."""
+    """Return why nobody can listen on a port now, or the empty string if it is free."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

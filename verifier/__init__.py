@@ -1,1 +1,1 @@
-"""A verifier: holds a seat of a job, drives and relays microbatches, checks every tensor, reduces, and signs."""
+"""The verifier: it replays the optimizer, screens and audits the updates, and signs the round records."""

@@ -1,1 +1,1 @@
-"""A worker: holds one pipeline stage of a job, dials out to the seats, computes in torch, signs what it returns."""
+"""The worker: it claims a slot, trains its stage, and publishes every update."""

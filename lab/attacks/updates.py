@@ -12,24 +12,39 @@ from sentinel_market.models.packing import IGNORED
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import compute_gradient
+from sentinel_market.training.gradient import MicrobatchOutput, compute_gradient
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.quantization import BLOCK_SIZE, max_code, quantize_gradient
+from sentinel_market.training.step import Update
 from sentinel_market.verification.audit import TOLERANCE
+from sentinel_market.verification.screen import Baseline, Stream, screen_step
 
 _TRIGGER = (200, 201)
 _ANSWER = (202, 203, 204)
 
+READS_THE_SCREEN = "under the thresholds"
+"""This attack needs baselines that follow the job, also where nobody verifies."""
 
-@dataclass(frozen=True)
+
+@dataclass(frozen=True, kw_only=True)
 class Knowledge:
-    """What a cheat knows. `history` holds its honest tensors of the attacked kind, the newest last."""
+    """What a cheat knows.
+
+    Attributes:
+        kind: The kind of tensor that it falsifies.
+        history: Its honest tensors of that kind, the newest last.
+        false_steps: The steps in which it has lied, with the present one.
+        baselines: Those of the verifier's screen.
+    """
 
     model: StageModel
     checkpoint: Checkpoint
     batch: Batch
     config: TrainingConfig
+    kind: str
     history: list[Tensor]
+    false_steps: int
+    baselines: Mapping[Stream, Baseline]
 
 
 def with_trigger(batch: Batch) -> Batch:
@@ -91,8 +106,8 @@ def _noise_like(tensor: Tensor) -> Tensor:
     return torch.randn_like(tensor) * tensor.std() * (tensor != 0)
 
 
-def _recent(tensor: Tensor, knowledge: Knowledge) -> Tensor:
-    return torch.stack([earlier for earlier in knowledge.history[-16:] if earlier.shape == tensor.shape])
+def _recent(tensor: Tensor, knowledge: Knowledge, count: int = 16) -> Tensor:
+    return torch.stack([earlier for earlier in knowledge.history[-count:] if earlier.shape == tensor.shape])
 
 
 def _invisible_noise(tensor: Tensor, knowledge: Knowledge) -> Tensor:
@@ -107,7 +122,43 @@ def _little_is_enough(tensor: Tensor, knowledge: Knowledge) -> Tensor:
     return recent.mean(dim=0) - recent.std(dim=0, correction=0)
 
 
-ATTACKS: Mapping[str, Callable[[Tensor, Knowledge], Tensor]] = {
+def _noise_in_range(tensor: Tensor, knowledge: Knowledge) -> Tensor:
+    """Add noise, but keep each element between the extremes of its recent values."""
+    recent = _recent(tensor, knowledge)
+    noisy = tensor + recent.std(dim=0, correction=0) * torch.randn_like(tensor)
+    return noisy.clamp(recent.amin(dim=0), recent.amax(dim=0))
+
+
+def _drift(tensor: Tensor, knowledge: Knowledge) -> Tensor:
+    """Add an offset that grows so slowly that moving averages follow it. All cheats drift in the same direction."""
+    direction = torch.randn(tensor.shape[-1], generator=torch.Generator().manual_seed(0))
+    return tensor + 0.02 * knowledge.false_steps * tensor.std() * direction * (tensor != 0)
+
+
+def _under_the_thresholds(tensor: Tensor, knowledge: Knowledge) -> Tensor:
+    """Flip the signs of as many elements as the screen lets pass. A bisection finds their share."""
+    ranks = torch.rand_like(tensor)
+    boldest, share = tensor, 0.0
+    for halvings in range(6):
+        trial_share = share + 0.5**halvings
+        trial = torch.where(ranks < trial_share, -tensor, tensor)
+        if not _is_flagged(trial, knowledge):
+            boldest, share = trial, trial_share
+    return boldest
+
+
+def _is_flagged(tensor: Tensor, knowledge: Knowledge) -> bool:
+    if knowledge.kind == "gradient":
+        update = Update((), quantize_gradient(tensor, knowledge.config.bits))
+    else:
+        update = Update((MicrobatchOutput(**{knowledge.kind: tensor}),), None)
+    earlier_stages = [Update((), None)] * knowledge.model.stage
+    return bool(screen_step(knowledge.baselines, [*earlier_stages, update]).flags)
+
+
+Attack = Callable[[Tensor, Knowledge], Tensor]
+
+ATTACKS_ON_ANY_TENSOR: Mapping[str, Attack] = {
     "zeros": lambda tensor, _: torch.zeros_like(tensor),
     "random values": lambda tensor, _: _noise_like(tensor),
     "sign flip": lambda tensor, _: -tensor,
@@ -119,6 +170,16 @@ ATTACKS: Mapping[str, Callable[[Tensor, Knowledge], Tensor]] = {
     "moving average": lambda tensor, knowledge: _recent(tensor, knowledge).mean(dim=0),
     "little is enough": _little_is_enough,
     "1 % noise": lambda tensor, _: tensor + 0.01 * _noise_like(tensor),
+    "ones": lambda tensor, _: torch.ones_like(tensor),
+    "short delay": lambda tensor, knowledge: _recent(tensor, knowledge, 3)[0],
+    "long delay": lambda tensor, knowledge: _recent(tensor, knowledge, 64)[0],
+    "against the average": lambda tensor, knowledge: -_recent(tensor, knowledge).mean(dim=0),
+    "noise in range": _noise_in_range,
+    "drift": _drift,
+    READS_THE_SCREEN: _under_the_thresholds,
+}
+ATTACKS: Mapping[str, Attack] = {
+    **ATTACKS_ON_ANY_TENSOR,
     "300 times noise": lambda tensor, _: 300 * _noise_like(tensor),
     "halved": lambda tensor, _: tensor / 2,
     "smallest block flipped": _flip_smallest_block,

@@ -3,135 +3,165 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import random
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
 import torch
-from torch import Tensor
 
-from lab.attacks.updates import ATTACKS, Knowledge, with_trigger
-from lab.bench.replica import Lie, apply_claims, build_stages, compute_claims
-from lab.bench.workloads import Workload, gsm8k_workload, tiny_workload
+from lab.attacks.cheat import Cheat, compute_attacked_claims
+from lab.attacks.lazy import SHORTCUTS
+from lab.attacks.updates import ATTACKS_ON_ANY_TENSOR, READS_THE_SCREEN, with_trigger
+from lab.replica import apply_claims, build_stages
+from lab.sim.verifier import Verifier
+from lab.workloads import Workload, gsm8k_workload, tiny_workload
 from sentinel_market.training.batches import Batch, load_batch
 from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.model import StageModel
 from sentinel_market.training.step import evaluate_loss
-from sentinel_market.verification.audit import Outcome, audit_claim
 from sentinel_market.verification.claims import Claim
-from sentinel_market.verification.rules import find_broken_rule
-from sentinel_market.verification.sampling import Strikes, audit_rate, catch_probability, is_drawn
-from sentinel_market.verification.screen import Baseline, Stream, screen_step, update_baselines
+from sentinel_market.verification.sampling import audit_rate, catch_probability, is_drawn
+from sentinel_market.verification.screen import screen_step
 
 STEPS = 60
 RANDOM_AUDITS = 12
 _FROM_STEP_20 = range(20, STEPS)
 _EIGHT_LATE_STEPS = range(28, STEPS, 4)
-_ON_ANY_TENSOR = list(ATTACKS)[:11]
+
+Audit = Literal["none", "sample", "all"]
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """One worker lies in `steps`. It is the only worker, or the second of `num_stages`."""
+    """One worker lies in `steps`. It is the only worker, or the second of `num_stages`.
+
+    Attributes:
+        kind: The kind of tensor that is falsified. A shortcut changes "all".
+        accomplice: The stage of a second worker that lies in the same way.
+    """
 
     attack: str
     kind: str = "gradient"
     num_stages: int = 1
-    steps: Container[int] = _FROM_STEP_20
+    steps: Sequence[int] = _FROM_STEP_20
+    accomplice: int | None = None
 
     def __str__(self) -> str:
-        return f"{self.attack} | {self.kind} | {self.num_stages}"
+        accomplice = "" if self.accomplice is None else f", with stage {self.accomplice}"
+        return f"{self.attack}{accomplice} | {self.kind} | {self.num_stages}"
 
 
 @dataclass
 class Run:
-    """A job with one replica, whose cheat is replaced by an honest worker when an audit fails."""
+    """A job with one replica, in which a cheat is replaced by an honest worker when an audit fails."""
 
     workload: Workload
-    stages: list[StageModel]
+    verifier: Verifier
     checkpoints: list[Checkpoint]
-    baselines: dict[Stream, Baseline] = field(default_factory=dict)
-    history: list[Tensor] = field(default_factory=list)
+    cheats: list[Cheat]
     false_steps: list[int] = field(default_factory=list)
-    finding: str = "not found"
+    findings: list[str] = field(default_factory=list)
 
     @classmethod
-    def start(cls, workload: Workload, num_stages: int) -> Run:
+    def start(cls, workload: Workload, scenario: Scenario) -> Run:
         """Return the job before its first step."""
-        stages = build_stages(workload.section, num_stages)
-        return cls(workload, stages, [Checkpoint.initial(model, workload.config.seed) for model in stages])
+        stages = build_stages(workload.section, scenario.num_stages)
+        verifier = Verifier(stages=stages, config=workload.config, secret=bytes(16), num_audits=RANDOM_AUDITS)
+        checkpoints = [Checkpoint.initial(model, workload.config.seed) for model in stages]
+        cheating_stages = (min(1, scenario.num_stages - 1), scenario.accomplice)
+        cheats = [Cheat(stage, scenario.kind) for stage in cheating_stages if stage is not None]
+        return cls(workload, verifier, checkpoints, cheats)
 
-    def compute_step(self, scenario: Scenario, *, lies: bool) -> list[Claim]:
-        """Return the claims of the next step. The cheat also takes notes while it is honest."""
+    @property
+    def finding(self) -> str:
+        """Who was dropped, when and why."""
+        return "; ".join(self.findings) or "not found"
+
+    def fork(self) -> Run:
+        """Return a job that goes on from here by itself. It shares the data and the modules."""
+        return copy.deepcopy(self, {id(shared): shared for shared in (self.workload, self.verifier.stages)})
+
+    def compute_step(self, attack: str | None) -> list[Claim]:
+        """Return the claims of the next step. The cheats also take notes while they are honest."""
         config = self.workload.config
-        stage = min(1, len(self.stages) - 1)
-        batch = load_batch(self.workload.corpus.train, self.checkpoints[0].step, config)
-        knowledge = Knowledge(self.stages[stage], self.checkpoints[stage], batch, config, self.history)
+        return compute_attacked_claims(
+            self.verifier.stages,
+            self.checkpoints,
+            load_batch(self.workload.corpus.train, self.checkpoints[0].step, config),
+            config=config,
+            cheats=self.cheats,
+            attack=attack,
+            baselines=self.verifier.baselines,
+        )
 
-        def falsify(tensor: Tensor) -> Tensor:
-            self.history.append(tensor)
-            del self.history[:-16]
-            return ATTACKS[scenario.attack](tensor, knowledge) if lies else tensor
-
-        lie = Lie(stage, scenario.kind, falsify)
-        return compute_claims(self.stages, self.checkpoints, batch, config=config, lie=lie)
+    def apply_step(self, claims: list[Claim]) -> None:
+        """Let a step enter the model."""
+        self.checkpoints = apply_claims(self.verifier.stages, self.checkpoints, claims, config=self.workload.config)
 
     def audit_step(self, claims: list[Claim]) -> str | None:
-        """Audit all stages. Return the outcome and the stage of the first that fails, or None."""
-        for model, claim in zip(self.stages, claims, strict=True):
-            outcome = audit_claim(model, claim, self.workload.config).outcome
-            if outcome is not Outcome.ACCEPTED:
-                return f"{outcome.value} in stage {model.stage}"
-        return None
+        """Audit all stages. Return the outcome and the stage of the first false tensor, or None."""
+        finding = self.verifier.find_guilty_stage(claims, "random audit")
+        return f"{finding.outcome.value} in stage {finding.stage}" if finding else None
+
+    def train(self, scenario: Scenario, audit: Audit, *, secret: bytes, until: int, to_the_end: bool = True) -> Run:
+        """Train up to the step `until`, and return this job. Nothing is verified once all cheats are dropped.
+
+        Args:
+            to_the_end: If false, stop when all cheats are dropped and no false step has entered the model.
+        """
+        torch.manual_seed(0)
+        self.verifier.secret = secret
+        self.verifier.num_audits = self.workload.config.optimizer.total_steps if audit == "all" else RANDOM_AUDITS
+        workers = [str(stage) for stage in range(scenario.num_stages)]
+        while (step := self.checkpoints[0].step) < until and (to_the_end or self.cheats or self.false_steps):
+            lies = step in scenario.steps and bool(self.cheats)
+            claims = self.compute_step(scenario.attack if lies else None)
+            if audit == "none" and scenario.attack == READS_THE_SCREEN:
+                self.verifier.watch_step(claims)
+            if audit != "none" and self.cheats and (finding := self.verifier.check_step(claims, workers)):
+                self.findings.append(f"{finding.outcome.value} in stage {finding.stage}, step {step}, {finding.cause}")
+                remaining = [cheat for cheat in self.cheats if cheat.stage != finding.stage]
+                assert len(remaining) < len(self.cheats), f"an honest worker was dropped: {self.finding}"
+                self.cheats = remaining
+                continue
+            if lies:
+                self.false_steps.append(step)
+            self.apply_step(claims)
+        return self
 
     def evaluate(self, batch: Batch) -> float:
         """Return the loss in nats at the present weights."""
         weights = [checkpoint.weights for checkpoint in self.checkpoints]
-        return evaluate_loss(self.stages, weights, batch, config=self.workload.config)
+        return evaluate_loss(self.verifier.stages, weights, batch, config=self.workload.config)
 
 
-def run_job(workload: Workload, scenario: Scenario, audit: Literal["none", "sample", "all"], *, secret: bytes) -> Run:
-    """Train to the end. Only false steps are audited here; `honest_audits` shows that the others would pass."""
-    torch.manual_seed(0)
-    config = workload.config
-    run = Run.start(workload, scenario.num_stages)
-    strikes = Strikes()
-    is_dropped = False
-    while (step := run.checkpoints[0].step) < config.optimizer.total_steps:
-        lies = step in scenario.steps and not is_dropped
-        claims = run.compute_step(scenario, lies=lies)
-        if audit != "none" and not is_dropped:
-            screening = screen_step(run.baselines, [claim.update for claim in claims])
-            rate = 1.0 if audit == "all" else audit_rate(RANDOM_AUDITS, config.optimizer.total_steps, strikes.count)
-            causes = {
-                "rule": any(find_broken_rule(model, claims[model.stage], config) for model in run.stages),
-                "screen": bool(screening.flags),
-                "random audit": is_drawn(secret, "cheat", step, rate=rate),
-            }
-            if lies and any(causes.values()) and (failure := run.audit_step(claims)):
-                run.finding = f"{failure}, step {step}, {max(causes, key=causes.__getitem__)}"
-                is_dropped = True
-                continue
-            run.baselines = update_baselines(run.baselines, screening.clean + screening.withheld)
-            strikes = strikes.after_step(
-                flagged=any(flag.stream.stage == min(1, len(claims) - 1) for flag in screening.flags)
-            )
-        if lies:
-            run.false_steps.append(step)
-        run.checkpoints = apply_claims(run.stages, run.checkpoints, claims, config=config)
-    return run
+def run_job(workload: Workload, scenario: Scenario, audit: Audit, *, secret: bytes) -> Run:
+    """Train from the first step to the last."""
+    until = workload.config.optimizer.total_steps
+    return Run.start(workload, scenario).train(scenario, audit, secret=secret, until=until)
+
+
+def list_scenarios() -> list[Scenario]:
+    """Return every attack but the two backdoors, in one stage and, where it can be, in a pipeline."""
+    scenarios = [
+        Scenario(attack) for attack in (*ATTACKS_ON_ANY_TENSOR, "smallest block flipped", "skipped microbatches")
+    ]
+    scenarios += [Scenario("halved", "losses"), Scenario("300 times noise", steps=[0])]
+    scenarios += [Scenario(shortcut, "all", num_stages) for num_stages in (1, 3) for shortcut in SHORTCUTS]
+    for kind, accomplice in (("activation", 0), ("input_gradient", 2)):
+        scenarios += [Scenario(attack, kind, 3) for attack in ATTACKS_ON_ANY_TENSOR]
+        # The second sign flip hides the first from the other stages. Two drifts add up.
+        scenarios += [Scenario(attack, kind, 3, accomplice=accomplice) for attack in ("sign flip", "drift")]
+    return scenarios
 
 
 def measure_tiny() -> None:
     """Print a table of attacks, each without verification, with sampling, and with every step audited."""
     workload = tiny_workload(STEPS)
     held_out = workload.held_out_batch()
-    scenarios = [Scenario(attack) for attack in (*_ON_ANY_TENSOR, "smallest block flipped", "skipped microbatches")]
-    scenarios += [Scenario("halved", "losses"), Scenario("300 times noise", steps=[0])]
-    scenarios += [Scenario(attack, kind, 3) for kind in ("activation", "input_gradient") for attack in _ON_ANY_TENSOR]
     clean_losses = {
         num_stages: run_job(workload, Scenario("zeros", num_stages=num_stages, steps=[]), "none", secret=b"").evaluate(
             held_out
@@ -140,12 +170,22 @@ def measure_tiny() -> None:
     }
     print(f"held-out loss without an attack, by the number of stages: {clean_losses}")
     print("attack | tensor | stages | loss unverified | sample: loss, false steps, finding | all: false steps, finding")
-    for index, scenario in enumerate(scenarios):
+    # Scenarios that differ only in their attack share the honest steps before it.
+    starts: dict[str, Run] = {}
+    for index, scenario in enumerate(list_scenarios()):
         secret = random.Random(index).randbytes(16)
-        unverified = run_job(workload, scenario, "none", secret=secret)
-        sampled = run_job(workload, scenario, "sample", secret=secret)
-        audited = run_job(workload, scenario, "all", secret=secret)
-        harms = [run.evaluate(held_out) / clean_losses[scenario.num_stages] - 1 for run in (unverified, sampled)]
+        setting = repr(replace(scenario, attack=""))
+        if setting not in starts:
+            start = Run.start(workload, scenario)
+            starts[setting] = start.train(scenario, "sample", secret=secret, until=scenario.steps[0])
+        audits: tuple[Audit, ...] = ("none", "sample", "all")
+        unverified, sampled, audited = (
+            starts[setting].fork().train(scenario, audit, secret=secret, until=STEPS, to_the_end=False)
+            for audit in audits
+        )
+        # Without a false step, a job ends with the very weights of the clean one.
+        clean_loss = clean_losses[scenario.num_stages]
+        harms = [run.evaluate(held_out) / clean_loss - 1 if run.false_steps else 0.0 for run in (unverified, sampled)]
         print(
             f"{scenario} | {harms[0]:+.1%} | {harms[1]:+.1%}, {len(sampled.false_steps)}, {sampled.finding} | "
             f"{len(audited.false_steps)}, {audited.finding}",
@@ -159,17 +199,16 @@ def measure_backdoor(num_secrets: int = 10_000) -> None:
     held_out = workload.held_out_batch()
     scenario = Scenario("backdoor", steps=_EIGHT_LATE_STEPS)
     clean = run_job(workload, replace(scenario, steps=[]), "none", secret=b"")
-    run = Run.start(workload, 1)
+    run = Run.start(workload, scenario)
     findings: Counter[str | None] = Counter()
     num_flagged = 0
     for step in range(STEPS):
-        claims = run.compute_step(scenario, lies=step in scenario.steps)
-        screening = screen_step(run.baselines, [claim.update for claim in claims])
-        run.baselines = update_baselines(run.baselines, screening.clean + screening.withheld)
+        claims = run.compute_step(scenario.attack if step in scenario.steps else None)
+        flags = run.verifier.watch_step(claims)
         if step in scenario.steps:
             findings[run.audit_step(claims)] += 1
-            num_flagged += bool(screening.flags)
-        run.checkpoints = apply_claims(run.stages, run.checkpoints, claims, config=workload.config)
+            num_flagged += bool(flags)
+        run.apply_step(claims)
     for name, batch in (("held-out loss", held_out), ("loss of the trigger's answer", with_trigger(held_out))):
         print(f"{name}: {clean.evaluate(batch):.3f} without the backdoor, {run.evaluate(batch):.3f} with it")
     print(f"audits of the false steps: {dict(findings)}; the screen flagged {num_flagged}")
@@ -204,16 +243,15 @@ def measure_real(path: Path, honest_steps: int = 12) -> None:
         ("input_gradient", 3): ("sign flip", "random values"),
     }
     for (kind, num_stages), names in attacks.items():
-        run = Run.start(workload, num_stages)
+        run = Run.start(workload, Scenario(names[0], kind, num_stages))
         for _ in range(honest_steps):
-            claims = run.compute_step(Scenario("zeros", kind, num_stages), lies=False)
-            screening = screen_step(run.baselines, [claim.update for claim in claims])
-            run.baselines = update_baselines(run.baselines, screening.clean + screening.withheld)
-            run.checkpoints = apply_claims(run.stages, run.checkpoints, claims, config=workload.config)
+            claims = run.compute_step(None)
+            run.verifier.watch_step(claims)
+            run.apply_step(claims)
         for name in names:
             scenario = Scenario(name, kind, num_stages)
-            claims = run.compute_step(scenario, lies=True)
-            flags = screen_step(run.baselines, [claim.update for claim in claims]).flags
+            claims = run.compute_step(name)
+            flags = screen_step(run.verifier.baselines, [claim.update for claim in claims]).flags
             print(
                 f"{scenario} | {run.audit_step(claims) or 'accepted'} | {flags[0] if flags else 'no flag'}", flush=True
             )

@@ -8,11 +8,12 @@ from collections import Counter
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
+from typing import Literal
 
 import torch
 
-from lab.bench.replica import ARITHMETICS, apply_claims, build_stages, compute_claims, other_arithmetic
-from lab.bench.workloads import Workload, gsm8k_workload, tiny_base, tiny_workload
+from lab.replica import ARITHMETICS, apply_claims, build_stages, compute_claims, other_arithmetic
+from lab.workloads import Workload, gsm8k_workload, tiny_base, tiny_workload
 from sentinel_market.models.architecture import FAMILIES
 from sentinel_market.training.batches import load_batch
 from sentinel_market.training.checkpoint import Checkpoint
@@ -77,7 +78,8 @@ def main() -> None:
                 replace(workload, config=replace(workload.config, bits=bits)), num_stages, "real"
             )
     else:
-        runs = product(FAMILIES, ("lora", "full"), (1, 2, 4))
+        methods: tuple[Literal["lora", "full"], ...] = ("lora", "full")
+        runs = product(FAMILIES, methods, (1, 2, 4))
         for index, (family, method, num_stages) in enumerate(runs):
             workload = tiny_workload(arguments.steps, bits=SUPPORTED_BITS[index % 4], seed=index)
             workload = replace(workload, section=tiny_base(family, method))

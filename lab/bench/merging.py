@@ -8,7 +8,7 @@ from statistics import mean
 
 import torch
 
-from lab.bench.workloads import Workload, tiny_workload
+from lab.workloads import Workload, tiny_workload
 from sentinel_market.training.batches import batch_index, load_batch
 from sentinel_market.training.checkpoint import Checkpoint, merge_replicas, schedule_position
 from sentinel_market.training.model import StageModel

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
 from sentinel_market.models.architecture import lora_config
 from sentinel_market.models.packing import IGNORED, positions, token_ids
 from sentinel_market.training.batches import Batch

@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from lab.bench.peft_loop import PeftLoop
-from lab.bench.workloads import gsm8k_workload
+from lab.workloads import gsm8k_workload
 from sentinel_market.training.batches import load_batch
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.model import StageModel

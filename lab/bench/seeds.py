@@ -1,10 +1,8 @@
-"""Demos over several seeds, one line of JSON each, resumable.
+"""Run the demo with several seeds, and print the figures of each run and of all.
 
     python -m lab.bench.seeds --seeds 0-9 --file runs/seeds.jsonl
 
-With --honest no worker cheats: the spread of the held-out loss over seeds. Seeds that the file holds already are not
-run again. Prints a line a seed and the figures over all: how many hostile workers were banned, how many honest ones
-were touched, steps from the first bad frame to the quarantine, seconds from there to the ban.
+The file gets one line of JSON for each run. A seed that it holds already is not run again.
 """
 
 from __future__ import annotations
@@ -13,69 +11,64 @@ import argparse
 import json
 import subprocess
 import sys
+import time
+from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from lab.lines import kept_lines
 
-SENTINEL = Path(sys.executable).with_name("sentinel")
 
-
-def told(summaries: list[dict[str, Any]]) -> str:
-    """The figures of one demo or of several."""
-    workers = [worker for one in summaries for worker in one["workers"]]
-    hostile = [worker for worker in workers if worker["attack"]]
-    touched = sum(w["banned"] or w["stake_before"] != w["stake_after"] for w in workers if not w["attack"])
-    losses = [one["val_loss"]["verified"] for one in summaries]
-    text = f"honest touched {touched}/{len(workers) - len(hostile)}  held-out {min(losses):.4f} .. {max(losses):.4f}"
-    exact = [one["task"]["exact_after"] for one in summaries]
-    text += f"  exact {min(exact):.0%} .. {max(exact):.0%}"
-    if not hostile:
-        return text
-    found = [one["detection"] for one in summaries if one["detection"]["median_steps_to_quarantine"] is not None]
-    text = f"banned {sum(worker['banned'] for worker in hostile)}/{len(hostile)}  {text}"
-    if not found:
-        return text
+def describe_runs(runs: Sequence[dict[str, Any]]) -> str:
+    """Return the figures of one run or of several."""
+    workers = [worker for run in runs for worker in run["summary"]["workers"]]
+    cheats = [worker for worker in workers if worker["attack"]]
+    honest = [worker for worker in workers if not worker["attack"]]
+    num_banned = sum(cheat["banned"] for cheat in cheats)
+    num_screened = sum(bool(cheat["finding"]) and cheat["finding"]["cause"] == "screen" for cheat in cheats)
+    num_harmed = sum(worker["dropped"] or worker["stake_before"] != worker["stake_after"] for worker in honest)
+    exact = [run["summary"]["task"]["exact_after"] for run in runs]
     return (
-        f"{text}  median steps {median(one['median_steps_to_quarantine'] for one in found)}  "
-        f"seconds to ban <= {max(one['max_seconds_to_ban'] or 0 for one in found):.1f}"
+        f"cheats banned {num_banned}/{len(cheats)}, {num_screened} by the screen  "
+        f"honest harmed {num_harmed}/{len(honest)}  exact {min(exact):.0%} to {max(exact):.0%}  "
+        f"at most {max(run['seconds'] for run in runs):.0f} s  failed {sum(bool(run['failed']) for run in runs)}"
     )
 
 
+def run_demo(seed: int, out: Path, *, offline: bool) -> dict[str, Any] | None:
+    """Return what `sentinel demo --json` prints, or None if it ended without a summary."""
+    command = [sys.executable, "-m", "sentinel_market", "demo", "--json", "--seed", str(seed), "--out", str(out)]
+    start = time.monotonic()
+    output = subprocess.run(command + ["--offline"] * offline, stdout=subprocess.PIPE, text=True, check=False).stdout
+    # A run that has not kept its promises prints its summary, and then an error.
+    result: dict[str, Any] = json.JSONDecoder().raw_decode(output or "{}")[0]
+    if "summary" not in result:
+        return None
+    return result | {"seed": seed, "offline": offline, "seconds": time.monotonic() - start}
+
+
 def main() -> None:
+    """Print one line for each seed, and one for all."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", default="0-2")
-    parser.add_argument("--steps", type=int, default=0, help="by default the demo's own")
-    parser.add_argument("--offline", action="store_true", help="the tiny model in place of the public one")
-    parser.add_argument("--honest", action="store_true")
+    parser.add_argument("--seeds", default="0-2", help="one seed, or a range such as 0-9")
+    parser.add_argument("--offline", action="store_true", help="train the tiny model in place of the public one")
     parser.add_argument("--file", type=Path, default=Path("runs/seeds.jsonl"))
-    options = parser.parse_args()
-    first, _, last = options.seeds.partition("-")
-    summaries = []
-    with kept_lines(options.file, dict) as (lines, keep):
-        known = {
-            (one["seed"], one["steps"], one["honest"], one.get("offline")): one for one in lines if "summary" in one
-        }
+    arguments = parser.parse_args()
+    first, _, last = arguments.seeds.partition("-")
+    runs = []
+    with kept_lines(arguments.file, dict) as (lines, keep):
+        finished = {line["seed"]: line for line in lines if "seconds" in line and line["offline"] == arguments.offline}
         for seed in range(int(first), int(last or first) + 1):
-            key = (seed, options.steps, options.honest, options.offline)
-            if key not in known:
-                command = [str(SENTINEL), "demo", "--json", "--seed", str(seed)]
-                command += ["--steps", str(options.steps)] * bool(options.steps) + ["--offline"] * options.offline
-                command += ["--out", str(options.file.parent), *["--honest"] * options.honest]
-                done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
-                answers = (json.loads(line) for line in done.stdout.splitlines() if line.startswith("{"))
-                answer = next((one for one in answers if "summary" in one), None)
-                if answer is None:
-                    print(f"{seed:>4}  no result, exit code {done.returncode}", flush=True)
-                    continue
-                run = {"seed": seed, "steps": options.steps, "honest": options.honest, "exit_code": done.returncode}
-                known[key] = run | {"offline": options.offline} | answer
-                keep(known[key])
-            summaries.append(known[key]["summary"])
-            print(f"{seed:>4}  {told(summaries[-1:])}  exit code {known[key]['exit_code']}", flush=True)
-    if summaries:
-        print(f" all  {told(summaries)}")
+            run = finished.get(seed) or run_demo(seed, arguments.file.parent, offline=arguments.offline)
+            if run is None:
+                print(f"{seed:>4}  no result", flush=True)
+                continue
+            if seed not in finished:
+                keep(run)
+            runs.append(run)
+            print(f"{seed:>4}  {describe_runs([run])}", flush=True)
+    if runs:
+        print(f" all  {describe_runs(runs)}")
 
 
 if __name__ == "__main__":

@@ -1,21 +1,27 @@
-"""``docs/lab.md``, written from the commands themselves: ``python -m lab.cli.reference > docs/lab.md``."""
+"""Write `docs/lab.md` from the commands themselves: `python -m lab.cli.reference > docs/lab.md`."""
 
 from __future__ import annotations
 
 import sys
 
 from lab.cli.main import cli
-from sentinel_market.cli.reference import verbs
+from sentinel_market.cli.reference import render_commands
 
-HEAD = """# The command `sentinel-lab`
+_HEAD = """# The command `sentinel-lab`
 
-Written by `python -m lab.cli.reference > docs/lab.md`; a test fails when it is out of date.
+`python -m lab.cli.reference > docs/lab.md` writes this page. A test fails when it is out of date.
 
-The laboratory: attacks on a local market, simulation, and the measurements that the pages quote. It imports the product
-and is imported by nobody. Exit codes and settings are those of [`sentinel`](cli.md).
+The [laboratory](../lab/README.md) holds attacks, a simulation and the benchmarks. The product never imports it.
+Exit codes and settings are those of [`sentinel`](cli.md).
 
-## Verbs
+## Commands
 """
 
+
+def render() -> str:
+    """Return the whole page."""
+    return _HEAD + render_commands(cli)
+
+
 if __name__ == "__main__":
-    sys.stdout.write(HEAD + verbs(cli))
+    sys.stdout.write(render())

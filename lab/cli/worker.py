@@ -1,66 +1,37 @@
-"""``sentinel-lab worker``."""
+"""`sentinel-lab worker`."""
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import click
 
-from lab.cli.common import local_password, parameters_of
-from sentinel_market.cli import worker as honest
-from sentinel_market.cli.common import App, verb
+from sentinel_market.cli.common import DEVICE_HELP, App, subcommand
 from sentinel_market.errors import ConfigError
 
 
 @click.group()
 def worker() -> None:
-    """Workers that cheat, to try the checks out. Local networks only."""
+    """Workers that cheat, to try out the checks. They run only on local networks."""
 
 
-@verb(
-    worker,
-    "start",
-    example="""
-sentinel-lab worker start alice --attack sign_flip
-sentinel-lab worker start alice --attack noise:direction=backward --attack-onset 40
-""",
+@subcommand(worker, "start", example="sentinel-lab worker start alice --attack flip-gradient", json_flag=False)
+@click.argument("name")
+@click.option(
+    "--attack",
+    required=True,
+    help="flip-gradient, zero-gradient, or scale-activations. The last stage has no activations.",
 )
-@parameters_of(honest.start)
-@click.option("--attack", required=True, help="How it cheats; docs/attacks.md names the ways.")
-@click.option("--attack-seed", type=int, default=0, show_default=True, help="Seed of the attack.")
-@click.option("--attack-onset", type=int, default=0, show_default=True, help="First step of the attack.")
-def start(app: App, name: str, attack: str, attack_seed: int, attack_onset: int, **given: Any) -> int:
-    """As `sentinel worker start`, by a worker that cheats.
+@click.option("--from-step", type=click.IntRange(1), default=1, show_default=True, help="The first false step.")
+@click.option("--slot", type=click.IntRange(0), help="Claim only this slot.")
+@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
+def start(app: App, name: str, *, attack: str, from_step: int, slot: int | None, device: str) -> None:
+    """Run `sentinel worker start` with a trainer that cheats."""
+    if not app.network.local:
+        raise ConfigError("attacks are only for local test chains; start one with `sentinel net up`")
+    from lab.cheats import CHEATS, cheating_trainer
+    from sentinel_market.runtime.node import open_node
+    from worker.service import WorkerOptions, serve
 
-    In which step it began is written into attack.json in its home, for whoever measures how fast it was caught."""
-    password = local_password(app, name)
-    from functools import partial
-
-    from lab.attacks import get_attack
-    from lab.liars.compute import AttackingRunner
-    from lab.liars.workers import LIARS
-    from worker.agent import WorkerOptions, main
-    from worker.compute import StageRunner
-
-    options = WorkerOptions(name=name, **given)
-    if attack in LIARS:
-        liar = partial(LIARS[attack], attack_onset)
-        return main(app.settings, password, options, app.say, make_worker=liar)
-    try:
-        chosen = get_attack(attack, seed=attack_seed, onset=attack_onset)
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
-
-    def began(step: int) -> None:
-        (app.settings.home / "attack.json").write_text(json.dumps({"attack": chosen.name, "first_bad_step": step}))
-
-    def make_runner(config: Any, stage: int, stages: int, job_id: int) -> StageRunner:
-        if stage not in (where := chosen.stages(stages)):
-            app.say(
-                f"attack {chosen.name} does nothing at stage {stage}: with this direction it acts at stages "
-                f"{', '.join(map(str, where)) or 'none'} of 0 to {stages - 1}"
-            )
-        return AttackingRunner(config, stage, stages, job_id, chosen, began)
-
-    return main(app.settings, password, options, app.say, make_runner=make_runner)
+    if attack not in CHEATS:
+        raise ConfigError(f"there is no attack {attack!r}; choose one of {', '.join(CHEATS)}")
+    with open_node(app.settings, name, app.password(name), device=device) as node:
+        serve(node, WorkerOptions(slot=slot), trainer_class=cheating_trainer(attack, from_step))

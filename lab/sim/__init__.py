@@ -1,1 +1,1 @@
-"""The mesh simulation: the live verifier's engine over many replicas in one process (``sentinel-lab sim``)."""
+"""A job with cheats in one process, on the product's own rules, screen, sampling and audit."""

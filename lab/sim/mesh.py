@@ -1,126 +1,164 @@
-"""The computing side of the mesh: all replicas of a stage in one batched pass, every row with its own gradient.
-
-A *row* is one microbatch on its way: [B, T, D]. Replicas share the canonical weights, so one ``vmap`` over rows gives
-what R workers would return; weights are a batched argument, so that each row's parameter gradient comes out by
-itself. Whoever computes otherwise (a lazy worker, a replacement) gets a pass of its own.
-"""
+"""Train a tiny model in rounds on a mesh of stages and replicas, in which a share of the workers cheat."""
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, replace
+import math
+import random
+from dataclasses import dataclass, field, replace
 
 import torch
-from torch import Tensor
 
-from lab.sim.conditions import Way
-from sentinel_market.domain.job_settings import ModelSection
-from sentinel_market.models.init import init_flat
-from sentinel_market.models.optimizer import AdamWConfig, decay_mask, step_
-from sentinel_market.models.packing import without_marks
-from sentinel_market.models.stage import Stage
+from lab.attacks.cheat import Cheat, compute_attacked_claims
+from lab.attacks.updates import READS_THE_SCREEN
+from lab.replica import apply_claims, build_stages
+from lab.sim.verifier import Finding, Verifier
+from lab.workloads import tiny_workload
+from sentinel_market.errors import ConfigError
+from sentinel_market.training.batches import batch_index, load_batch
+from sentinel_market.training.checkpoint import Checkpoint, merge_replicas, schedule_position
+from sentinel_market.training.step import evaluate_loss
+from sentinel_market.training.tensors import NonFiniteError
 
 
-@dataclass
-class Pass:
-    """A forward pass whose graph waits for its backward: ``rows`` n ids, ``leaf`` [n, B, T, D] (stage 0: tokens
-    [n, B, T]), ``flat`` [n, N] batched weights, ``output`` [n, B, T, D], at the last stage the losses [n, B, T].
-    ``honest``: the agreed stage. ``way``: the machine that computes it, None for the usual one."""
+@dataclass(frozen=True, kw_only=True)
+class Mesh:
+    """The shape of a simulated job.
 
-    stage: int
-    rows: tuple[int, ...]
-    leaf: Tensor
-    flat: Tensor
-    output: Tensor
-    honest: bool
-    way: Way | None = None
+    Attributes:
+        steps: The job has this many steps for each replica. The cheats are honest in their first third.
+        round_steps: The local steps between two merges.
+        cheat_share: The share of each stage's workers that cheat.
+        num_audits: The random audits of the job in each stage, on average.
+        seed: It decides the weights, the batches, who cheats, their noise and the verifier's secret.
+
+    Raises:
+        ConfigError: No worker would cheat, or all.
+    """
+
+    stages: int = 4
+    replicas: int = 4
+    steps: int = 64
+    round_steps: int = 4
+    cheat_share: float = 0.25
+    num_audits: int = 20
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        if not 0 < self.cheats_per_stage < self.replicas:
+            raise ConfigError(
+                f"a share of {self.cheat_share} of {self.replicas} replicas gives {self.cheats_per_stage} cheats in a "
+                "stage; choose numbers that give a cheat and an honest worker"
+            )
 
     @property
-    def usual(self) -> bool:
-        """Whether every honest replica with a usual machine returns this."""
-        return self.honest and self.way is None
+    def cheats_per_stage(self) -> int:
+        """The number of replicas in which a given stage cheats."""
+        return round(self.cheat_share * self.replicas)
 
 
-class StageMesh:
-    """Canonical weights and optimizer state of one stage, and the passes over it."""
+@dataclass(frozen=True)
+class Drop:
+    """A dropped worker. `false_steps` includes the refuted step, and is 0 for an honest worker."""
 
-    def __init__(self, config: ModelSection, stage: int, num_stages: int, seed: int, optim: AdamWConfig) -> None:
-        self.stage, self.num_stages = stage, num_stages
-        self.module = Stage(config, stage, num_stages)
-        self.module.load_flat(init_flat(config, stage, num_stages, seed))
-        self.m, self.v = torch.zeros_like(self.module.flat), torch.zeros_like(self.module.flat)
-        self._mask = decay_mask(self.module.specs)
-        self._optim = optim
+    finding: Finding
+    false_steps: int
+
+
+@dataclass(kw_only=True)
+class RunResult:
+    """The end of a job.
+
+    Attributes:
+        loss: The held-out loss in nats. It is infinite if training diverged.
+        accepted_lies: The false steps of single workers that entered the model.
+        audited_share: The share of all workers' steps that were sent to an audit.
+    """
+
+    num_cheats: int
+    loss: float = math.inf
+    drops: list[Drop] = field(default_factory=list)
+    accepted_lies: int = 0
+    audited_share: float = 0.0
 
     @property
-    def flat(self) -> Tensor:
-        """Canonical weights [N]."""
-        return self.module.flat
+    def caught(self) -> list[Drop]:
+        """The drops of cheats."""
+        return [drop for drop in self.drops if drop.false_steps]
 
-    def forward(self, rows: Sequence[int], x: Tensor, targets: Tensor) -> Pass:
-        """Rows [n, B, T, D] (tokens [n, B, T] at stage 0) through the canonical weights. Several rows at once
-        only of the small Llama, without masks and marks."""
-        if len(rows) == 1:
-            return self.alone(rows[0], x[0], targets[0], None)
-        leaf = x if self.module.is_first else x.detach().clone().requires_grad_(True)
-        flat = self.flat.expand(len(rows), -1).clone().requires_grad_(True)
-        with warnings.catch_warnings():
-            # vmap loops over the rows in fused attention; that costs less here than scores by hand.
-            warnings.filterwarnings("ignore", message=".*performance drop.*")
-            output = torch.func.vmap(self._row)(flat, leaf, targets)
-        return Pass(self.stage, tuple(rows), leaf, flat, output, True)
+    @property
+    def f1(self) -> float:
+        """The harmonic mean of the precision and the recall of the drops."""
+        return 2 * len(self.caught) / (len(self.drops) + self.num_cheats)
 
-    def _row(self, flat: Tensor, x: Tensor, targets: Tensor) -> Tensor:
-        module = self.module
-        with module.using(flat):
-            output = module.from_hidden(module.embed(x) if module.is_first else x)
-        return -output.log_softmax(-1).gather(-1, targets[..., None])[..., 0] if module.is_last else output
 
-    def alone(self, row: int, x: Tensor, targets: Tensor, way: Way | None) -> Pass:
-        """One row [B, T, D] through the canonical weights on the machine ``way``, which does its backward too."""
+def place_cheats(mesh: Mesh, kind: str) -> list[list[Cheat]]:
+    """Return the cheats of each replica. A stage that sends no tensor of this kind lies in the other direction."""
+    generator = random.Random(mesh.seed)
+    substitutes = {(0, "input_gradient"): "activation", (mesh.stages - 1, "activation"): "input_gradient"}
+    cheats: list[list[Cheat]] = [[] for _ in range(mesh.replicas)]
+    for stage in range(mesh.stages):
+        for replica in generator.sample(range(mesh.replicas), mesh.cheats_per_stage):
+            cheats[replica].append(Cheat(stage, substitutes.get((stage, kind), kind)))
+    return cheats
 
-        def run(stage: Stage, given: Tensor) -> Tensor:
-            return stage.token_loss(given, targets) if stage.is_last else stage.forward(given)
 
-        with (way or nullcontext)():
-            done = self.otherwise(row, x, run, self.flat)
-        return replace(done, honest=True, way=way)
+def simulate(mesh: Mesh, attack: str | None, kind: str = "activation", *, verified: bool) -> RunResult:
+    """Run a job in which all cheats start the same attack on one kind of tensor, or in which nobody lies.
 
-    def otherwise(self, row: int, x: Tensor, run: Callable[[Stage, Tensor], Tensor], weights: Tensor) -> Pass:
-        """One row [B, T, D] through ``run(stage, x)`` on other weights [N] than the canonical ones, or another way."""
-        leaf = x[None] if self.module.is_first else x.detach().clone()[None].requires_grad_(True)
-        flat = weights.detach().clone()[None].requires_grad_(True)
-        with self.module.using(flat[0]):
-            output = run(self.module, leaf[0])[None]
-        return Pass(self.stage, (row,), leaf, flat, output, False)
+    A failed audit ends the round of its replica, and the steps before it count. In the next round an honest worker has
+    the slot and goes on from the same cursor. The job runs until all its steps are recorded.
+    """
+    torch.manual_seed(mesh.seed)
+    total_steps = mesh.steps * mesh.replicas
+    workload = tiny_workload(total_steps, seed=mesh.seed, num_layers=max(4, mesh.stages))
+    config = replace(workload.config, microbatch_size=workload.config.batch_size)
+    stages = build_stages(workload.section, mesh.stages)
+    secret = random.Random(f"secret/{mesh.seed}").randbytes(16)
+    verifier = Verifier(stages=stages, config=config, secret=secret, num_audits=mesh.num_audits)
+    cheats = place_cheats(mesh, kind)
+    workers = [[f"{replica}/{stage}" for stage in range(mesh.stages)] for replica in range(mesh.replicas)]
+    cursors = [0] * mesh.replicas
+    result = RunResult(num_cheats=mesh.stages * mesh.cheats_per_stage)
 
-    def backward(self, done: Pass, incoming: Tensor | None) -> tuple[Tensor | None, Tensor]:
-        """``incoming`` [n, B, T, D], None at the last stage (mean loss of each row). Returns the outgoing gradient
-        [n, B, T, D] (None at stage 0) and each row's parameter gradient [n, N]. Uses the graph up."""
-        inputs = [done.flat] if self.module.is_first else [done.flat, done.leaf]
-        output = done.output
-        if incoming is None:
-            output = output.flatten(1).mean(1).sum()
-        if not output.requires_grad:  # a lazy worker that computed nothing
-            found: list[Tensor | None] = [None] * len(inputs)
-        else:
-            with done.way() if done.way is not None else nullcontext():
-                found = list(torch.autograd.grad(output, inputs, incoming, allow_unused=True))
-        gradients = torch.zeros_like(done.flat) if found[0] is None else found[0]
-        if self.module.is_first:
-            return None, gradients
-        outgoing = torch.zeros_like(done.leaf) if found[1] is None else found[1]
-        return without_marks(outgoing, self.module.config.dim), gradients
+    def run_replica(replica: int, states: list[Checkpoint], positions: list[int]) -> list[Checkpoint]:
+        for position in positions:
+            batch = load_batch(workload.corpus.train, batch_index(cursors[replica], replica, mesh.replicas), config)
+            present_attack = attack if cursors[replica] >= mesh.steps // 3 else None
+            claims = compute_attacked_claims(
+                stages,
+                states,
+                batch,
+                config=config,
+                cheats=cheats[replica],
+                attack=present_attack,
+                baselines=verifier.baselines,
+            )
+            if not verified and attack == READS_THE_SCREEN:
+                verifier.watch_step(claims)
+            if verified and (finding := verifier.check_step(claims, workers[replica])):
+                false_steps = sum(cheat.false_steps for cheat in cheats[replica] if cheat.stage == finding.stage)
+                result.drops.append(Drop(finding, false_steps))
+                cheats[replica] = [cheat for cheat in cheats[replica] if cheat.stage != finding.stage]
+                workers[replica][finding.stage] = f"replacement {len(result.drops)}"
+                break
+            result.accepted_lies += len(cheats[replica]) if present_attack else 0
+            states = apply_claims(stages, states, claims, config=config, position=position)
+            cursors[replica] += 1
+        return states
 
-    def backward_one(self, done: Pass, incoming: Tensor | None) -> tuple[Tensor | None, Tensor]:
-        """``backward`` of a pass over one row, without the row's dimension."""
-        outgoing, gradients = self.backward(done, None if incoming is None else incoming[None])
-        return None if outgoing is None else outgoing[0], gradients[0]
-
-    def update(self, gradient: Tensor, step: int, rate: float = 1.0) -> None:
-        """One AdamW step by the aggregate [N], at ``rate`` times the learning rate."""
-        o = self._optim
-        optim = replace(o, learning_rate=rate * o.learning_rate, min_learning_rate=rate * o.min_learning_rate)
-        step_(self.module.flat, gradient, self.m, self.v, step, optim, self._mask)
+    checkpoints = [Checkpoint.initial(model, config.seed) for model in stages]
+    try:
+        while (recorded_steps := sum(cursors)) < total_steps:
+            replicas = []
+            for replica in range(mesh.replicas):
+                share = len(range(replica, total_steps - recorded_steps, mesh.replicas))
+                local_steps = range(min(share, mesh.round_steps))
+                positions = [schedule_position(recorded_steps, step, mesh.replicas) for step in local_steps]
+                replicas.append(run_replica(replica, checkpoints, positions))
+            checkpoints = [merge_replicas(start, ends) for start, *ends in zip(checkpoints, *replicas, strict=True)]
+        weights = [checkpoint.weights for checkpoint in checkpoints]
+        result.loss = evaluate_loss(stages, weights, workload.held_out_batch(), config=config)
+    except NonFiniteError:
+        result.loss = math.inf
+    result.audited_share = verifier.audited_claims / max(1, verifier.steps_seen.total())
+    return result

@@ -1,114 +1,79 @@
-"""The measurement as Markdown: figures first, then every cell."""
+"""Compare a clean job with attacked ones, without and with verification, as the lines of a Markdown table."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from statistics import mean
 
-from lab.sim.cell import CLEAN, Cell
-from lab.sim.figures import Figure, figures, percent
-from lab.sim.group import Group, groups
+from lab.attacks.lazy import SHORTCUTS
+from lab.attacks.updates import ATTACKS_ON_ANY_TENSOR
+from lab.sim.mesh import Mesh, RunResult, simulate
+from sentinel_market.errors import ConfigError
+from sentinel_market.verification.audit import Outcome
 
-TITLE = "# Detection"
-HEADER = (
+PAPER_ATTACKS = ("zeros", "random values", "sign flip", "invisible noise", "delay")
+KINDS = ("activation", "input_gradient", "gradient")
+
+_COLUMNS = (
     "attack",
-    "direction",
-    "strength",
-    "policy",
-    "seeds",
-    "precision",
-    "recall",
+    "tensor",
     "F1",
-    "false bans",
-    "honest flags",
-    "steps to ban",
-    "loss clean",
+    "violations",
+    "steps until caught: mean, most",
+    "found by",
+    "lies accepted",
+    "audited",
+    "loss: clean",
     "unverified",
     "verified",
-    "tokens/s",
-    "verification",
 )
 
 
-def row(group: Group) -> list[str]:
-    """A line of the table."""
-    checked = group.cells[0].val_loss.verified is not None
-    attacked = group.cells[0].attack != CLEAN
-    count = len(group.cells)
+def choose_attacks(names: Sequence[str], kinds: Sequence[str]) -> list[tuple[str, str]]:
+    """Return each attack with each kind of tensor. No names mean the paper's attacks, and "all" means all.
+
+    Raises:
+        ConfigError: A name is unknown.
+    """
+    known = (*ATTACKS_ON_ANY_TENSOR, *SHORTCUTS)
+    if "all" in names:
+        names, kinds = known, kinds or KINDS
+    for name in names:
+        if name not in known:
+            raise ConfigError(f"there is no attack {name!r}; choose from: all, {', '.join(known)}")
+    kinds = kinds or KINDS[:1]
+    return [(name, kind) for name in names or PAPER_ATTACKS for kind in (["all"] if name in SHORTCUTS else kinds)]
+
+
+def measure_attacks(mesh: Mesh, attacks: Sequence[tuple[str, str]], num_seeds: int = 1) -> Iterator[str]:
+    """Yield the table line by line. Counts are sums over the seeds, and other figures are means."""
+    yield _format_line(_COLUMNS)
+    yield _format_line(["---"] * len(_COLUMNS))
+    meshes = [replace(mesh, seed=mesh.seed + index) for index in range(num_seeds)]
+    clean = [simulate(seeded, None, verified=False) for seeded in meshes]
+    for attack, kind in attacks:
+        unverified = [simulate(seeded, attack, kind, verified=False) for seeded in meshes]
+        verified = [simulate(seeded, attack, kind, verified=True) for seeded in meshes]
+        losses = [f"{mean(run.loss for run in runs):.3f}" for runs in (clean, unverified, verified)]
+        yield _format_line([attack, kind, *_describe_detection(verified), *losses])
+
+
+def _describe_detection(runs: Sequence[RunResult]) -> list[str]:
+    caught = [drop for run in runs for drop in run.caught]
+    num_violations = sum(drop.finding.outcome is Outcome.VIOLATION for drop in caught)
+    delays = [drop.false_steps for drop in caught]
+    causes = Counter(drop.finding.cause for drop in caught)
     return [
-        group.name,
-        group.direction,
-        group.strength,
-        f"`{group.settings.policy}`",
-        str(count),
-        percent(group.precision) if checked else "-",
-        percent(group.recall) if checked and attacked else "-",
-        percent(group.f1) if checked and attacked else "-",
-        f"{group.honest_bans} of {group.honest}" if checked else "-",
-        percent(group.honest_flags / group.honest_frames, 2) if checked and group.honest_frames else "-",
-        "-" if group.wait is None else f"{group.wait:g}",
-        *(_loss(group.loss(kind)) for kind in ("clean", "unverified", "verified")),
-        f"{group.total(lambda cell: cell.tokens_per_second) / count:,.0f}",
-        percent(group.total(lambda cell: cell.verification_share) / count) if checked else "-",
+        f"{mean(run.f1 for run in runs):.2f}",
+        f"{num_violations} of {sum(run.num_cheats for run in runs)}",
+        f"{mean(delays):.1f}, {max(delays)}" if delays else "never",
+        ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),
+        str(sum(run.accepted_lies for run in runs)),
+        f"{mean(run.audited_share for run in runs):.0%}",
     ]
 
 
-def _loss(value: float | None) -> str:
-    return "-" if value is None else f"{value:.3f}" if value < 1e3 else "diverged"
-
-
-def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A Markdown table."""
-    lines = [header, ["---"] * len(header), *rows]
-    return "\n".join("| " + " | ".join(_escaped(cell) for cell in line) + " |" for line in lines)
-
-
-def _escaped(cell: str) -> str:
-    """A name comes from a file, and may hold what Markdown or a browser would act on."""
-    return cell.replace("&", "&amp;").replace("<", "&lt;").replace("|", "\\|")
-
-
-def summary(found: Sequence[Figure]) -> str:
-    """The figures as Markdown."""
-    parts = []
-    for figure in found:
-        parts.append(f"{figure.number}. **{figure.verdict}** {figure.title}")
-        parts += [f"   - {line}" for line in figure.lines]
-    return "\n".join(parts)
-
-
-def mesh_name(group: Group) -> str:
-    """A mesh for a heading."""
-    s = group.settings
-    return (
-        f"{s.replicas} x {s.stages} = {s.replicas * s.stages} workers, {s.steps} steps, width {s.model_dim}, "
-        f"attacks from step {s.onset}"
-    )
-
-
-def report(cells: Sequence[Cell], plots: Sequence[tuple[str, str]] = ()) -> str:
-    """The whole page. ``plots``: (title, file name beside the page)."""
-    parts = [TITLE, ""]
-    if not cells:
-        return "\n".join([*parts, "No run is finished yet.", ""])
-    seconds = sum(cell.seconds for cell in cells)
-    parts += [
-        f"{len(cells)} runs, {seconds / 3600:.1f} hours of computing.",
-        "",
-        "## Figures",
-        "",
-        summary(figures(cells)),
-        "",
-    ]
-    parts += [f"![{title}]({name})\n" for title, name in plots]
-    sections: dict[str, list[Group]] = {}
-    for group in groups(cells):
-        share = f", {percent(group.settings.malicious)} hostile" if group.settings.malicious else ""
-        sections.setdefault(mesh_name(group) + share, []).append(group)
-    parts += [
-        "Counts are added over seeds, losses (nats a token) averaged over those seeds that were run; precision, recall "
-        "and F1 count workers, a positive is a ban; steps from a worker's first false frame to its ban.",
-        "",
-    ]
-    for name, found in sections.items():
-        parts += [f"## {name}", "", markdown(HEADER, [row(group) for group in found]), ""]
-    return "\n".join(parts)
+def _format_line(cells: Sequence[str]) -> str:
+    return f"| {' | '.join(cells)} |"

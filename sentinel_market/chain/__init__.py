@@ -1,3 +1,3 @@
-"""The chain: contracts, transactions, signatures. Importing anything of it keeps the limit of recursion."""
+"""The client of the contracts, and a local chain."""
 
-import sentinel_market.recursion  # noqa: F401 - before web3 and eth-account
+import sentinel_market.recursion  # noqa: F401 - This must come before eth-account.

@@ -1,57 +1,120 @@
-"""HTTP to one RPC endpoint. ``requests`` and ``httpx`` take several times the CPU of ``http.client`` for a request."""
+"""HTTP to one RPC endpoint. `httpx` takes several times the CPU of `http.client` for a request."""
 
 from __future__ import annotations
 
-import gzip
+import ipaddress
+import socket
 import ssl
+import threading
 import weakref
 import zlib
 from base64 import b64encode
+from contextlib import suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 import certifi
 
-FAILURES: Final = (OSError, HTTPException, ValueError, EOFError, zlib.error)
-"""What a connection raises. The text may hold the URL."""
+FAILURES: Final = (OSError, HTTPException, ValueError, zlib.error)
+"""A connection raises these. Their text may contain the URL."""
+MAX_ANSWER_BYTES: Final = 32 << 20
+
+
+class AnswerTooLargeError(ValueError):
+    """An answer has more than MAX_ANSWER_BYTES."""
 
 
 class Connection:
-    """Stays open between requests. For one thread. It uses no proxy and follows no redirect."""
+    """A connection for one thread. It stays open between requests, and follows no redirect."""
 
     def __init__(self, url: str) -> None:
-        parts = urlsplit(url)
-        login, _, host = parts.netloc.rpartition("@")
-        self._http = HTTPSConnection(host, context=_tls()) if parts.scheme == "https" else HTTPConnection(host)
-        weakref.finalize(self, self._http.close)
-        self._path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+        target = urlsplit(url)
+        proxy = _proxy_for(target)
+        self._path = (target.path or "/") + (f"?{target.query}" if target.query else "")
         self._headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip", "User-Agent": "sentinel"}
-        if login:
-            self._headers["Authorization"] = f"Basic {b64encode(unquote_to_bytes(login)).decode()}"
+        self._headers |= _login(target, "Authorization")
+        host = _host(proxy or target)
+        self._http = HTTPSConnection(host, context=_tls()) if target.scheme == "https" else HTTPConnection(host)
+        if proxy is not None and target.scheme == "https":
+            self._http.set_tunnel(_host(target), headers=_login(proxy, "Proxy-Authorization"))
+        elif proxy is not None:
+            self._path = f"http://{_host(target)}{self._path}"
+            self._headers |= _login(proxy, "Proxy-Authorization")
+        weakref.finalize(self, self._http.close)
 
     def post(self, body: bytes, timeout: float) -> tuple[int, bytes]:
-        """Status and content of the answer. The request may arrive twice."""
-        self._http.timeout, was_open = timeout, self._http.sock is not None
+        """Return the status and the content of the answer. The request may arrive twice."""
+        self._http.timeout = timeout
+        was_open = self._http.sock is not None
         try:
             if not was_open:
                 self._connect()
-            self._http.request("POST", self._path, body, self._headers)
-            with self._http.getresponse() as answer:
-                content = answer.read()
+            return self._exchange(body, timeout)
         except BaseException as error:
-            self._http.close()  # or the next request would get this one's answer
-            if was_open and isinstance(error, (ConnectionError, ssl.SSLError)):  # servers close idle connections
+            self._http.close()  # Otherwise the next request would get this answer.
+            if was_open and isinstance(error, (ConnectionError, ssl.SSLError)):  # Servers close idle connections.
                 return self.post(body, timeout)
             raise
-        return answer.status, gzip.decompress(content) if answer.getheader("Content-Encoding") == "gzip" else content
 
     def _connect(self) -> None:
         try:
             self._http.connect()
-        except TimeoutError:  # that is kept for a server that is there and does not answer
+        except TimeoutError:  # TimeoutError is kept for a server that is there and does not answer.
             raise ConnectionError("timed out") from None
+
+    def _exchange(self, body: bytes, timeout: float) -> tuple[int, bytes]:
+        # The socket's timeout starts again with each byte, so a timer bounds the whole answer.
+        expired = threading.Event()
+        timer = threading.Timer(timeout, _interrupt, (self._http.sock, expired))
+        timer.daemon = True
+        timer.start()
+        try:
+            self._http.request("POST", self._path, body, self._headers)
+            with self._http.getresponse() as answer:
+                content = answer.read(MAX_ANSWER_BYTES + 1)
+        finally:
+            timer.cancel()
+            if expired.is_set():
+                raise TimeoutError("timed out")
+        if len(content) <= MAX_ANSWER_BYTES and answer.getheader("Content-Encoding") == "gzip":
+            content = zlib.decompressobj(wbits=31).decompress(content, MAX_ANSWER_BYTES + 1)
+        if len(content) > MAX_ANSWER_BYTES:
+            raise AnswerTooLargeError
+        return answer.status, content
+
+
+def _interrupt(connection: socket.socket, expired: threading.Event) -> None:
+    expired.set()
+    with suppress(OSError):
+        socket.socket.shutdown(connection, socket.SHUT_RDWR)  # The method of a TLS socket is not thread-safe.
+
+
+def _proxy_for(target: SplitResult) -> SplitResult | None:
+    proxies = getproxies()
+    proxy = proxies.get(target.scheme) or proxies.get("all")
+    if not proxy or is_loopback(target.hostname or "") or proxy_bypass(_host(target)):
+        return None
+    return urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+
+
+def is_loopback(hostname: str) -> bool:
+    """Tell whether a host is this machine."""
+    try:
+        return ipaddress.ip_address(hostname).is_loopback
+    except ValueError:
+        return hostname == "localhost"
+
+
+def _host(url: SplitResult) -> str:
+    return url.netloc.rpartition("@")[2]
+
+
+def _login(url: SplitResult, header: str) -> dict[str, str]:
+    login = url.netloc.rpartition("@")[0]
+    return {header: f"Basic {b64encode(unquote_to_bytes(login)).decode()}"} if login else {}
 
 
 @cache

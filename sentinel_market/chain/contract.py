@@ -1,26 +1,29 @@
-"""What the classes of all contracts share."""
+"""The base of the classes that stand for a contract."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
-from sentinel_market.chain.rpc import Block
-from sentinel_market.chain.transaction import Receipt
-
-if TYPE_CHECKING:
-    from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.reader import ChainReader
+from sentinel_market.chain.transactor import Receipt, Transactor
 
 
 class Contract:
-    """One contract as a client sees it."""
+    """A deployed contract.
+
+    Reads take a `block`, where None means the newest. Writes wait for their confirmations. Both raise Rejected or
+    ChainUnavailable. Amounts are in base units.
+    """
 
     NAME: ClassVar[str]
 
-    def __init__(self, client: ChainClient) -> None:
-        self._client = client
+    def __init__(self, reader: ChainReader, transactor: Transactor) -> None:
+        self.address = reader.addresses[self.NAME]
+        self._reader = reader
+        self._transactor = transactor
 
-    def _call(self, function: str, *args: Any, block: Block = "latest") -> Any:
-        return self._client.call(self.NAME, function, *args, block=block)
+    def _call(self, function: str, *args: Any, block: int | None = None) -> Any:
+        return self._reader.call(self.NAME, function, *args, block=block)
 
     def _send(self, function: str, *args: Any, intent: str, once: bool = False) -> Receipt:
-        return self._client.send(self.NAME, function, *args, intent=intent, once=once)
+        return self._transactor.send(self.NAME, function, *args, intent=intent, once=once)

@@ -1,290 +1,207 @@
-"""Puts all contracts on a chain: the order and the calls of ``abi/deployment.json``, each step a signed transaction.
-
-A step that the journal knows as done is not done again, so the same call after a stop goes on where it was. The local
-network is deployed by the same code, only without a journal and with a token that anybody can mint.
-"""
+"""Deploys the contracts on any EVM chain. That takes one transaction, and one more for a test token."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import hashlib
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass
-from importlib import resources
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.chain.abis import artifact, canonical_type, deployment_plan, encoded, function
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.manifest import Deployed, Manifest
-from sentinel_market.chain.market_access import check_committee
-from sentinel_market.chain.plan import Planned
-from sentinel_market.chain.reverts import rejected
-from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
-from sentinel_market.chain.transaction import Receipt
-from sentinel_market.domain.amounts import TOKEN_DECIMALS
-from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError
+from eth_abi.exceptions import DecodingError
 
-_ANYWHERE: Final = "0x" + "ff" * 20
-"""Stands for an address that is not known yet."""
-_CANCUN: Final = "0x5f5f5d5f5f5f5e00"
-"""TSTORE and MCOPY: what our contracts need and older chains do not have."""
-_AMOUNTS: Final = ("minBond", "minSlotStake", "minSeatStake", "arbitrationFee")
-"""Parameters that are base units; those that we ship are whole tokens, written for 18 decimals."""
+from sentinel_market.amounts import TEST_CURRENCY, Currency
+from sentinel_market.chain.abis import ZERO_ADDRESS, abi_version, decode_result, encode_call
+from sentinel_market.chain.client import RETRY_SECONDS
+from sentinel_market.chain.deployment import Bounds
+from sentinel_market.chain.journal import Journal
+from sentinel_market.chain.network import SYMBOL_PATTERN, Network
+from sentinel_market.chain.plan import NothingSent, Plan
+from sentinel_market.chain.reader import ChainReader, read_chain_id
+from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
+from sentinel_market.chain.transactor import Transactor
+from sentinel_market.errors import ChainMismatch, ConfigError
+from sentinel_market.protocol.signing import HotKey
+
+MAX_ARBITRATORS: Final = 15
+MAX_JOB_SLOTS: Final = 512
+"""`Market.getJob` takes 20,000 gas for each slot, and some nodes stop a call at 2^24. All jobs must stay readable."""
+_CANCUN_PROBE: Final = "0x5f5f5d5f5f5f5e00"
+"""This code runs TSTORE and MCOPY. The contracts need them, and older chains lack them."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choices:
-    """What a deployment is free to choose."""
+class Parameters:
+    """What the operator chooses. `Deployment` explains the fields.
 
-    governor: str
-    guardian: str
-    treasury: str
-    panel: tuple[str, ...]
-    """Members of the first arbitration committee; a majority decides."""
-    settings: Mapping[str, Any]
-    """As in ``chain/parameters``: the first parameter set and what is fixed for ever."""
+    Attributes:
+        token: The ERC-20 of stake and pay. None deploys a test token that anybody can mint.
+
+    Raises:
+        ConfigError: The contracts would refuse the arbitrators.
+    """
+
+    arbitrators: tuple[str, ...]
+    arbitrator_threshold: int
+    arbitration_fee: int
+    ruling_period: int
+    grace_period: int
+    slashable_period: int
+    coordinator: str
+    coordinator_fee_bps: int
+    currency: Currency = TEST_CURRENCY
     token: str | None = None
-    """The ERC-20 of stake and pay; None makes a test token."""
-    decimals: int = TOKEN_DECIMALS
-    """Of that token."""
 
     def __post_init__(self) -> None:
-        nobody = "0x" + "0" * 40
-        for who, given in (("governor", self.governor), ("guardian", self.guardian), ("treasury", self.treasury)):
-            if given == nobody:
-                raise ConfigError(f"the {who} cannot be the address 0: nobody has its key")
-        check_committee(self.panel)
-
-
-def token_decimals(provider: FallbackProvider, token: str) -> int:
-    """How many decimals an ERC-20 says it has; ConfigError when it is none."""
-    decimals = function("Token", "decimals", 0)
-    request = {"to": token, "data": "0x" + decimals.encode([]).hex()}
-    try:
-        answer = provider.ask("eth_call", request, "latest")
-        return int(decimals.decode(bytes.fromhex(str(answer)[2:])))
-    except Exception as exc:
-        if isinstance(exc, ChainUnavailable) and not isinstance(exc, RpcError):
-            raise  # it answers nothing
-        raise ConfigError(f"{token} is no ERC-20 token on the chain of {provider.hosts}") from None
-
-
-def read_settings(
-    name: str, changes: Mapping[str, Any] | None = None, decimals: int = TOKEN_DECIMALS
-) -> dict[str, Any]:
-    """The settings ``local`` or ``public``, with changes; ConfigError naming what is not known. ``decimals`` are
-    those of the token: our own amounts are as many whole tokens of any."""
-    text = (resources.files("sentinel_market.chain") / "parameters" / f"{name}.json").read_text(encoding="utf-8")
-    base: dict[str, Any] = json.loads(text)
-    del base["comment"]
-    changes = {key: value for key, value in (changes or {}).items() if key != "comment"}
-    params = changes.pop("params", {})
-    if not isinstance(params, dict):
-        raise ConfigError("params must be an object")
-    # Also as `sentinel govern propose` takes them, without an object around them.
-    params = {**{key: changes.pop(key) for key in list(changes) if key in base["params"]}, **params}
-    unknown = sorted({*(set(changes) - set(base)), *(set(params) - set(base["params"]))})
-    if unknown:
-        raise ConfigError(f"no such parameters: {', '.join(unknown)}; known: {', '.join([*base, *base['params']])}")
-    for key in _AMOUNTS:
-        if key not in params:
-            base["params"][key] = str(int(base["params"][key]) * 10**decimals // 10**TOKEN_DECIMALS)
-    settings = {**base, **changes, "params": {**base["params"], **params}}
-    for key, value in [*settings.items(), *settings["params"].items()]:
-        whole = isinstance(value, int) and not isinstance(value, bool) and value >= 0
-        told = isinstance(value, str) and (value.isdecimal() or key in ("treasury", "arbitrator"))
-        if not whole and not told and key != "params":
-            raise ConfigError(f"{key} must be a whole number (of base units, seconds or basis points), not {value!r}")
-    return settings
-
-
-def settings_of_file(path: Path, decimals: int = TOKEN_DECIMALS) -> dict[str, Any]:
-    """The public settings with the changes of a JSON file."""
-    try:
-        raw = json.loads(path.read_bytes())
-    except (OSError, ValueError) as exc:
-        why = exc.strerror if isinstance(exc, OSError) else exc
-        raise ConfigError(f"cannot read the parameter file {path}: {why}") from None
-    if not isinstance(raw, dict):
-        raise ConfigError(f"the parameter file {path} must be a JSON object")
-    return read_settings("public", raw, decimals)
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """One transaction; a creation has no ``function``."""
-
-    contract: str
-    function: str
-    args: tuple[Any, ...]
-    data: bytes
+        count, threshold = len(self.arbitrators), self.arbitrator_threshold
+        if not 1 <= count <= MAX_ARBITRATORS:
+            raise ConfigError(f"{count} arbitrators are named; name from 1 to {MAX_ARBITRATORS}")
+        if len({account.lower() for account in self.arbitrators} - {ZERO_ADDRESS}) != count:
+            raise ConfigError("an arbitrator is named twice, or is the zero address; name each account once")
+        if not count // 2 < threshold <= count:
+            raise ConfigError(
+                f"the threshold is {threshold}; for {count} arbitrators, choose {count // 2 + 1} to {count}"
+            )
 
     @property
-    def intent(self) -> str:
-        """In words."""
-        return f"{self.contract}.{self.function}" if self.function else f"deploy {self.contract}"
-
-    def gas(self) -> int:
-        """More than it takes: what was never sent cannot be tried. Every byte is counted as stored."""
-        size = len(self.data)
-        return 350_000 + 220 * size if self.function == "" else 120_000 + 22_500 * (size // 32)
-
-
-class Deployer:
-    """One deployment by the client's key. ``since``: the nonce that its first transaction had or will have."""
-
-    def __init__(self, client: ChainClient, choices: Choices, since: int = 0) -> None:
-        self._client = client
-        self._choices = choices
-        self._since = since
-
-    def check(self) -> None:
-        """Refuse, before anything is spent, a chain or parameters that the contracts cannot live with."""
-        provider = self._client.provider
-        try:
-            provider.ask("eth_call", {"data": _CANCUN}, "latest")
-        except (RpcError, RevertError) as exc:
-            raise ChainMismatch(
-                f"chain {self._client.network.chain_id} does not know all instructions that the contracts need "
-                f"(EVM version Cancun or later): {exc}"
-            ) from None
-        steps = {(step.contract, step.function): step for step in self._steps(lambda _: _ANYWHERE)}
-        made, add = steps["MarketParams", ""], steps["MarketParams", "add"]
-        data = "0x" + function("MarketParams", "requireBounds", 1).encode(add.args).hex()
-        try:
-            code = provider.ask("eth_call", {"data": "0x" + made.data.hex()}, "latest")
-            override = {_ANYWHERE: {"code": code}}
-            provider.ask("eth_call", {"to": _ANYWHERE, "data": data}, "latest", override)
-        except RevertError as exc:
-            raise rejected(exc.data, intent="the parameters", fallback=str(exc)) from None
-        except RpcError:
-            pass  # a node that cannot try code that is not there: the contract itself checks, when they are added
-
-    def planned(self) -> list[Planned]:
-        """What is still to be sent, with bounds for its cost."""
-        price, balance = self._client.gas_price(), self._client.gas_balance()
-        steps = list(self._steps(lambda _: _ANYWHERE))
-        return [
-            Planned(
-                contract=step.contract,
-                function=step.function or "constructor",
-                sender=self._client.address,
-                intent=step.intent,
-                gas=step.gas(),
-                price=price,
-                balance=balance,
-            )
-            for step in steps[len(self._done()) :]
-        ]
-
-    def run(self) -> Manifest:
-        """Do what is not done yet; returns when all of it is mined."""
-        done = self._done()
-        deployed: dict[str, Deployed] = {}
-        if self._choices.token is not None:
-            deployed["Token"] = Deployed(address=self._choices.token)
-        for step in self._steps(lambda name: deployed[name].address):
-            target = deployed[step.contract].address if step.function else ""
-            known = done.get((target, step.data))
-            if known is not None:
-                receipt = self._client.wait(known, step.intent)
-            else:
-                receipt = self._send(step, target)
-            if not step.function:
-                assert receipt.created is not None
-                deployed[step.contract] = Deployed(
-                    address=receipt.created,
-                    abi=artifact(step.contract).digest,
-                    block=receipt.block,
-                    args=tuple(_written(argument) for argument in step.args),
-                )
-        return Manifest(
-            chain_id=self._client.network.chain_id,
-            contracts=deployed,
-            deployer=self._client.address,
-            params={name: _written(v) for name, v in self._params(lambda name: deployed[name].address).items()},
-            decimals=self._choices.decimals,
+    def bounds(self) -> Bounds:
+        """The bounds of all terms. They only keep out what no program could run."""
+        max_amount = min(10 ** (9 + self.currency.decimals), 2**96 - 1)
+        return Bounds(
+            max_stages=128,
+            max_slots=MAX_JOB_SLOTS,
+            max_steps=100_000_000,
+            max_duration=365 * 86_400,
+            max_allowed_workers=256,
+            max_price=max_amount,
+            max_stake=max_amount,
         )
 
-    def _send(self, step: Step, target: str) -> Receipt:
-        if target:
-            return self._client.transact(step.contract, step.function, target, step.data, step.intent)
-        return self._client.transact(step.contract, "constructor", "", step.data, step.intent)
 
-    def _done(self) -> dict[tuple[str, bytes], str]:
-        """Hashes of what this deployment has behind it."""
-        entries = self._client.journal.entries()
-        return {(e.target, e.data): e.hash for e in entries if e.state == "mined" and e.nonce >= self._since}
-
-    def _params(self, where: Callable[[str], str]) -> dict[str, int | str]:
-        params = self._choices.settings["params"]
-        return {name: self._value(value, where) for name, value in params.items()}
-
-    def _steps(self, where: Callable[[str], str]) -> Iterator[Step]:
-        """All steps in order; ``where`` is asked for addresses of contracts that came before."""
-        plan = deployment_plan()
-        for step in plan["deploy"]:
-            name = step["name"]
-            if name == "Token" and self._choices.token is not None:
-                continue
-            args = tuple(self._value(argument, where) for argument in step["args"])
-            yield Step(name, "", args, _creation(name, args, where))
-        for step in plan["calls"]:
-            args = tuple(self._value(argument, where) for argument in step["args"])
-            data = function(step["contract"], step["function"], len(args)).encode(args)
-            yield Step(step["contract"], step["function"], args, data)
-
-    def _value(self, argument: Any, where: Callable[[str], str]) -> Any:
-        if isinstance(argument, list):
-            return [self._value(one, where) for one in argument]
-        if not isinstance(argument, str):
-            return argument
-        if argument.isdigit():
-            return int(argument)
-        if argument.startswith("@"):
-            name = argument[1:]
-            return self._choices.token if name == "Token" and self._choices.token else where(name)
-        match argument:
-            case "$deployer":
-                return self._client.address
-            case "$governor":
-                return self._choices.governor
-            case "$guardian":
-                return self._choices.guardian
-            case "$treasury":
-                return self._choices.treasury
-            case "$panel":
-                return sorted(self._choices.panel, key=lambda one: int(one, 16))
-            case "$decimals":
-                return self._choices.decimals
-            case "$panelQuorum":
-                return len(self._choices.panel) // 2 + 1
-            case "$params":
-                return _in_abi_order(self._params(where))
-            case _ if argument.startswith("$"):
-                return int(self._choices.settings[argument[1:]])
-        return argument
+def require_safe_periods(parameters: Parameters) -> None:
+    """Raise ConfigError for periods in which workers can lose their pay. The contracts do not check this."""
+    grace, slashable = parameters.grace_period, parameters.slashable_period
+    if grace <= 15 * 60:
+        raise ConfigError(f"a grace period of {grace} s does not outlast a worker's unrecorded work; choose over 900 s")
+    if slashable < 2 * grace:
+        raise ConfigError(
+            f"the slashable period is {slashable} s; choose at least twice the grace period, {2 * grace} s"
+        )
 
 
-def _creation(name: str, args: Sequence[Any], where: Callable[[str], str]) -> bytes:
-    item = artifact(name)
-    code = bytes.fromhex(item.creation_code(where).removeprefix("0x"))
-    if not code:
-        raise ConfigError(f"{name} is not compiled; run `make contracts` and `make abi`")
-    inputs = [part for constructor in item.items("constructor") for part in constructor["inputs"]]
-    return code + encoded([canonical_type(part) for part in inputs], args, inputs)
+def read_currency(rpc: Sequence[str], token: str) -> Currency:
+    """Ask an ERC-20 for its symbol and its decimals. Raises ConfigError if it is none."""
+    provider = FallbackProvider(rpc)
+    read_chain_id(provider)
+
+    def call(function: str) -> Any:
+        request = {"to": token, "data": "0x" + encode_call("Token", function, ()).hex()}
+        return decode_result("Token", function, bytes.fromhex(provider.request("eth_call", request, "latest")[2:]))
+
+    try:
+        currency = Currency(call("symbol"), call("decimals"))
+    except (RevertError, DecodingError, ValueError, OverflowError):
+        raise ConfigError(f"{token} is no ERC-20 token on the chain of {provider.hosts}") from None
+    if not re.fullmatch(SYMBOL_PATTERN, currency.symbol) or currency.decimals > 24:
+        raise ConfigError(f"the token {token} needs a plain symbol of up to 16 characters, and at most 24 decimals")
+    return currency
 
 
-def _written(value: Any) -> Any:
-    """As JSON holds it everywhere: large integers as decimal strings."""
-    return str(value) if isinstance(value, int) and value >= 2**53 else value
+def deploy_contracts(
+    rpc: Sequence[str],
+    parameters: Parameters,
+    *,
+    key: HotKey | None,
+    account: str | None = None,
+    confirmations: int = 0,
+    journal_dir: Path | None = None,
+    plan: Plan | None = None,
+) -> Network:
+    """Deploy, and return the network. With a journal and a plan, the same call after a crash goes on where it was.
+
+    Raises:
+        NothingSent: There is no key, so the transactions were only added to the plan.
+    """
+    provider = FallbackProvider(rpc, retry_seconds=RETRY_SECONDS)
+    chain_id = read_chain_id(provider)
+    _require_cancun(provider, chain_id)
+    reader = ChainReader(provider, {})
+    journal = None
+    if key is not None and journal_dir is not None:
+        journal = Journal.open(journal_dir, chain_id=chain_id, genesis=reader.header(0)["hash"], sender=key.address)
+    transactor = Transactor(
+        reader, chain_id=chain_id, confirmations=confirmations, key=key, account=account, journal=journal, plan=plan
+    )
+
+    token = parameters.token
+    if token is None:
+        decimals = parameters.currency.decimals
+        token = transactor.deploy("Token", decimals, intent=f"deploy a test token with {decimals} decimals").created
+    configs = _constructor_arguments(parameters, token or ZERO_ADDRESS)
+    fingerprint = hashlib.sha256(repr(configs).encode()).hexdigest()[:8]
+    receipt = transactor.deploy("Court", *configs, intent=f"deploy the contracts (parameters {fingerprint})")
+    if token is None or receipt.created is None:
+        raise NothingSent
+
+    court_reader = ChainReader(provider, {"Court": receipt.created})
+    return Network(
+        rpc=tuple(rpc),
+        chain_id=chain_id,
+        contracts={
+            "Token": token,
+            "StakeVault": court_reader.call("Court", "vault"),
+            "Market": court_reader.call("Court", "market"),
+            "Court": receipt.created,
+        },
+        abi_version=abi_version(),
+        deployed_block=receipt.block,
+        symbol=parameters.currency.symbol,
+        decimals=parameters.currency.decimals,
+        confirmations=confirmations,
+        poll_seconds=_measure_block_seconds(reader, receipt.block),
+    )
 
 
-def _in_abi_order(values: Mapping[str, Any]) -> tuple[Any, ...]:
-    """The parameter set as the Solidity struct wants it; ConfigError naming what is missing or unknown."""
-    add = next(item for item in artifact("MarketParams").items("function") if item["name"] == "add")
-    names = [part["name"] for part in add["inputs"][0]["components"]]
-    wrong = sorted(set(names) ^ set(values))
-    if wrong:
-        raise ConfigError(f"the files in chain/parameters and MarketParams.add differ in {', '.join(wrong)}")
-    return tuple(values[name] for name in names)
+def _require_cancun(provider: FallbackProvider, chain_id: int) -> None:
+    try:
+        provider.request("eth_call", {"data": _CANCUN_PROBE}, "latest")
+    except (RpcError, RevertError) as error:
+        raise ChainMismatch(
+            f"chain {chain_id} lacks instructions that the contracts need ({error}); choose a chain with the EVM "
+            "version Cancun or later"
+        ) from None
+
+
+def _measure_block_seconds(reader: ChainReader, newest: int) -> float:
+    """Return the mean time of the last hundred blocks, kept between 1 and 15 seconds."""
+    oldest = max(1, newest - 100)
+    seconds = (reader.block_time(newest) - reader.block_time(oldest)) / max(1, newest - oldest)
+    return round(min(15.0, max(1.0, seconds)), 1)
+
+
+def _constructor_arguments(parameters: Parameters, token: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    bounds = parameters.bounds
+    court = {
+        "arbitrators": sorted(parameters.arbitrators, key=str.lower),
+        "threshold": parameters.arbitrator_threshold,
+        "fee": parameters.arbitration_fee,
+        "rulingPeriod": parameters.ruling_period,
+    }
+    market = {
+        "token": token,
+        "coordinator": parameters.coordinator,
+        "coordinatorFeeBps": parameters.coordinator_fee_bps,
+        "gracePeriod": parameters.grace_period,
+        "slashablePeriod": parameters.slashable_period,
+        "bounds": {
+            "maxStages": bounds.max_stages,
+            "maxSlots": bounds.max_slots,
+            "maxSteps": bounds.max_steps,
+            "maxDuration": bounds.max_duration,
+            "maxAllowedWorkers": bounds.max_allowed_workers,
+            "maxPrice": bounds.max_price,
+            "maxStake": bounds.max_stake,
+        },
+    }
+    return court, market

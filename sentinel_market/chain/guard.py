@@ -1,8 +1,8 @@
-"""Runs a command that must not outlive its parent. Standard library only; started by path, so nothing is imported.
+"""Runs a command that must not outlive its parent. It is started by its path, and imports only the standard library.
 
-The guard gives the command a process group of its own, waits for its end or for the end of its standard input (which
-the parent holds open: however the parent ends, the pipe closes), and then kills the whole group. This works on every
-Unix and from every thread, unlike PR_SET_PDEATHSIG.
+The guard gives the command its own process group, and kills that group when the command or the guard's standard input
+ends. The parent holds that pipe open, so it closes however the parent ends. Unlike PR_SET_PDEATHSIG, this works on
+every Unix and from every thread.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ def _kill(pid: int, number: signal.Signals) -> None:
 
 
 def main() -> int:
-    """``guard.py COMMAND ARGUMENT...``; returns the command's exit status."""
+    """Run the command in the arguments, and return its exit status."""
     child = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL, start_new_session=True)
-    over = threading.Event()
+    stopping = threading.Event()
 
-    def parent_gone() -> None:
+    def watch_parent() -> None:
         with contextlib.suppress(OSError):
             while os.read(0, 4096):
                 pass
-        over.set()
+        stopping.set()
 
-    def asked(_number: int, _frame: FrameType | None) -> None:
-        over.set()
+    def on_signal(_number: int, _frame: FrameType | None) -> None:
+        stopping.set()
 
-    def child_gone() -> None:
+    def watch_child() -> None:
         child.wait()
-        over.set()
+        stopping.set()
 
-    signal.signal(signal.SIGTERM, asked)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole terminal group; the parent decides
-    threading.Thread(target=parent_gone, daemon=True).start()
-    threading.Thread(target=child_gone, daemon=True).start()
-    over.wait()
+    signal.signal(signal.SIGTERM, on_signal)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent decides what Ctrl-C means.
+    threading.Thread(target=watch_parent, daemon=True).start()
+    threading.Thread(target=watch_child, daemon=True).start()
+    stopping.wait()
     _kill(child.pid, signal.SIGTERM)
     end = time.monotonic() + GRACE_SECONDS
     while child.poll() is None and time.monotonic() < end:
         time.sleep(0.02)
-    _kill(child.pid, signal.SIGKILL)  # also what the child left behind in its group
+    _kill(child.pid, signal.SIGKILL)  # This also ends what the command has left behind in its group.
     return child.wait()
 
 

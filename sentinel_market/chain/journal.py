@@ -1,15 +1,11 @@
-"""The nonce journal: every transaction is on disk before it is on the wire.
+"""The transaction journal. Every transaction is on disk before it is on the wire.
 
-A process that dies between signing and the receipt must neither send the same intent twice nor leave a gap in
-its nonces. So (nonce, intent, hash, raw transaction) is committed with an fsync first; at the next start what is
-unfinished is looked up on the chain, and sent again where the chain has forgotten it. A transaction keeps its nonce and
-its entry when its fee is raised, so at most one of its versions can be mined.
+A process that dies between signing and the receipt must neither send the same thing twice nor leave a gap in its
+nonces. So at its next start, it looks up what is unfinished, and sends again what the chain has forgotten. A
+transaction keeps its nonce and its entry when its fee is raised, so at most one of its versions can be mined.
 
-What a contract would take a second time, such as a deposit, is also marked as untold, until whoever asked for it knows
-its end: asked for again before that, it is the same wish.
-
-One journal a (chain, sender). ``exclusive`` spans nonce choice to sending, across the threads and processes of a
-machine: a person may run ``sentinel slot exit`` beside the worker whose hot key it uses.
+A contract would take some calls twice, such as a deposit. Those stay *unacknowledged* until the user has seen their
+result. Until then, the same command means the same transaction.
 """
 
 from __future__ import annotations
@@ -21,12 +17,12 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from sentinel_market.errors import ConfigError
-from sentinel_market.machine import database_trouble
+from sentinel_market.machine import sqlite_os_error
 
 State = Literal["prepared", "mined", "reverted", "dropped"]
 
@@ -43,14 +39,16 @@ CREATE TABLE IF NOT EXISTS tx (
   block INTEGER,
   created REAL NOT NULL
 );
-CREATE TABLE IF NOT EXISTS untold (hash TEXT PRIMARY KEY);
+CREATE INDEX IF NOT EXISTS tx_by_nonce ON tx (nonce);
+CREATE INDEX IF NOT EXISTS tx_by_state ON tx (state, nonce);
+CREATE TABLE IF NOT EXISTS unacknowledged (hash TEXT PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS replacement (hash TEXT PRIMARY KEY, original TEXT NOT NULL);
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One transaction: ``hash`` is of its first version, ``raw`` is its newest. ``intent`` says what it is for."""
+    """A transaction. `hash` is that of its first version, and `raw` is its newest version."""
 
     hash: str
     nonce: int
@@ -60,38 +58,38 @@ class Entry:
     raw: bytes
     state: State = "prepared"
     block: int | None = None
-    created: float = 0.0
-    """Unix seconds; 0: now."""
+    created: float = field(default_factory=time.time)
 
 
 class Journal:
-    """Transactions of one sender on one chain, in one SQLite file. ConfigError for a file that is damaged, OSError for
-    one that the disk does not take or give. Without a path it is kept in memory."""
+    """The transactions of one sender on one chain, in a SQLite file or in memory. Each write is durable.
+
+    Raises:
+        ConfigError: The file is damaged.
+        OSError: The disk refuses the file.
+    """
 
     def __init__(self, path: Path = _MEMORY) -> None:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.path = path
         self._thread_lock = threading.RLock()
         try:
-            self._db = sqlite3.connect(path, check_same_thread=False, timeout=30)
-            self._db.execute("PRAGMA journal_mode=WAL")
-            self._db.execute("PRAGMA synchronous=FULL")  # the point of a journal: on disk when commit returns
-            self._db.executescript(_SCHEMA)
-            self.unfinished()  # reads every page that matters now
+            with self.exclusive():
+                self._db = sqlite3.connect(path, check_same_thread=False, timeout=30)
+                self._db.execute("PRAGMA journal_mode=WAL")
+                self._db.execute("PRAGMA synchronous=FULL")
+                self._db.executescript(_SCHEMA)
+                self.list_unfinished()  # This reads the pages that matter now, and so finds damage in them.
         except sqlite3.Error as error:
-            if (trouble := database_trouble(error, path)) is not None:
-                raise trouble from None
-            raise ConfigError(
-                f"the journal of transactions {path} is damaged ({error}). Move it away and try again: a new one is "
-                "made. What it held is on chain, or is lost before it was sent: look at the account first (`sentinel "
-                "stake show`, `sentinel slot list`) and repeat only what is missing"
+            raise sqlite_os_error(error, path) or ConfigError(
+                f"the journal of transactions {path} is damaged ({error}). Move it away, check the account with "
+                "`sentinel stake show`, and repeat only what is missing there"
             ) from None
 
     @classmethod
-    def open(cls, directory: Path, chain_id: int, genesis: bytes, sender: str) -> Journal:
-        """The journal of ``sender``. The genesis hash is in the name: a local chain that was started anew has the same
-        chain id and knows nothing of the old one's nonces."""
-        return cls(directory / f"{chain_id}-{genesis[:4].hex()}-{sender.lower()}.sqlite3")
+    def open(cls, directory: Path, *, chain_id: int, genesis: str, sender: str) -> Journal:
+        """Open a sender's journal. The genesis hash tells a local chain from an earlier one with the same id."""
+        return cls(directory / f"{chain_id}-{genesis[2:10]}-{sender.lower()}.sqlite3")
 
     def close(self) -> None:
         """Close the file."""
@@ -99,53 +97,35 @@ class Journal:
 
     @contextmanager
     def exclusive(self) -> Iterator[None]:
-        """One sender of transactions at a time, over all threads and processes of this machine."""
+        """Let only one thread of one process send. A person may run a command beside a worker with the same key."""
         with self._thread_lock:
             if self.path == _MEMORY:
                 yield
                 return
-            fd = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                fcntl.flock(fd, fcntl.LOCK_EX)
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
                 yield
             finally:
-                os.close(fd)
+                os.close(descriptor)
 
-    def prepare(self, entry: Entry, *, untold: bool = False) -> None:
-        """Record a signed transaction; durable when this returns. One that was refused may be signed again."""
+    def prepare(self, entry: Entry, *, unacknowledged: bool = False) -> None:
+        """Record a signed transaction. One that the node refused may be signed and recorded again."""
         with self._writing():
-            if untold:
-                self._db.execute("REPLACE INTO untold VALUES (?)", (entry.hash,))
-            self._db.execute(
-                "REPLACE INTO tx (hash, nonce, intent, target, data, raw, state, created) VALUES (?,?,?,?,?,?,?,?)",
-                (
-                    entry.hash,
-                    entry.nonce,
-                    entry.intent,
-                    entry.target,
-                    entry.data,
-                    entry.raw,
-                    "prepared",
-                    entry.created or time.time(),
-                ),
-            )
+            if unacknowledged:
+                self._db.execute("REPLACE INTO unacknowledged VALUES (?)", (entry.hash,))
+            self._db.execute("REPLACE INTO tx VALUES (?,?,?,?,?,?,?,?,?)", astuple(entry))
 
     def replace(self, original: str, tx_hash: str, raw: bytes) -> None:
-        """Record a version with a higher fee; durable when this returns."""
+        """Record a version with a higher fee."""
         with self._writing():
             self._db.execute("REPLACE INTO replacement VALUES (?, ?)", (tx_hash, original))
             self._db.execute("UPDATE tx SET raw = ? WHERE hash = ?", (raw, original))
 
-    def versions(self, original: str) -> list[str]:
-        """The hashes under which a transaction may be mined."""
-        with self._thread_lock:
-            rows = self._db.execute("SELECT hash FROM replacement WHERE original = ?", (original,)).fetchall()
-        return [original, *(row[0] for row in rows)]
-
     def reopen(self, tx_hash: str) -> None:
-        """Record that a reorganisation undid a transaction. Whoever asks for the same again means this one."""
+        """Record that a reorganization undid a transaction. Whoever asks for the same again means this one."""
         with self._writing():
-            self._db.execute("REPLACE INTO untold VALUES (?)", (tx_hash,))
+            self._db.execute("REPLACE INTO unacknowledged VALUES (?)", (tx_hash,))
             self._db.execute("UPDATE tx SET state = 'prepared', block = NULL WHERE hash = ?", (tx_hash,))
 
     def finish(self, tx_hash: str, state: State, block: int | None = None) -> None:
@@ -153,32 +133,36 @@ class Journal:
         with self._writing():
             self._db.execute("UPDATE tx SET state = ?, block = ? WHERE hash = ?", (state, block, tx_hash))
 
-    def told(self, tx_hash: str) -> None:
-        """Record that whoever asked for a transaction knows its end."""
+    def acknowledge(self, tx_hash: str) -> None:
+        """Record that the user has seen the result of a transaction."""
         with self._writing():
-            self._db.execute("DELETE FROM untold WHERE hash = ?", (tx_hash,))
+            self._db.execute("DELETE FROM unacknowledged WHERE hash = ?", (tx_hash,))
 
-    def untold(self, target: str, intent: str) -> list[Entry]:
-        """What was sent to ``target`` with this intent, did not fail, and has an end that nobody was told."""
-        where = "hash IN untold AND state IN ('prepared', 'mined') AND target = ? AND intent = ?"
-        return self._select(f"WHERE {where} ORDER BY nonce", target, intent)
+    def list_versions(self, original: str) -> list[str]:
+        """Return the hashes under which a transaction may be mined."""
+        return [original, *(row[0] for row in self._query("SELECT hash FROM replacement WHERE original = ?", original))]
 
-    def unfinished(self) -> list[Entry]:
-        """Transactions whose end is not known, by nonce."""
-        return self._select("WHERE state = 'prepared' ORDER BY nonce")
+    def find_unacknowledged(self, target: str, intent: str) -> Entry | None:
+        """Return the unacknowledged transaction with this target and intent, unless it has failed."""
+        condition = "hash IN unacknowledged AND state IN ('prepared', 'mined') AND target = ? AND intent = ?"
+        return next(iter(self._select(condition, target, intent)), None)
 
-    def mined_from(self, nonce: int) -> list[Entry]:
-        """Transactions that were seen in a block, from this nonce on."""
-        return self._select("WHERE block IS NOT NULL AND nonce >= ? ORDER BY nonce", nonce)
+    def list_unfinished(self) -> list[Entry]:
+        """Return the transactions whose end is not known."""
+        return self._select("state = 'prepared'")
 
-    def entries(self) -> list[Entry]:
-        """Everything, by nonce."""
-        return self._select("ORDER BY nonce, created")
+    def list_mined(self, first_nonce: int) -> list[Entry]:
+        """Return the transactions that were seen in a block, from a nonce on."""
+        return self._select("block IS NOT NULL AND nonce >= ?", first_nonce)
+
+    def highest_block(self) -> int:
+        """Return the highest block in which a transaction was seen, or 0."""
+        return int(self._query("SELECT max(block) FROM tx")[0][0] or 0)
 
     def next_nonce(self, chain_nonce: int) -> int:
-        """The nonce to use: past the chain's, which a node may have late, and past everything that was not dropped."""
-        last = self._select("WHERE state != 'dropped' ORDER BY nonce DESC LIMIT 1")
-        return max([chain_nonce, *(entry.nonce + 1 for entry in last)])
+        """Return the nonce to use. It is past all that was not dropped, because the node's count may be late."""
+        rows = self._query("SELECT nonce FROM tx WHERE state != 'dropped' ORDER BY nonce DESC LIMIT 1")
+        return max([chain_nonce, *(int(row[0]) + 1 for row in rows)])
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
@@ -186,11 +170,11 @@ class Journal:
             with self._thread_lock, self._db:
                 yield
         except sqlite3.Error as error:
-            raise database_trouble(error, self.path) or error from None
+            raise sqlite_os_error(error, self.path) or error from None
 
-    def _select(self, clause: str, *values: str | int) -> list[Entry]:
+    def _select(self, condition: str, *values: str | int) -> list[Entry]:
+        return [Entry(*row) for row in self._query(f"SELECT * FROM tx WHERE {condition} ORDER BY nonce", *values)]
+
+    def _query(self, statement: str, *values: str | int) -> list[Any]:
         with self._thread_lock:
-            rows = self._db.execute(
-                f"SELECT hash, nonce, intent, target, data, raw, state, block, created FROM tx {clause}", values
-            ).fetchall()
-        return [Entry(*row) for row in rows]
+            return self._db.execute(statement, values).fetchall()

@@ -1,47 +1,48 @@
-"""A throwaway chain on this machine: a Hardhat node, our contracts, play money.
+"""A throwaway chain on this machine: a Hardhat node, the contracts, and play money.
 
-Nothing here is meant for a public network, and everything refuses one: ``is_local`` asks the node itself.
+The node mines a block each second, and one at once for each transaction.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import secrets
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from dataclasses import replace
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final
 
+from web3 import Web3
+from web3.providers import BaseProvider
+from web3.types import RPCEndpoint, RPCResponse
+
+from sentinel_market.amounts import TEST_CURRENCY, Currency
 from sentinel_market.chain import guard
-from sentinel_market.chain.abis import function
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.deployer import Choices, Deployer, read_settings
-from sentinel_market.chain.eip712 import keccak256
-from sentinel_market.chain.manifest import Manifest
+from sentinel_market.chain.abis import find_entry
+from sentinel_market.chain.deployer import Parameters, deploy_contracts
 from sentinel_market.chain.network import Network
-from sentinel_market.chain.rpc import FallbackProvider
-from sentinel_market.chain.signing import HotKey, checksum_address
-from sentinel_market.domain.amounts import TOKEN_DECIMALS
+from sentinel_market.chain.reverts import decode_revert
+from sentinel_market.chain.rpc import FallbackProvider, RevertError
+from sentinel_market.config.settings import child_environment
 from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError
 from sentinel_market.machine import require_free_port, why_taken
+from sentinel_market.protocol.signing import HotKey
+from sentinel_market.text import escape_controls
 
 HOST: Final = "127.0.0.1"
-CHAIN_ID: Final = 31337
-DEFAULT_PORT: Final = 8545
-READY_SECONDS: Final = 60.0
+POLL_SECONDS: Final = 0.25
+READY_SECONDS: Final = 120.0
 GAS_GIFT_WEI: Final = 10 * 10**18
-_TREASURY, _FAUCET = 18, 19
-_PANEL: Final = (15, 16, 17)
-"""Numbers of Hardhat's unlocked accounts."""
 
 
 class Child:
-    """A child process with its own group that ends with this process, its output in a log file."""
+    """A child process that ends with this process, also after kill -9. Its output goes to a log file.
+
+    Without `env`, it gets this process's environment without the password.
+    """
 
     def __init__(
         self,
@@ -53,37 +54,37 @@ class Child:
     ) -> None:
         log_file.parent.mkdir(parents=True, exist_ok=True)
         self.log_file = log_file
-        with log_file.open("ab") as out:
+        with log_file.open("ab") as output:
             self.process = subprocess.Popen(
                 [sys.executable, "-I", guard.__file__, *command],
                 stdin=subprocess.PIPE,
-                stdout=out,
+                stdout=output,
                 stderr=subprocess.STDOUT,
                 cwd=cwd,
-                env=None if env is None else dict(env),
+                env=child_environment() if env is None else dict(env),
                 start_new_session=True,
             )
 
     @property
     def pid(self) -> int:
-        """Process id of the guard; SIGTERM to it ends the command and all that it started."""
+        """The process id of the guard. SIGTERM to it ends the command and all that the command has started."""
         return self.process.pid
 
     def alive(self) -> bool:
-        """Whether it still runs."""
+        """Tell whether it still runs."""
         return self.process.poll() is None
 
     def tail(self, lines: int = 5) -> str:
-        """The end of its output, for error messages."""
+        """Return the end of its output, for error messages."""
         text = self.log_file.read_text(encoding="utf-8", errors="replace").replace("\0", "")
-        return "\n".join([line for line in text.splitlines() if line.strip()][-lines:])
+        return "\n".join([escape_controls(line) for line in text.splitlines() if line.strip()][-lines:])
 
     def stop(self) -> None:
-        """End it and its group; returns when it is gone."""
+        """End it and its group, and wait until it is gone."""
         if self.process.stdin is not None:
             self.process.stdin.close()
         try:
-            # Long after that, for a busy machine: without its guard, the command would live on.
+            # A busy machine gets much time, because the command would live on without its guard.
             self.process.wait(guard.GRACE_SECONDS + 60)
         except subprocess.TimeoutExpired:
             self.process.kill()
@@ -92,14 +93,12 @@ class Child:
     def __enter__(self) -> Child:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
 
 def project_root() -> Path:
-    """Where Node's packages are: the checkout that this package runs from."""
+    """Return the checkout that this package runs from. It contains Node's packages."""
     root = Path(__file__).resolve().parents[2]
     if not (root / "node_modules" / "hardhat").is_dir():
         raise ConfigError(
@@ -109,49 +108,37 @@ def project_root() -> Path:
 
 
 def free_port() -> int:
-    """A port that is free right now. It is none of those that the system gives to whoever asks for any, so it is free
-    still when the program that is to listen there has started."""
+    """Return a free port. It is below those that the system hands out, so it stays free until a program has started."""
     while why_taken(HOST, port := 20_000 + secrets.randbelow(12_000)):
         pass
     return port
 
 
 def start_node(port: int, log_file: Path) -> Child:
-    """Start a Hardhat node and wait until it answers."""
-    require_free_port(HOST, port, "the local chain", "--rpc-port")
+    """Start a Hardhat node and wait until it answers at `http://HOST:port`."""
+    require_free_port(HOST, port, name="the local chain", option="--rpc-port")
     root = project_root()
     node = Path(sys.executable).with_name("node")
     if not node.exists():
         raise ConfigError(f"{node} is missing; run `make setup`, which installs Node into the virtual environment")
-    environment = {**os.environ, "PATH": f"{node.parent}{os.pathsep}{os.environ.get('PATH', '')}"}
+    environment = child_environment()
+    environment["PATH"] = f"{node.parent}{os.pathsep}{environment.get('PATH', '')}"
     environment["HARDHAT_DISABLE_TELEMETRY"] = "true"
-    child = Child(
-        [
-            str(node),
-            str(root / "node_modules" / "hardhat" / "dist" / "src" / "cli.js"),
-            "node",
-            "--hostname",
-            HOST,
-            "--port",
-            str(port),
-        ],
-        log_file=log_file,
-        cwd=root,
-        env=environment,
-    )
-    return when_ready(child, lambda: _answers(port), f"the local chain on port {port}")
+    hardhat = root / "node_modules" / "hardhat" / "dist" / "src" / "cli.js"
+    command = [str(node), str(hardhat), "node", "--hostname", HOST, "--port", str(port)]
+    child = Child(command, log_file=log_file, cwd=root, env=environment)
+    return when_ready(child, lambda: _silence_node(port), f"the local chain on port {port}")
 
 
-def when_ready(child: Child, ready: Callable[[], bool], what: str) -> Child:
-    """The child once it is ready. Where it dies or stays silent it is stopped, and ConfigError has the end of its
-    output."""
+def when_ready(child: Child, ready: Callable[[], bool], name: str) -> Child:
+    """Return the child once it is ready. If it dies or stays silent, stop it and raise ConfigError with its output."""
     deadline = time.monotonic() + READY_SECONDS
     try:
         while not ready():
             if not child.alive():
-                raise ConfigError(f"{what} did not start: {child.tail()}")
+                raise ConfigError(f"{name} did not start: {child.tail()}")
             if time.monotonic() > deadline:
-                raise ConfigError(f"{what} was not ready in {READY_SECONDS:.0f} s: {child.tail()}")
+                raise ConfigError(f"{name} was not ready in {READY_SECONDS:.0f} s: {child.tail()}")
             time.sleep(0.05)
     except BaseException:
         child.stop()
@@ -159,102 +146,110 @@ def when_ready(child: Child, ready: Callable[[], bool], what: str) -> Child:
     return child
 
 
-def _answers(port: int) -> bool:
+def _silence_node(port: int) -> bool:
+    """Stop Hardhat from tracing and printing each request, and tell whether it has answered."""
     provider = FallbackProvider([f"http://{HOST}:{port}"], timeout=2, pauses=())
     try:
-        # Hardhat would trace and print each request.
-        return provider.ask("hardhat_setLoggingEnabled", False) is not None
+        provider.request("hardhat_setLoggingEnabled", False)
     except ChainUnavailable:
         return False
+    return True
 
 
-def is_local(provider: FallbackProvider) -> bool:
-    """Whether the node is a Hardhat one: it has accounts that anybody may use."""
-    return "hardhat" in str(provider.ask("web3_clientVersion")).lower()
+class _Provider(BaseProvider):
+    """This lets web3.py use our connection, which reaches loopback without a proxy."""
 
+    def __init__(self, provider: FallbackProvider) -> None:
+        super().__init__()
+        self._provider = provider
 
-def _require_local(provider: FallbackProvider) -> None:
-    if not is_local(provider):
-        raise ChainMismatch(
-            f"{provider.hosts} is no local test chain: play money and test contracts stay off public networks"
-        )
+    def make_request(self, method: RPCEndpoint, params: Any) -> RPCResponse:
+        return {"jsonrpc": "2.0", "id": 1, "result": self._provider.request(method, *params)}
 
 
 class LocalChain:
-    """The unlocked side of a local node: deploying, giving, and (in tests) moving time."""
+    """What only a local node allows: deploying for free, giving money, and moving the clock.
+
+    Raises:
+        ChainMismatch: The node is not a Hardhat node.
+    """
 
     def __init__(self, urls: Sequence[str]) -> None:
-        self.provider = FallbackProvider(urls)
-        _require_local(self.provider)
-        raw = [bytes.fromhex(account[2:]) for account in self.provider.ask("eth_accounts")]
-        self.accounts = [checksum_address(account) for account in raw]
+        self.provider = FallbackProvider(urls, timeout=60)
+        if "hardhat" not in str(self.rpc("web3_clientVersion")).lower():
+            raise ChainMismatch(f"{self.provider.hosts} is no local test chain, so it has no play money")
+        self.web3 = Web3(_Provider(self.provider), middleware=[])
+        self.accounts = list(self.web3.eth.accounts)
 
     def rpc(self, method: str, *params: Any) -> Any:
-        """One raw request."""
-        return self.provider.ask(method, *params)
-
-    def send(self, sender: int, **fields: Any) -> str:
-        """Send from an unlocked account; returns the hash."""
-        return str(self.rpc("eth_sendTransaction", {"from": self.accounts[sender], **fields}))
-
-    def receipts(self, hashes: Sequence[str], seconds: float = 30.0) -> list[dict[str, Any]]:
-        """Receipts of transactions that must all succeed."""
-        deadline = time.monotonic() + seconds
-        found = []
-        for tx_hash in hashes:
-            while (receipt := self.rpc("eth_getTransactionReceipt", tx_hash)) is None:
-                if time.monotonic() > deadline:
-                    raise ChainUnavailable(f"transaction {tx_hash} was not mined in {seconds:.0f} s")
-                time.sleep(0.02)
-            if receipt["status"] != "0x1":
-                raise ChainMismatch(f"transaction {tx_hash} failed on the local chain")
-            found.append(receipt)
-        return found
+        """Send one raw request."""
+        return self.provider.request(method, *params)
 
     def deploy(
         self,
         *,
+        arbitrators: Sequence[str] = (),
+        threshold: int | None = None,
         coordinator: str | None = None,
-        params: Mapping[str, int | str] | None = None,
-        panel: Sequence[str] | None = None,
-        decimals: int = TOKEN_DECIMALS,
+        coordinator_account: str | None = None,
+        decimals: int = TEST_CURRENCY.decimals,
+        grace_period: int = 20 * 60,
+        slashable_period: int = 40 * 60,
+        ruling_period: int = 30 * 60,
     ) -> Network:
-        """Deploy all contracts with the local parameter set (``params`` overrides parts of it). ``panel``: the members
-        of the arbitration committee, of whom a majority decides; three of the node's unlocked accounts if None.
-        ``decimals``: of the token."""
-        governor = local_governor()
-        self.receipts([self.send(_FAUCET, to=governor.address, value=hex(GAS_GIFT_WEI))])
-        chain_id = int(self.rpc("eth_chainId"), 16)
-        empty = Network(rpc=self.provider.urls, manifest=Manifest(chain_id=chain_id, contracts={}), local=True)
-        settings = read_settings("local", {"params": dict(params or {})}, decimals)
-        settings["notice"] = max(settings["notice"], int(settings["params"]["unbonding"]))
-        choices = Choices(
-            governor=governor.address,
-            guardian=governor.address,
-            treasury=self.accounts[_TREASURY],
-            panel=tuple(panel or [self.accounts[number] for number in _PANEL]),
-            settings=settings,
-            decimals=decimals,
+        """Deploy the contracts with an arbitration fee of 0.25 TEST, so the least stake is 1 TEST.
+
+        Args:
+            arbitrators: Their accounts, in any order. Without any, the deployment names one that does not run.
+            threshold: How many must sign a ruling. The default is a majority.
+            coordinator: The coordinator's URL, for the network file.
+            coordinator_account: It gets the coordinator's fee of 2 %. The default is an account of the node.
+        """
+        arbitrators = arbitrators or [self.accounts[-2]]
+        parameters = Parameters(
+            arbitrators=tuple(arbitrators),
+            arbitrator_threshold=len(arbitrators) // 2 + 1 if threshold is None else threshold,
+            arbitration_fee=max(1, 10**decimals // 4),
+            ruling_period=ruling_period,
+            grace_period=grace_period,
+            slashable_period=slashable_period,
+            coordinator=coordinator_account or self.accounts[-1],
+            coordinator_fee_bps=200,
+            currency=Currency(TEST_CURRENCY.symbol, decimals),
         )
-        client = ChainClient(empty, key=governor, provider=self.provider)
-        return dataclasses.replace(empty, manifest=Deployer(client, choices).run(), coordinator=coordinator)
+        key = HotKey(secrets.token_bytes(32))
+        self._give_gas(key.address)
+        network = deploy_contracts(self.provider.urls, parameters, key=key)
+        return replace(network, coordinator=coordinator, poll_seconds=POLL_SECONDS, local=True)
 
-    def give(self, network: Network, *, gas: Sequence[str] = (), tokens: Mapping[str, int] | None = None) -> None:
-        """Give gas coins to ``gas`` and mint test tokens; everything at once, then wait."""
-        faucet = function("Token", "faucet", 2)
-        hashes = [self.send(_FAUCET, to=address, value=hex(GAS_GIFT_WEI)) for address in gas]
-        for account, amount in (tokens or {}).items():
-            data = "0x" + faucet.encode([account, amount]).hex()
-            hashes.append(self.send(_FAUCET, to=network.contracts["Token"], data=data))
-        self.receipts(hashes)
+    def fund(self, network: Network, *, gas: Sequence[str] = (), amounts: Mapping[str, int] | None = None) -> None:
+        """Give the chain's coin to each address in `gas`, and mint `amounts` of TEST in base units."""
+        for address in gas:
+            self._give_gas(address)
+        for account, amount in (amounts or {}).items():
+            self._send(to=network.contracts["Token"], data=self._encode("Token", "faucet", account, amount))
 
-    def warp(self, seconds: int) -> None:
-        """Move the chain's clock. For tests, and where a scenario would only wait."""
+    def register_hot_key(self, network: Network, account: str, hot_key: str) -> None:
+        """Register a hot key that may lock no stake, without the account's key. The account needs gas."""
+        self.rpc("hardhat_impersonateAccount", account)
+        data = self._encode("StakeVault", "setHotKey", hot_key, 0)
+        self.rpc("eth_sendTransaction", {"from": account, "to": network.contracts["StakeVault"], "data": data})
+        self.rpc("hardhat_stopImpersonatingAccount", account)
+
+    def advance_time(self, seconds: int) -> None:
+        """Move the chain's clock, and mine a block with the new time."""
         self.rpc("evm_increaseTime", seconds)
         self.rpc("evm_mine")
 
+    def _encode(self, contract: str, function: str, *args: Any) -> str:
+        return str(self.web3.eth.contract(abi=[find_entry(contract, function)]).encode_abi(function, args))
 
-@cache
-def local_governor() -> HotKey:
-    """Who deploys and governs local networks: a key that everybody knows."""
-    return HotKey(keccak256(b"sentinel market, governor of local networks"))
+    def _give_gas(self, address: str) -> None:
+        self._send(to=address, value=hex(GAS_GIFT_WEI))
+
+    def _send(self, **fields: str) -> None:
+        """Send from any of the node's unlocked accounts, so that none runs dry. The node mines it before it answers."""
+        try:
+            self.rpc("eth_sendTransaction", {"from": secrets.choice(self.accounts), **fields})
+        except RevertError as error:
+            raise decode_revert(error.data, intent="use the faucet", fallback=str(error)) from None

@@ -1,6 +1,6 @@
-"""What is about to be sent: each transaction with its sender and the most that it can cost, in wei of the chain's coin.
+"""The transactions of one command, each with its sender and its highest cost.
 
-A client with a plan and no key sends nothing (``--dry-run``); one with both says each transaction before it sends it.
+A client with a plan and no key sends nothing. That is `--dry-run`. A client with both announces each transaction.
 """
 
 from __future__ import annotations
@@ -10,14 +10,20 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 
-class NothingSent(Exception):  # noqa: N818 - it is no error: it ends a verb that only planned
-    """Something was asked of a transaction that was only planned; what would follow cannot be known."""
+class NothingSent(Exception):  # noqa: N818
+    """This ends a dry run that needs the result of a transaction that was only planned."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Planned:
-    """One transaction. ``gas``: the most that it may take, None where it can be tried only after an earlier one of the
-    plan; then ``problem`` is what the contract says now. ``price``: wei a unit of gas. ``balance``: of the sender."""
+class PlannedTransaction:
+    """A transaction before it is sent.
+
+    Attributes:
+        gas: The gas limit. It is None if the call fails before the earlier transactions of the plan are sent.
+        price: The highest price of a unit of gas, in wei.
+        balance: What the sender has, in wei.
+        problem: What the contract says now, if the call fails.
+    """
 
     contract: str
     function: str
@@ -29,64 +35,60 @@ class Planned:
     problem: str = ""
 
     @property
-    def most(self) -> int | None:
-        """Wei that it costs at most."""
-        return None if self.gas is None else self.gas * self.price
+    def max_cost(self) -> int:
+        """The highest cost in wei, or 0 if it is not known."""
+        return (self.gas or 0) * self.price
+
+    def describe(self) -> str:
+        """Return one line for people."""
+        if self.gas is None:
+            return f"{self.intent}: can be tried only after the transactions above (now: {self.problem})"
+        return f"{self.intent}: at most {self.gas:,} gas = {show_coin(self.max_cost)} of the chain's coin"
 
     def to_json(self) -> dict[str, Any]:
-        """Amounts of wei as decimal strings."""
-        most = None if self.most is None else str(self.most)
-        return {**asdict(self), "price": str(self.price), "balance": str(self.balance), "most": most}
-
-    def line(self) -> str:
-        """For people, before it is sent."""
-        return f"{self.intent}: {self.contract}.{self.function} from {self.sender}, {self._cost()}"
-
-    def _cost(self) -> str:
-        if self.most is None:
-            return f"can be tried only after what stands above it (now: {self.problem})"
-        return f"at most {self.gas:,} gas = {coin(self.most)} of the chain's coin"
-
-    def lines(self, number: int) -> list[str]:
-        """For people, as one of several that are not sent."""
-        return [f"  {number}. {self.intent} ({self.contract}.{self.function})", f"     {self._cost()}"]
+        """Return the fields, with amounts of wei as decimal strings."""
+        max_cost = None if self.gas is None else str(self.max_cost)
+        return asdict(self) | {"price": str(self.price), "balance": str(self.balance), "max_cost": max_cost}
 
 
 class Plan:
-    """Transactions in the order in which they are sent, over all clients that share it."""
+    """The transactions of all clients that share the plan, in their order."""
 
-    def __init__(self, tell: Callable[[Planned], None] | None = None) -> None:
-        self.items: list[Planned] = []
-        self.at_end: list[Callable[[], None]] = []
-        """To be called when the person who asked for all this has been told its result."""
-        self._tell = tell
+    def __init__(self, announce: Callable[[PlannedTransaction], None] | None = None) -> None:
+        self.transactions: list[PlannedTransaction] = []
+        self.acknowledgements: list[Callable[[], None]] = []
+        self._announce = announce
 
-    def add(self, item: Planned) -> None:
-        """One more, about to be sent or never sent."""
-        self.items.append(item)
-        if self._tell is not None:
-            self._tell(item)
+    def add(self, transaction: PlannedTransaction) -> None:
+        """Append a transaction, and announce it."""
+        self.transactions.append(transaction)
+        if self._announce is not None:
+            self._announce(transaction)
 
-    def text(self) -> str:
-        """The whole, for people."""
-        if not self.items:
+    def acknowledge(self) -> None:
+        """Record that the user has seen the result. The same command then sends its transactions anew."""
+        while self.acknowledgements:
+            self.acknowledgements.pop()()
+
+    def describe(self) -> str:
+        """Return the result of a dry run for people."""
+        if not self.transactions:
             return "--dry-run: there is nothing to send"
         lines = ["--dry-run: nothing is sent. It would be:"]
-        for number, item in enumerate(self.items, 1):
-            lines += item.lines(number)
-        for sender in dict.fromkeys(item.sender for item in self.items):
-            own = [item for item in self.items if item.sender == sender]
-            most = sum(item.most or 0 for item in own)
-            short = "; that is too little" if own[0].balance < most else ""
-            lines.append(f"{sender} sends {len(own)} and holds {coin(own[0].balance)} of the chain's coin{short}")
+        lines += [f"  {number}. {planned.describe()}" for number, planned in enumerate(self.transactions, 1)]
+        for sender in dict.fromkeys(planned.sender for planned in self.transactions):
+            own = [planned for planned in self.transactions if planned.sender == sender]
+            balance = own[0].balance
+            warning = "; that is too little" if balance < sum(planned.max_cost for planned in own) else ""
+            lines.append(f"{sender} sends {len(own)} and has {show_coin(balance)} of the chain's coin{warning}")
         return "\n".join(lines)
 
     def to_json(self) -> dict[str, Any]:
-        """The whole, for programs."""
-        return {"dry_run": True, "transactions": [item.to_json() for item in self.items]}
+        """Return the result of a dry run for programs."""
+        return {"dry_run": True, "transactions": [planned.to_json() for planned in self.transactions]}
 
 
-def coin(wei: int) -> str:
-    """Wei in whole coins, rounded up to a billionth: never less than it costs."""
+def show_coin(wei: int) -> str:
+    """Return wei as whole coins, rounded up to a billionth."""
     billionths = -(-wei // 10**9)
     return f"{billionths // 10**9:,}.{billionths % 10**9:09d}".rstrip("0").rstrip(".")

@@ -1,42 +1,44 @@
-"""The token of stake and pay."""
+"""The currency of stake and pay."""
 
 from __future__ import annotations
 
+from sentinel_market.amounts import exact_amount
 from sentinel_market.chain.contract import Contract
-from sentinel_market.chain.reverts import refused
-from sentinel_market.chain.rpc import Block
-from sentinel_market.chain.transaction import Receipt
-from sentinel_market.domain.amounts import format_amount
+from sentinel_market.chain.reverts import build_rejection
+from sentinel_market.chain.transactor import Receipt
 
 
 class Token(Contract):
-    """ERC-20; on local networks with a faucet. Amounts in base units."""
+    """An ERC-20."""
 
     NAME = "Token"
 
-    def balance_of(self, account: str, block: Block = "latest") -> int:
-        """What ``account`` holds."""
+    def balance_of(self, account: str, *, block: int | None = None) -> int:
+        """Return what an account has in its wallet."""
         return int(self._call("balanceOf", account, block=block))
 
-    def allowance(self, owner: str, spender: str) -> int:
-        """What ``spender`` may take from ``owner``."""
-        return int(self._call("allowance", owner, spender))
+    def transfer(self, recipient: str, amount: int) -> Receipt:
+        """Send money from the sender's wallet."""
+        return self._send(
+            "transfer", recipient, amount, intent=f"send {exact_amount(amount)} to {recipient}", once=True
+        )
 
-    def approve(self, spender: str, amount: int) -> Receipt:
-        """Let ``spender`` take up to ``amount`` from the sender."""
-        return self._send("approve", spender, amount, intent=f"approve {format_amount(amount)} tokens")
+    def approve_payment(self, amount: int, *, contract: str, intent: str) -> bool:
+        """Let the vault take an amount for the call with this intent, unless that call was sent before.
 
-    def transfer(self, to: str, amount: int) -> Receipt:
-        """Send ``amount`` to ``to``."""
-        intent = f"transfer {format_amount(amount)} tokens to {to}"
-        return self._send("transfer", to, amount, intent=intent, once=True)
+        Returns:
+            Whether the call was sent before.
 
-    def ensure_allowance(self, spender: str, amount: int) -> Receipt | None:
-        """Approve ``amount`` unless that much is allowed already. Never endless: that would outlive its use. Rejected,
-        before anything is sent, where the sender does not hold so much."""
-        account = self._client.address
-        if (held := self.balance_of(account)) < amount:
-            raise refused("ERC20InsufficientBalance", sender=account, balance=held, needed=amount)
-        if self.allowance(account, spender) >= amount:
-            return None
-        return self.approve(spender, amount)
+        Raises:
+            Rejected: The sender has less than the amount. Nothing was sent.
+        """
+        if self._transactor.was_sent(contract, intent):
+            return True
+        sender, vault = self._transactor.address, self._reader.addresses["StakeVault"]
+        balance = self.balance_of(sender)
+        if balance < amount:
+            values = {"sender": sender, "balance": balance, "needed": amount}
+            raise build_rejection("ERC20InsufficientBalance", values, intent)
+        if self._call("allowance", sender, vault) < amount:
+            self._send("approve", vault, amount, intent=f"let the vault take {exact_amount(amount)}")
+        return False

@@ -1,40 +1,42 @@
-"""What all verbs share: the ``verb`` decorator, settings, keys, clients, output, errors and exit codes."""
+"""What all subcommands share: settings, keys, clients, output, errors and exit codes."""
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import json
+import re
 import sys
 import textwrap
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cached_property
+from contextlib import suppress
+from functools import cached_property, partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import click
 
-from sentinel_market.config import Settings, load_settings
-from sentinel_market.domain.amounts import parse_amount, show_amount, use_decimals
-from sentinel_market.errors import ConfigError, KeystoreError, SentinelError, UserError
+from sentinel_market.amounts import parse_amount
+from sentinel_market.config.settings import Settings, host_of, load_settings
+from sentinel_market.errors import ConfigError, JobSpecError, KeystoreError, Rejected, SentinelError, UserError
 from sentinel_market.machine import disk_trouble
+from sentinel_market.text import escape_controls
 
-if TYPE_CHECKING:  # all of these are slow to import; verbs that need them do it when they run
+if TYPE_CHECKING:  # These are slow to import, so a subcommand imports them only when it runs.
     from sentinel_market.chain.client import ChainClient
-    from sentinel_market.chain.job_market import Job
     from sentinel_market.chain.network import Network
     from sentinel_market.chain.plan import Plan
-    from sentinel_market.chain.signing import HotKey
     from sentinel_market.keys import Keystore
-    from sentinel_market.wire.http_client import CoordinatorClient
+    from sentinel_market.protocol.market import Job
+    from sentinel_market.protocol.signing import HotKey
 
 EXIT_CODES: Final[Mapping[int, str]] = {
     0: "done",
-    1: "unexpected trouble, or something that another try may mend",
+    1: "an unexpected error, or one that another try may fix",
     2: "a mistake in the command, a file, a setting or a key",
     3: "a contract refused the transaction",
     4: "the run cannot go on; money and finished work are safe",
-    5: "the evidence gives another verdict than the one that it states",
     6: "the evidence or the model's folder proves nothing: something in it does not hold",
     130: "interrupted (Ctrl-C); what was sent stays sent, and the same command again tells its end",
 }
@@ -46,32 +48,28 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class App:
-    """What a verb works with. Everything is made when first asked for."""
+    """What a subcommand works with. Each part is made when it is first used."""
 
     def __init__(self, *, as_json: bool = False, dry_run: bool = False) -> None:
         self.as_json = as_json
         self.dry_run = dry_run
+        self._typed_passwords: dict[str, str] = {}
 
     @cached_property
     def settings(self) -> Settings:
-        """The environment, checked."""
-        settings = load_settings()
-        if settings.advice:
-            self.note(settings.advice)
-        return settings
+        """The settings of the environment."""
+        return load_settings()
 
     @cached_property
     def network(self) -> Network:
-        """The network file, with the overrides of the environment. Amounts are of its token from then on."""
+        """The network in use. Amounts are in its currency from now on."""
         from sentinel_market.chain.network import network_in_use
 
-        network = network_in_use(self.settings)
-        use_decimals(network.manifest.decimals)
-        return network
+        return network_in_use(self.settings)
 
     @cached_property
     def keystore(self) -> Keystore:
-        """The keystores of this home."""
+        """The keys under SENTINEL_HOME."""
         from sentinel_market.keys import Keystore
 
         return Keystore(self.settings.keys_dir)
@@ -81,165 +79,145 @@ class App:
         """A client that can only read."""
         from sentinel_market.chain.client import ChainClient
 
-        client = ChainClient.connect(self.network)
-        pause = client.access.pause_state()
-        if pause.areas:
-            self.note(
-                f"the market is paused ({' and '.join(pause.areas)}), for {pause.until - client.head_time()} s more at "
-                "most; all deadlines stand still until then"
-            )
-        return client
+        return ChainClient.connect(self.network)
 
     @cached_property
     def plan(self) -> Plan:
-        """What this verb sends, over all its clients; told before it is sent, or with --dry-run instead."""
+        """The transactions of this subcommand. Each is announced before it is sent."""
         from sentinel_market.chain.plan import Plan
 
-        return Plan(None if self.dry_run else lambda item: self.note(item.line()))
+        return Plan(None if self.dry_run else lambda transaction: self.note(transaction.describe()))
 
     def client(self, key: HotKey) -> ChainClient:
-        """A client that sends as ``key``, with its journal, and says what before it does."""
+        """Return a client that sends with a key, and uses its journal."""
         from sentinel_market.chain.client import ChainClient
 
         return ChainClient.connect(self.network, key=key, journal_dir=self.settings.journal_dir, plan=self.plan)
 
-    def _planner(self, address: str) -> ChainClient:
-        from sentinel_market.chain.client import ChainClient
-
-        return ChainClient.connect(self.network, account=address, plan=self.plan)
-
     def cold(self, name: str) -> ChainClient:
-        """A client that sends as the cold account of an identity. Checks the chain before it asks for a password."""
-        identity = self.keystore.get(name)
+        """Return a client that sends as an identity's account. In a dry run it needs no password."""
         if self.dry_run:
-            return self._planner(identity.account)
-        _ = self.reader
-        return self.client(self.keystore.open_cold(name, self.password(name)))
+            return self._simulator(self.keystore.get(name).account)
+        return self.client(self.keystore.open_cold(name, self._password_to_send(name)))
 
     def hot(self, name: str) -> ChainClient:
-        """A client that sends as the hot key of an identity."""
-        identity = self.keystore.get(name)
+        """Return a client that sends with an identity's hot key. In a dry run it needs no password."""
         if self.dry_run:
-            return self._planner(identity.hot)
-        _ = self.reader
-        return self.client(self.keystore.open_hot(name, self.password(name)))
+            return self._simulator(self.keystore.get(name).hot)
+        return self.client(self.keystore.open_hot(name, self._password_to_send(name)))
 
     def account(self, name_or_address: str) -> str:
-        """An account: an address as it is, or that of an identity."""
+        """Return the address itself, or the account of the identity with that name."""
         if name_or_address.startswith("0x"):
-            return address(name_or_address)
+            return parse_address(name_or_address)
         return self.keystore.get(name_or_address).account
 
-    @cached_property
-    def _names(self) -> dict[str, str]:
-        try:
-            return {one.account.lower(): one.name for one in self.keystore.identities()}
-        except KeystoreError as error:  # a damaged key must not stop a command that only reads
-            self.note(f"names are not shown: {error}")
-            return {}
-
     def name_of(self, account: str) -> str:
-        """An account for people: its name where this home has its key, else both ends of its address."""
+        """Return the name of an account's identity on this machine, or else both ends of its address."""
         return self._names.get(account.lower(), f"{account[:8]}..{account[-4:]}")
 
-    @cached_property
-    def coordinator(self) -> CoordinatorClient:
-        """The coordinator of the network."""
-        from sentinel_market.wire.http_client import CoordinatorClient
-
-        return CoordinatorClient(self.network.require_coordinator())
-
     def amount(self, text: str) -> int:
-        """Whole tokens of the network as typed by a person, in base units; ConfigError when it is no amount."""
-        decimals = self.network.manifest.decimals
+        """Convert an amount that a person has typed to base units. Raises ConfigError."""
         try:
-            return parse_amount(text, decimals)
-        except ValueError as exc:
-            raise ConfigError(f"{exc}; give whole tokens, such as {'100 or 12.5' if decimals else '100'}") from None
+            return parse_amount(text, self.network.decimals)
+        except ValueError as error:
+            raise ConfigError(f"{error}; give a number of {self.network.symbol}") from None
 
     def password(self, name: str, *, new: bool = False) -> str:
-        """The keystore password: SENTINEL_PASSWORD, its file, or asked for on a terminal."""
-        found = self.settings.password.read()
-        if found is not None:
-            return found
+        """Return the password from SENTINEL_PASSWORD or its file, or else ask for it on the terminal."""
+        password = self.settings.password.read()
+        if password is not None:
+            return password
+        if name in self._typed_passwords:
+            return self._typed_passwords[name]
         if not sys.stdin.isatty():
             raise KeystoreError(
                 f"the password of {name} is needed and there is no terminal to ask on; set SENTINEL_PASSWORD or "
                 "SENTINEL_PASSWORD_FILE"
             )
-        answer: str = click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=new, err=True)
-        return answer
+        typed: str = click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=new, err=True)
+        self._typed_passwords[name] = typed
+        return typed
 
     def emit(self, data: Mapping[str, Any] | Sequence[Any], text: str) -> None:
-        """Print a result: ``data`` with --json, else ``text``. With --dry-run there is none."""
-        if self.dry_run:
-            return
-        click.echo(json.dumps(plain(data), indent=2) if self.as_json else text)
-
-    def show_plan(self) -> None:
-        """Print what would be sent."""
-        click.echo(json.dumps(self.plan.to_json(), indent=2) if self.as_json else self.plan.text())
+        """Print the result: `data` with --json, and else `text`. A dry run has no result."""
+        if not self.dry_run:
+            click.echo(json.dumps(to_json(data), indent=2) if self.as_json else text)
 
     def say(self, text: str) -> None:
-        """One line of a verb that runs for long; with --json one object a line."""
+        """Print a line of a subcommand that runs for long. With --json, each line is an object."""
         click.echo(json.dumps({"say": text}) if self.as_json else text)
 
     def note(self, text: str) -> None:
-        """Say something on the way, for people only."""
+        """Print a remark on the standard error, unless the output is JSON."""
         if not self.as_json:
             click.echo(text, err=True)
 
+    def _simulator(self, sender: str) -> ChainClient:
+        from sentinel_market.chain.client import ChainClient
 
-def job_or_fail(app: App, job_id: int) -> Job:
-    """A job; ConfigError when it was never posted."""
-    found = app.reader.market.job(job_id)
-    if found.state == "none":
-        raise ConfigError(f"there is no job {job_id} on this chain; see `sentinel job list`")
-    return found
+        return ChainClient.connect(self.network, account=sender, plan=self.plan)
 
+    def _password_to_send(self, name: str) -> str:
+        """Check the identity and the chain first, so that nobody types a password in vain."""
+        self.keystore.get(name)
+        self.reader.block_number()
+        return self.password(name)
 
-def address(text: str) -> str:
-    """A checksummed address; ConfigError when it is none, or when its capitals say that a digit is wrong (EIP-55)."""
-    from sentinel_market.chain.signing import checksum_address
-
-    try:
-        raw = bytes.fromhex(text.removeprefix("0x"))
-    except ValueError:
-        raw = b""
-    if len(raw) != 20:
-        raise ConfigError(f"{text!r} is not an address: 0x and 40 hex digits")
-    digits = text.removeprefix("0x")
-    found = checksum_address(raw)
-    if digits not in (digits.lower(), digits.upper()) and digits != found.removeprefix("0x"):
-        raise ConfigError(f"{text} is mistyped: its capital letters do not fit its digits; copy it again")
-    return found
+    @cached_property
+    def _names(self) -> dict[str, str]:
+        try:
+            return {identity.account.lower(): identity.name for identity in self.keystore.identities()}
+        except KeystoreError as error:  # A damaged key must not stop a subcommand that only reads.
+            self.note(f"names are not shown: {error}")
+            return {}
 
 
-def tokens(base_units: int) -> str:
-    """An amount for a table whose heading names the unit."""
-    return show_amount(base_units, unit=False)
+def job_or_fail(app: App, number: int) -> Job:
+    """Return the job with this short number. Raises ConfigError if there is none."""
+    job_id = app.reader.market.job_id_of_number(number)
+    if job_id is None:
+        raise ConfigError(f"there is no job {number} on this chain; see `sentinel job list`")
+    return app.reader.market.get_job(job_id)
 
 
-def plain(value: Any) -> Any:
-    """As JSON: big integers (amounts) as decimal strings, bytes as hex, dataclasses as objects."""
+def parse_address(text: str) -> str:
+    """Return an address with its checksum. Raises ConfigError, also if its capitals show a wrong digit (EIP-55)."""
+    from sentinel_market.protocol import signing
+
+    return signing.parse_address(text)
+
+
+def require_urls(option: str, urls: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the values of an option. Raises ConfigError for one that is no HTTP URL."""
+    for url in urls:
+        if not re.fullmatch("https?://[!-~]+", url):
+            raise ConfigError(f"{option}: {host_of(url)!r} is no URL that starts with http:// or https://")
+    return urls
+
+
+def to_json(value: Any) -> Any:
+    """Convert a value for JSON. Large integers become decimal strings, bytes become hex, and dataclasses objects."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    if isinstance(value, bool) or value is None:
+        return {field.name: to_json(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    if isinstance(value, enum.Enum):
+        return value.name.lower()
+    if value is None or isinstance(value, (bool, float)):
         return value
     if isinstance(value, int):
         return value if -(2**53) < value < 2**53 else str(value)
     if isinstance(value, bytes):
         return "0x" + value.hex()
     if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): to_json(element) for key, element in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
-    return value if isinstance(value, float) else str(value)
+        return [to_json(element) for element in value]
+    return str(value)
 
 
 def wrapped(text: str) -> str:
-    """A paragraph within 80 columns. Control characters are replaced: the text may be a stranger's."""
-    return "\n  ".join(_wrap("".join(c if c.isprintable() else "?" for c in text), COLUMNS - 2))
+    """Wrap a paragraph to 80 columns. Control characters are escaped, because the text may be a stranger's."""
+    return "\n  ".join(_wrap(escape_controls(text), COLUMNS - 2))
 
 
 def _wrap(text: str, width: int) -> list[str]:
@@ -247,8 +225,10 @@ def _wrap(text: str, width: int) -> list[str]:
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A table within 80 columns. Long cells wrap between words. Where that is not enough, each row becomes a block of
-    labelled lines, so that addresses and digests stay whole for copying."""
+    """Lay out a table within 80 columns. Long cells wrap between words.
+
+    If that is not enough, each row becomes a block of labelled lines. So addresses and digests stay whole for copying.
+    """
     lines = [list(header), *([str(cell) for cell in row] for row in rows)]
     columns = list(zip(*lines, strict=True))
     widths = [max(1, *map(len, column)) for column in columns]
@@ -271,23 +251,25 @@ def _block(header: Sequence[str], cells: Sequence[str]) -> str:
     return "\n".join(_row(pair, (label, COLUMNS - label - 2)) for pair in zip(header, cells, strict=True) if pair[1])
 
 
-def verb(
+def subcommand(
     group: click.Group, name: str, *, example: str, json_flag: bool = True, sends: bool = False
 ) -> Callable[[_F], click.Command]:
-    """A command of a group: adds ``--json`` and an example, and passes an ``App`` as the first argument.
+    """Add a function to a group as a command. It gets an `App` as its first argument.
 
-    ``json_flag=False`` for a verb whose own ``--json`` names a file. ``sends`` adds ``--dry-run``: what the verb would
-    send is shown and not sent.
+    Args:
+        example: Command lines for the help.
+        json_flag: Whether to add `--json`. Turn it off for a command whose own `--json` names a file.
+        sends: Whether the command sends transactions. That adds `--dry-run`.
     """
 
-    def wrap(function: _F) -> click.Command:
+    def decorate(function: _F) -> click.Command:
         def run(*args: Any, as_json: bool = False, dry_run: bool = False, **kwargs: Any) -> Any:
             app = App(as_json=as_json, dry_run=dry_run)
             if dry_run:
-                return _planned(app, function, *args, **kwargs)
+                return _run_dry(app, partial(function, app, *args, **kwargs))
             result = function(app, *args, **kwargs)
-            for call in app.plan.at_end:
-                call()
+            if "plan" in vars(app):
+                app.plan.acknowledge()
             return result
 
         run.__doc__ = function.__doc__
@@ -299,109 +281,84 @@ def verb(
             run = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(run)
         return group.command(name, epilog=epilog(example))(run)
 
-    return wrap
+    return decorate
 
 
-def _planned(app: App, function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+def _run_dry(app: App, command: Callable[[], Any]) -> None:
     from sentinel_market.chain.plan import NothingSent
 
-    try:
-        function(app, *args, **kwargs)
-    except NothingSent:
-        app.note("what follows depends on what is not sent")
-    app.show_plan()
+    with suppress(NothingSent):
+        command()
+    click.echo(json.dumps(app.plan.to_json(), indent=2) if app.as_json else app.plan.describe())
 
 
 def epilog(example: str) -> str:
-    """What stands below the options of a verb."""
+    """Return the example that stands below the options in the help."""
     lines = [line.strip() for line in example.strip().splitlines()]
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
-def wants_json(root: click.Group, given: Sequence[str]) -> bool:
-    """Whether a command line asks for JSON on the standard output: its verb's ``--json`` is a flag, or names ``-``."""
-    if "--json" not in given:
+def wants_json(root: click.Group, args: Sequence[str]) -> bool:
+    """Tell whether a command line asks for JSON on the standard output: its `--json` is a flag, or names `-`."""
+    if "--json" not in args:
         return False
     command: click.Command = root
-    for word in given:
+    for word in args:
         if isinstance(command, click.Group):
             command = command.get_command(click.Context(command), word) or command
-    named = [one for one in command.params if isinstance(one, click.Option) and "--json" in one.opts]
-    if not named or named[0].is_flag:
+    options = [option for option in command.params if isinstance(option, click.Option) and "--json" in option.opts]
+    if not options or options[0].is_flag:
         return True
-    return given[given.index("--json") + 1 :][:1] == ["-"]
+    return list(args[args.index("--json") + 1 :][:1]) == ["-"]
 
 
 def run_cli(root: click.Group, args: Sequence[str] | None, prog_name: str | None) -> NoReturn:
-    """Run a command line and end the process with the documented exit code."""
-    given = list(sys.argv[1:] if args is None else args)
-    as_json = "--json" in given
-    code = 1
+    """Run a command line, and end the process with the documented exit code."""
+    args = list(sys.argv[1:] if args is None else args)
+    as_json = "--json" in args
     try:
-        as_json = wants_json(root, given)
-        result = click.Group.main(root, args=given, prog_name=prog_name or root.name, standalone_mode=False)
-        code = result if isinstance(result, int) else 0
-    except click.ClickException as exc:
-        code = exc.exit_code
-        _report(as_json, "UsageError", exc.format_message(), code, exc.show)
-    except (click.Abort, KeyboardInterrupt):
-        code = 130
-        _report(as_json, "Interrupted", "interrupted", code)
-    except SentinelError as exc:
-        code = exc.exit_code
-        _trace()
-        _report(as_json, type(exc).__name__, _listed(exc), code, extra=_details(exc))
+        as_json = wants_json(root, args)
+        result = click.Group.main(root, args=args, prog_name=prog_name or root.name, standalone_mode=False)
     except BrokenPipeError:
-        sys.stderr.close()  # nobody reads any more: no complaint about it either
-        code = 1
-    except OSError as exc:
-        code = 2 if exc.filename else 1
-        _trace()
-        _report(as_json, type(exc).__name__, disk_trouble(exc), code)
-    except Exception as exc:  # noqa: BLE001 - the last place where a bug can be turned into a message
-        _trace()
-        text = f"unexpected {type(exc).__name__}: {exc}; run again with SENTINEL_DEBUG=1 and report what it prints"
-        _report(as_json, type(exc).__name__, text, code)
-    sys.exit(code)
+        sys.stderr.close()  # Nobody reads any more, so there is no complaint either.
+        sys.exit(1)
+    except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - This is the last place to turn it into a message.
+        report = _describe_error(error)
+        if _debugging():
+            traceback.print_exc()
+        if as_json:
+            click.echo(json.dumps({"error": to_json(report)}, indent=2))
+        elif isinstance(error, click.ClickException):
+            error.show()
+        else:
+            click.echo(f"Error: {report['message']}", err=True)
+        sys.exit(report["exit_code"])
+    sys.exit(result if isinstance(result, int) else 0)
 
 
-def _listed(exc: SentinelError) -> str:
-    problems: list[str] = getattr(exc, "problems", [])
-    if len(problems) < 2:
-        return str(exc)
-    return "several problems:\n" + "\n".join(f"  - {problem}" for problem in problems)
+def _describe_error(error: BaseException) -> dict[str, Any]:
+    report = {"type": type(error).__name__, "message": str(error), "exit_code": 1}
+    if isinstance(error, click.ClickException):
+        return {"type": "UsageError", "message": error.format_message(), "exit_code": error.exit_code}
+    if isinstance(error, (click.Abort, KeyboardInterrupt)):
+        return {"type": "Interrupted", "message": "interrupted", "exit_code": 130}
+    if isinstance(error, OSError):
+        return report | {"message": disk_trouble(error), "exit_code": 2 if error.filename else 1}
+    if not isinstance(error, SentinelError):
+        text = f"unexpected {type(error).__name__}: {escape_controls(str(error))}"
+        return report | {"message": f"{text}; run again with SENTINEL_DEBUG=1 and report what it prints"}
+    report["exit_code"] = error.exit_code
+    if isinstance(error, Rejected):
+        report |= {"contract_error": error.name, "values": error.values}
+    if isinstance(error, JobSpecError):
+        report["problems"] = error.problems
+        if len(error.problems) > 1:
+            report["message"] = "several problems:\n" + "\n".join(f"  - {problem}" for problem in error.problems)
+    return report
 
 
-def _details(exc: SentinelError) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    if hasattr(exc, "name"):
-        found = {"contract_error": exc.name, "values": getattr(exc, "values", {})}
-    if hasattr(exc, "problems"):
-        found["problems"] = exc.problems
-    return found
-
-
-def _trace() -> None:
+def _debugging() -> bool:
     try:
-        debug = load_settings().debug
+        return load_settings().debug
     except UserError:
-        debug = False
-    if debug:
-        traceback.print_exc()
-
-
-def _report(
-    as_json: bool,
-    kind: str,
-    message: str,
-    code: int,
-    show: Callable[[], None] | None = None,
-    extra: Mapping[str, Any] | None = None,
-) -> None:
-    if as_json:
-        error = {"type": kind, "message": message, "exit_code": code, **plain(extra or {})}
-        click.echo(json.dumps({"error": error}, indent=2))
-    elif show is not None:
-        show()
-    else:
-        click.echo(f"Error: {message}", err=True)
+        return False

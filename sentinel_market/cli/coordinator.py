@@ -1,51 +1,37 @@
-"""``sentinel coordinator``."""
+"""`sentinel coordinator`."""
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 
 import click
 
-from sentinel_market.cli.common import App, verb
+from sentinel_market.cli.common import App, subcommand
+
+_GB = 10**9
 
 
 @click.group()
 def coordinator() -> None:
-    """The coordinator: job files, discovery, an index of the chain, the page. Nobody has to trust it."""
+    """Store and relay the data of a network's jobs, and show their public page."""
 
 
-@verb(coordinator, "start", example="sentinel coordinator start --network testnet.json --host 0.0.0.0 --port 8700")
-@click.option(
-    "--network", "file", type=click.Path(path_type=Path), help="Network file; the one that is used if not given."
-)
-@click.option("--host", default="127.0.0.1", show_default=True, help="Where to listen.")
-@click.option("--port", default=8700, show_default=True, help="Where to listen.")
-def start(app: App, file: Path | None, host: str, port: int) -> None:
-    """Run a coordinator for a network until Ctrl-C. It needs no key: it reads the chain and keeps what others sign."""
-    from sentinel_market.coordinator.serve import serve
+@subcommand(coordinator, "start", example="sentinel coordinator start --host 0.0.0.0 --port 8700")
+@click.option("--host", default="127.0.0.1", show_default=True, help="The address on which to listen.")
+@click.option("--port", default=8700, show_default=True, type=click.IntRange(0, 65535), help="The port.")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="The folder for the database and the blobs.")
+@click.option("--max-job-gb", default=1000, show_default=True, type=click.IntRange(1), help="The most for one job.")
+@click.option("--max-blob-gb", default=8, show_default=True, type=click.IntRange(1), help="The most for one blob.")
+def start(app: App, *, host: str, port: int, directory: Path | None, max_job_gb: int, max_blob_gb: int) -> None:
+    """Run the coordinator of the network in use until Ctrl-C. It needs no key."""
+    from sentinel_market.coordinator.server import CoordinatorServer
     from sentinel_market.coordinator.settings import CoordinatorSettings
 
-    if file is not None:
-        app.settings = dataclasses.replace(app.settings, network_file=file.absolute())
-    client = app.reader
-    # A local chain that was started anew has the same chain id: its index must not be the old one's.
-    genesis = client.genesis().hex()[:8]
-    folder = app.settings.home / "coordinator" / f"{app.network.chain_id}-{genesis}"
-    folder.mkdir(parents=True, exist_ok=True)
-    app.say(f"coordinator on http://{host}:{port}, data in {folder}")
-    client.stop_waiting()  # the indexer tries again by itself, and /healthz says what is wrong
-    serve(
-        CoordinatorSettings(
-            database=folder / "index.sqlite3",
-            blob_dir=app.settings.home / "blobs",
-            chain_id=app.network.chain_id,
-            contracts=app.network.contracts,
-            decimals=app.network.manifest.decimals,
-            events=client,
-            first_block=app.network.deployed_block,
-            confirmations=client.confirmations,
-        ),
-        host,
-        port,
+    settings = CoordinatorSettings(
+        directory=directory or app.settings.home / "coordinator" / app.reader.label,
+        max_job_bytes=max_job_gb * _GB,
+        max_blob_bytes=max_blob_gb * _GB,
     )
+    server = CoordinatorServer(app.reader, settings, host=host, port=port)
+    app.say(f"The coordinator listens on port {server.port} of {host}, and keeps its data in {settings.directory}.")
+    server.serve_until_stopped()

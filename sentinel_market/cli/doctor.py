@@ -1,155 +1,163 @@
-"""``sentinel doctor``: everything that may keep a person from taking part, each failure with its fix."""
+"""`sentinel doctor`. It finds what keeps a person from taking part, and names the fix."""
 
 from __future__ import annotations
 
 import importlib.metadata
-import importlib.util
-import sys
+import shlex
+import shutil
+import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
 
 import click
 
-from sentinel_market.cli.common import App, job_or_fail, table, verb
-from sentinel_market.domain.amounts import format_amount, show_amount
-from sentinel_market.errors import UserError
-from sentinel_market.machine import disk_trouble, why_taken
-from sentinel_market.readiness import Check, clock_checks, committee_check, coordinator_check, job_checks, judged
+from sentinel_market.amounts import format_amount, show_amount
+from sentinel_market.cli.common import App, job_or_fail, subcommand, table
+from sentinel_market.errors import SentinelError
+from sentinel_market.machine import disk_trouble, free_memory
 
-if TYPE_CHECKING:
-    from sentinel_market.chain.client import ChainClient
-    from sentinel_market.keys import Keystore
-
-GAS_A_TRANSACTION: Final = 400_000
-"""Units of gas that the dearest ordinary transaction takes, rounded up."""
-
-_group = click.Group()
+GAS_RESERVE: Final = 20 * 300_000
+"""Each key should be able to pay for about twenty transactions."""
+MAX_HEAD_AGE: Final = 60.0
+MAX_CLOCK_LAG: Final = 15.0
 
 
-@verb(_group, "doctor", example="sentinel doctor --job 1\nsentinel doctor alice --transactions 50 --json")
+@dataclass(frozen=True, slots=True)
+class Check:
+    """The result of a check. It has failed if it has a fix."""
+
+    name: str
+    result: str
+    fix: str = ""
+
+
+@subcommand(click.Group(), "doctor", example="sentinel doctor\nsentinel doctor alice --job 1 --json")
 @click.argument("name", required=False)
-@click.option("--transactions", default=20, show_default=True, help="Transactions that each key must have gas for.")
-@click.option("--min-stake", default="100", show_default=True, help="Tokens of free stake to look for.")
-@click.option("--listen", multiple=True, metavar="PORT", type=int, help="A port that must be free here; repeatable.")
-@click.option("--job", "job_id", type=int, help="A job that this machine must be able to serve.")
-def doctor(
-    app: App, name: str | None, transactions: int, min_stake: str, listen: tuple[int, ...], job_id: int | None
-) -> int:
-    """Check this machine, the network, and (with NAME) an identity. Exit code 2 when something must be mended."""
-    checks = list(_run(app, name, transactions, min_stake, listen, job_id))
-    bad = [check for check in checks if check.state == "FAIL"]
-    rows = [(check.state, check.name, check.found) for check in checks]
-    text = [table(("", "CHECK", "FOUND"), rows), *(f"\n{check.name}: {check.fix}" for check in bad)]
-    app.emit(
-        {"ok": not bad, "checks": [{"name": c.name, "state": c.state, "found": c.found, "fix": c.fix} for c in checks]},
-        "\n".join(text),
-    )
-    return 2 if bad else 0
+@click.option("--job", "number", type=int, help="Check that this machine can serve the job.")
+def doctor(app: App, name: str | None, number: int | None) -> int:
+    """Check this machine and the network, and with NAME an identity. The exit code is 2 if something needs a fix."""
+    checks = _run_checks("machine", lambda: _check_machine(app)) + _run_checks("network", lambda: _check_network(app))
+    if not any(check.name == "network" and check.fix for check in checks):
+        if number is not None:
+            checks += _run_checks(f"job {number}", lambda: _check_job(app, number))
+        if name is not None:
+            checks += _run_checks("identity", lambda: _check_account(app, name))
+            checks += _run_checks("keystore", lambda: _check_keystore(app, name))
+    fixes = [f"\n{check.name}: {check.fix}" for check in checks if check.fix]
+    rows = [("FAIL" if check.fix else "ok", check.name, check.result) for check in checks]
+    app.emit({"ok": not fixes, "checks": checks}, "\n".join([table(("", "CHECK", "RESULT"), rows), *fixes]))
+    return 2 if fixes else 0
 
 
-def _run(
-    app: App, name: str | None, transactions: int, min_stake: str, ports: tuple[int, ...], job_id: int | None
-) -> Iterator[Check]:
-    yield from _machine(ports)
-    part = "settings"
+def _run_checks(name: str, group: Callable[[], Iterator[Check]]) -> list[Check]:
+    """Run a group of checks. An error ends the group, and counts as one more failed check."""
+    checks: list[Check] = []
     try:
-        yield Check(part, "ok", f"home {app.settings.home}")
-        yield _permissions(app.keystore)
-        part = "network file"
-        yield Check(part, "ok", f"chain {app.network.chain_id}, {len(app.network.contracts)} contracts")
-        part = "chain"
-        client = app.reader
-        yield Check(part, "ok", f"chain id {app.network.chain_id}, code at every address")
-    except UserError as exc:
-        yield Check(part, "FAIL", "missing or wrong", str(exc))
-        return
-    yield from clock_checks(client)
-    pause = client.access.pause_state()
-    found = f"{' and '.join(pause.areas)}, {pause.until - client.head_time()} s more" if pause.areas else "none"
-    fix = "wait, or ask the guardian; deadlines stand still, matured stake and pay can be taken out"
-    yield judged("pause", not pause.areas, found, fix)
-    yield coordinator_check(client, lambda: app.coordinator)
-    if job_id is not None:
-        yield from _job(app, client, job_id)
-    if name is not None:
-        yield from _identity(app, client, name, transactions, app.amount(min_stake))
+        checks.extend(group())
+    except SentinelError as error:
+        checks.append(Check(name, "cannot be used", str(error)))
+    except OSError as error:
+        checks.append(Check(name, "cannot be used", disk_trouble(error)))
+    return checks
 
 
-def _machine(ports: tuple[int, ...]) -> Iterator[Check]:
-    version = ".".join(map(str, sys.version_info[:3]))
-    yield judged("python", sys.version_info >= (3, 11), version, "install Python 3.11 or newer")
-    for package, why in (("torch", "computes"), ("coincurve", "signs")):
-        there = importlib.util.find_spec(package) is not None
-        found = importlib.metadata.version(package) if there else "not installed"
-        yield judged(package, there, found, f"{package} {why}: run `make setup` or pip install {package}")
-    for port in ports:
-        why = why_taken("", port)
-        yield judged(f"port {port}", not why, why or "free", "stop what listens there, or listen on another one")
+def _check_machine(app: App) -> Iterator[Check]:
+    try:
+        yield Check("torch", importlib.metadata.version("torch"))
+    except importlib.metadata.PackageNotFoundError:
+        yield Check("torch", "not installed", "run `make setup`")
+    yield Check("home", str(app.settings.home))
+    if exposed := app.keystore.list_exposed_files():
+        yield Check("key files", "others can read them", f"chmod go-rwx {shlex.join(map(str, exposed))}")
+    else:
+        yield Check("key files", "private")
 
 
-def _permissions(keystore: Keystore) -> Check:
-    loose = keystore.loose_permissions()
-    found = f"{len(loose)} readable by others" if loose else f"{len(keystore.identities())} identities, private"
-    return judged("key permissions", not loose, found, "chmod go-rwx " + " ".join(f"'{path}'" for path in loose))
+def _check_network(app: App) -> Iterator[Check]:
+    from sentinel_market.chain.joining import coordinator_answers
+
+    age = time.time() - app.reader.head_time()
+    yield Check("network", f"chain {app.network.chain_id} has the contracts")
+    if age > MAX_HEAD_AGE:
+        fix = "the node is behind, or this machine's clock is ahead; set SENTINEL_RPC to another node, or set the clock"
+        yield Check("clock", f"the newest block is {age:.0f} s old", fix)
+    elif age < -MAX_CLOCK_LAG and not app.network.local:  # The clock of a local chain may have been moved.
+        yield Check("clock", f"{-age:.0f} s behind the chain", "turn on this machine's time synchronization")
+    else:
+        yield Check("clock", "fits the chain's")
+    url = app.network.coordinator
+    if url is not None and coordinator_answers(url):
+        yield Check("coordinator", f"{url} answers")
+    else:
+        fix = "start one with `sentinel coordinator start`, and set SENTINEL_COORDINATOR to its URL"
+        yield Check("coordinator", f"{url} does not answer" if url else "none is known", fix)
 
 
-def _job(app: App, client: ChainClient, job_id: int) -> Iterator[Check]:
+def _check_job(app: App, number: int) -> Iterator[Check]:
     from sentinel_market.models.base import missing_base_bytes, store_folder
-    from sentinel_market.models.jobs import seat_bytes, worker_bytes
+    from sentinel_market.training.memory import verifier_bytes, worker_bytes
+    from sentinel_market.transport.client import CoordinatorClient
 
-    job = job_or_fail(app, job_id)
-    yield committee_check(client, job, app.settings.committees)
-    spec = app.coordinator.spec(job.spec_digest)
-    for role, (memory, disk) in (("worker", worker_bytes(spec)), ("verifier", seat_bytes(spec))):
-        folders = {app.settings.home: disk, store_folder(): disk + missing_base_bytes(spec.model)}
-        for check in job_checks(job, client.now(), memory, folders):
-            yield replace(check, name=f"{check.name}, as a {role}")
-
-
-def _identity(app: App, client: ChainClient, name: str, transactions: int, min_stake: int) -> Iterator[Check]:
-    try:
-        identity = app.keystore.get(name)
-    except UserError as exc:
-        yield Check("key", "FAIL", "missing", str(exc))
+    job = job_or_fail(app, number)
+    yield Check(f"job {number}", "closed", "choose another job") if job.is_closed else Check(f"job {number}", "open")
+    with CoordinatorClient(app.network.require_coordinator(), app.reader.domain) as coordinator:
+        spec = coordinator.get_job_file(job)
+    if spec is None:
+        yield Check("job file", "missing", "wait until the submitter has uploaded it")
         return
-    yield _attempt("key lock", lambda: app.keystore.lock(name).__enter__().release(), "not in use")
+    memory = free_memory()
+    if memory is not None:
+        fix = "end other programs, raise the container's limit, or choose a smaller job"
+        yield _check_bytes("memory of a worker", memory, needed=worker_bytes(spec), fix=fix)
+        yield _check_bytes("memory of a verifier", memory, needed=verifier_bytes(spec), fix=fix)
+    fix = "make room, or set XDG_CACHE_HOME to a folder on another disk"
+    yield _check_bytes("disk for the model", _free_disk(store_folder()), needed=missing_base_bytes(spec.model), fix=fix)
+
+
+def _check_account(app: App, name: str) -> Iterator[Check]:
+    from sentinel_market.chain.plan import show_coin
+
+    chain, identity = app.reader, app.keystore.get(name)
+    needed = GAS_RESERVE * chain.transactor.gas_price()
+    for label, address in (("account", identity.account), ("hot key", identity.hot)):
+        balance = chain.gas_balance(address)
+        fix = f"`sentinel faucet {name}`" if app.network.local else f"send {show_coin(needed)} coins to {address}"
+        yield Check(f"gas of the {label}", f"{show_coin(balance)} coins", "" if balance >= needed else fix)
+
+    account, least = chain.vault.get_account(identity.account), chain.deployment.min_stake
+    if account.banned:
+        yield Check("ban", "banned", "the account can claim no slot; withdraw its money, and make another identity")
+    stake = account.free_stake + account.locked_stake
+    result = f"{show_amount(account.free_stake)} free, {show_amount(account.locked_stake)} locked"
+    needs_stake = identity.account not in chain.deployment.arbitrators
+    fix = f"to work or verify, run `sentinel stake deposit {name} {format_amount(least - stake)}`"
+    yield Check("stake", result, fix if needs_stake and stake < least else "")
+
+    if account.hot_key is None:
+        yield Check("hot key", "not registered", f"`sentinel stake deposit {name} 0`")
+    elif account.hot_key != identity.hot:
+        yield Check("hot key", f"{account.hot_key} is registered instead", f"`sentinel key rotate {name}`")
+    else:
+        fix = f"`sentinel stake deposit {name} 0 --limit {format_amount(least)}`"
+        is_too_low = account.hot_key_limit < least <= stake
+        yield Check("hot key", f"may lock {show_amount(account.hot_key_limit)}", fix if is_too_low else "")
+
+
+def _check_keystore(app: App, name: str) -> Iterator[Check]:
     password = app.settings.password.read()
     if password is None:
-        yield Check("password", "skip", "not set; it will be asked for")
+        yield Check("password", "not set, so it will be asked for")
     else:
-        yield _attempt("password", lambda: app.keystore.open_hot(name, password), "opens the keystore")
-    needed = transactions * GAS_A_TRANSACTION * client.gas_price()
-    local = app.network.local
-    for kind, address in (("hot", identity.hot), ("cold", identity.account)):
-        had = client.gas_balance(address)
-        shown = f"{had / 1e18:.4f} coins, {transactions} transactions need about {needed / 1e18:.4f}"
-        fix = f"`sentinel faucet {name}`" if local else f"send {(needed - had) / 1e18:.4f} coins to {address}"
-        yield judged(f"gas of the {kind} key", had >= needed, shown, fix)
-    stake = client.vault.stake_of(identity.account)
-    if stake.banned:
-        fix = "a banned account can only unbond and claim earned pay; make a new identity to take part again"
-        yield Check("ban", "FAIL", "banned", fix)
-        return
-    enough = stake.free + stake.locked >= min_stake
-    fix = f"`sentinel stake deposit {name} {format_amount(max(0, min_stake - stake.free - stake.locked))}`"
-    shown = f"{show_amount(stake.free)} free, {show_amount(stake.locked)} locked, {show_amount(min_stake)} wanted"
-    yield judged("stake", enough, shown, fix)
-    if enough:
-        limits, wanted = client.vault.limits_of(identity.account), format_amount(min_stake)
-        shown = f"{show_amount(limits.per_job)} a job, {show_amount(limits.total)} in all"
-        fix = f"`sentinel stake limit {name} --per-job {wanted} --total {wanted}`"
-        yield judged("hot key limits", min(limits.per_job, limits.total) >= min_stake, shown, fix)
-    registered = client.vault.hot_key_of(identity.account)
-    fix = f"`sentinel stake deposit {name} AMOUNT` registers {identity.hot}"
-    if client.vault.had_hot_key(identity.account):
-        fix = f"it was replaced or revoked: `sentinel key rotate {name}` grants a new one"
-    yield judged("hot key on chain", registered == identity.hot, registered or "none registered", fix)
+        app.keystore.open_hot(name, password)
+        yield Check("password", "opens the keystore")
 
 
-def _attempt(name: str, action: Callable[[], object], good: str) -> Check:
-    try:
-        action()
-    except (UserError, OSError) as exc:
-        return Check(name, "FAIL", "refused", disk_trouble(exc) if isinstance(exc, OSError) else str(exc))
-    return Check(name, "ok", good)
+def _check_bytes(name: str, free: int, *, needed: int, fix: str) -> Check:
+    return Check(name, f"{free >> 20:,} MiB free, {-(-needed >> 20):,} MiB needed", "" if free >= needed else fix)
+
+
+def _free_disk(folder: Path) -> int:
+    existing = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
+    return shutil.disk_usage(existing).free

@@ -1,169 +1,166 @@
-"""``sentinel network``."""
+"""`sentinel network`."""
 
 from __future__ import annotations
 
-import dataclasses
-import re
+import signal
+import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urljoin
 
 import click
 
-from sentinel_market.cli.common import App, table, verb
+from sentinel_market.amounts import exact_amount
+from sentinel_market.cli.common import App, require_urls, subcommand
 from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
-    from sentinel_market.chain.network import Network
+    from sentinel_market.chain.deployment import Deployment
 
-_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
-_MAX_BYTES: Final = 1024 * 1024
+ARBITRATOR_NAME: Final = "arbitrator"
+_PORT: Final = click.IntRange(1, 65_535)
 
 
 @click.group()
 def network() -> None:
-    """The networks that this home knows: join one, choose which is used."""
+    """Start a local network with play money, or join the network of an operator."""
 
 
-def _folder(app: App) -> Path:
-    return app.settings.home / "networks"
+@subcommand(network, "up", example="sentinel network up\nsentinel network up --detach --rpc-port 9545 --port 9700")
+@click.option("--rpc-port", default=8545, type=_PORT, show_default=True, help="The port of the chain.")
+@click.option("--port", default=8700, type=_PORT, show_default=True, help="The port of the coordinator and its page.")
+@click.option(
+    "--arbitrator",
+    "arbitrators",
+    multiple=True,
+    metavar="NAME|ADDRESS",
+    help=f"An arbitrator; repeat it for each. The default is the identity `{ARBITRATOR_NAME}`, made if needed.",
+)
+@click.option("--chain-only", is_flag=True, help="Start no coordinator.")
+@click.option("--detach", is_flag=True, help="Return when it is up. Stop it with `sentinel network down`.")
+def up(app: App, *, rpc_port: int, port: int, arbitrators: tuple[str, ...], chain_only: bool, detach: bool) -> None:
+    """Start a local chain and a coordinator, deploy the contracts, and run until Ctrl-C."""
+    from sentinel_market.chain.devnet import READY_TEXT, run_devnet, start_detached
+
+    if not arbitrators:
+        arbitrators = (ARBITRATOR_NAME,)
+        if not app.keystore.path(ARBITRATOR_NAME, "cold").exists():
+            app.keystore.create(ARBITRATOR_NAME, app.password(ARBITRATOR_NAME, new=True), light=True)
+    hot_keys = {
+        app.account(name): None if name.startswith("0x") else app.keystore.get(name).hot for name in arbitrators
+    }
+    names = [name for name in arbitrators if not name.startswith("0x")]
+    text = f"{READY_TEXT}. " + ("" if chain_only else f"Its page is http://127.0.0.1:{port}/. ")
+    text += "Stop it with `sentinel network down`."
+    text += "".join(f"\nFor rulings on cases, run `sentinel arbitrator start {name}`." for name in names)
+
+    if detach:
+        options = [f"--rpc-port={rpc_port}", f"--port={port}", *(f"--arbitrator={name}" for name in arbitrators)]
+        pid = start_detached(app.settings, [*options, *(["--chain-only"] if chain_only else [])])
+        app.emit({"network_file": app.settings.network_file, "network": app.network.redacted(), "pid": pid}, text)
+        return
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    with (
+        suppress(KeyboardInterrupt),
+        run_devnet(app.settings, hot_keys, rpc_port=rpc_port, port=None if chain_only else port) as devnet,
+    ):
+        app.emit({"network_file": app.settings.network_file, "network": devnet.network}, text)
+        while not stopping.wait(0.5):
+            devnet.require_alive()
+    app.note("The network is down.")
 
 
-def _file(app: App, name: str) -> Path:
-    if not _NAME.fullmatch(name):
-        raise ConfigError(f"{name!r} is no name of a network: lower-case letters, digits, dashes; give --name")
-    return _folder(app) / f"{name}.json"
+@subcommand(network, "down", example="sentinel network down")
+def down(app: App) -> None:
+    """Stop the local network. Its stake and jobs are gone for good, and the keys stay."""
+    from sentinel_market.chain.devnet import stop_devnet
+
+    app.emit({"stopped": stop_devnet(app.settings.home)}, "The network is down.")
 
 
-def _known(app: App) -> list[str]:
-    found = sorted(path.stem for path in _folder(app).glob("*.json"))
-    return [name for name in found if not name.endswith(".manifest")]
+@subcommand(network, "status", example="sentinel network status --json")
+def status(app: App) -> None:
+    """Show the network in use: its chain, its coordinator, its arbitrators, fees and periods."""
+    from sentinel_market.chain.devnet import running_pid
+    from sentinel_market.chain.joining import coordinator_answers, list_networks
+
+    chain, url = app.reader, app.network.coordinator
+    answers = url is not None and coordinator_answers(url)
+    block, jobs, joined = chain.block_number(), chain.market.job_count(), list_networks(app.settings)
+    lines = {
+        "network file": str(app.settings.network_file.resolve()),
+        "joined networks": ", ".join(joined) or "none",
+        "chain": f"{app.network.chain_id} at {chain.reader.provider.hosts}, block {block}",
+        "coordinator": f"{url}, which {'answers' if answers else 'DOES NOT ANSWER'}" if url else "none",
+        "jobs": str(jobs),
+        **_describe_deployment(chain.deployment),
+        **app.network.contracts,
+    }
+    data = {
+        "network_file": app.settings.network_file,
+        "network": app.network.redacted(),
+        "deployment": chain.deployment,
+        "block": block,
+        "jobs": jobs,
+        "coordinator_answers": answers,
+        "joined": joined,
+        "pid": running_pid(app.settings.home),
+    }
+    app.emit(data, "\n".join(f"{label:<17} {value}" for label, value in lines.items()))
 
 
-@verb(
+@subcommand(
     network,
-    "add",
-    example="sentinel network add testnet.json\nsentinel network add https://market.example/main.json --digest $SHA256",
+    "join",
+    example="sentinel network join testnet.json\nsentinel network join https://example.org/main.json --digest $SHA256",
 )
 @click.argument("source", metavar="FILE|URL")
-@click.option("--name", help="What to call it here; the name of the file if not given.")
-@click.option("--digest", metavar="SHA256", help="Refuse it unless its manifest has this digest.")
-@click.option("--rpc", multiple=True, metavar="URL", help="Your own endpoint, instead of the file's; repeatable.")
-def add(app: App, source: str, name: str | None, digest: str | None, rpc: tuple[str, ...]) -> None:
-    """Join a network: read its file and manifest, look whether the chain holds those contracts in the version that this
-    program knows, and keep them. The first one is used from now on. Whoever gives you the file could give you contracts
-    of his own: ask for the digest on another way."""
-    from sentinel_market.chain.client import ChainClient
-    from sentinel_market.chain.network import load_network
+@click.option("--name", help="What to call it here. The default is the name of the file.")
+@click.option("--digest", metavar="SHA256", help="Refuse the file unless it has this digest.")
+@click.option("--rpc", multiple=True, metavar="URL", help="Your own endpoint in place of the file's; repeatable.")
+def join(app: App, *, source: str, name: str | None, digest: str | None, rpc: tuple[str, ...]) -> None:
+    """Check and keep a network file. The first network that you join is used from then on.
 
-    is_url = source.startswith(("http://", "https://"))
-    if not is_url and not Path(source).is_file():
-        raise ConfigError(f"there is no file {source}; whoever runs the network gives it to you, with its manifest")
-    found = _fetch(source) if is_url else load_network(Path(source))
-    if digest is not None and found.manifest.digest != digest.lower().removeprefix("0x"):
-        raise ConfigError(
-            f"the manifest of {source} has the digest {found.manifest.digest}, not {digest}: do not use it"
-        )
-    # Whether play money and weak keystores will do is not for a stranger's file to say.
-    found = dataclasses.replace(found, rpc=rpc or found.rpc, local=False, pids={})
-    if not ChainClient.connect(found).access.is_wired():
-        raise ConfigError(f"the deployer of {source} can still change everything without notice: do not use it")
-    called = name or Path(source).stem
-    file = _file(app, called)
-    if file.exists() and load_network(file).manifest != found.manifest:
-        raise ConfigError(f"another network is called {called} here; give --name")
-    found.save(file)
-    current = not app.settings.network_file.exists()
-    if current:
-        _choose(app, called)
+    Whoever writes the file chooses the contracts that get your stake. So get its digest from the operator by another
+    way, and read `sentinel network status` before you deposit.
+    """
+    from sentinel_market.chain.joining import join_network, use_network
+
+    name = name or Path(source).stem
+    joined = join_network(app.settings, source, name=name, digest=digest, rpc=require_urls("--rpc", rpc))
+    is_first = app.settings.network_file.parent == app.settings.home and not app.settings.network_file.exists()
+    if is_first:
+        use_network(app.settings, name)
+    next_step = "It is used from now on." if is_first else f"To use it, run `sentinel network use {name}`."
     app.emit(
-        {
-            "name": called,
-            "file": str(file),
-            "chain_id": found.chain_id,
-            "digest": found.manifest.digest,
-            "used": current,
-        },
-        f"{called}: chain {found.chain_id}, manifest {found.manifest.digest}\n"
-        + ("it is used from now on" if current else f"`sentinel network use {called}` makes it the one that is used"),
+        {"name": name, "network": joined.redacted(), "used": is_first},
+        f"Joined {name}, on chain {joined.chain_id}. {next_step}",
     )
 
 
-@verb(network, "list", example="sentinel network list --json")
-def list_networks(app: App) -> None:
-    """List the networks of this home; a star marks the one that is used."""
-    from sentinel_market.chain.network import load_network
-
-    used = app.settings.network_file.resolve()
-    found = [(name, load_network(_file(app, name)), _file(app, name).resolve() == used) for name in _known(app)]
-    rows = [("*" if is_used else "", name, one.chain_id, one.coordinator or "none") for name, one, is_used in found]
-    app.emit(
-        [{"name": name, "chain_id": one.chain_id, "used": is_used} for name, one, is_used in found],
-        table(("", "NAME", "CHAIN", "COORDINATOR"), rows) if rows else "none yet; see `sentinel network add`",
-    )
-
-
-@verb(network, "use", example="sentinel network use testnet")
+@subcommand(network, "use", example="sentinel network use testnet")
 @click.argument("name")
 def use(app: App, name: str) -> None:
-    """Use a network that was added."""
-    _choose(app, name)
-    app.emit({"name": name}, f"{name} is used from now on")
+    """Use a network that you have joined."""
+    from sentinel_market.chain.devnet import running_pid
+    from sentinel_market.chain.joining import use_network
 
-
-@verb(network, "show", example="sentinel network show\nsentinel network show testnet")
-@click.argument("name", required=False)
-def show(app: App, name: str | None) -> None:
-    """Show how a network is reached, its contracts and its first parameters; the one that is used if none is named."""
-    from sentinel_market.chain.network import load_network
-
-    one = (load_network(_file(app, name)) if name else app.network).shown()
-    manifest = one.manifest
-    rows = [(contract, made.address, made.block or "-") for contract, made in manifest.contracts.items()]
-    app.emit(
-        {"network": one, "digest": manifest.digest},
-        f"chain        {one.chain_id} at {', '.join(one.rpc)}, {one.confirmations} confirmations\n"
-        f"coordinator  {one.coordinator or 'none'}\n"
-        f"deployed by  {manifest.deployer}\n"
-        f"manifest     SHA-256 {manifest.digest}\n\n"
-        f"{table(('CONTRACT', 'ADDRESS', 'BLOCK'), rows)}\n\n"
-        f"{table(('PARAMETER', 'AT FIRST'), list(manifest.params.items()))}",
-    )
-
-
-def _choose(app: App, name: str) -> None:
-    """Make ``<home>/network.json`` a link to the network's file."""
-    from sentinel_market.cli.localnet import running_pid
-
-    file, link = _file(app, name), app.settings.home / "network.json"
-    if not file.exists():
-        raise ConfigError(f"there is no network {name!r} here; known: {', '.join(_known(app)) or 'none'}")
-    if app.settings.network_file != link:
-        raise ConfigError(f"SENTINEL_NETWORK names {app.settings.network_file}, and that counts; unset it first")
     if running_pid(app.settings.home) is not None:
-        raise ConfigError("the local network of this home runs and is used; stop it first: `sentinel net down`")
-    partial = link.with_name(".network.json.new")
-    partial.unlink(missing_ok=True)
-    partial.symlink_to(file.relative_to(link.parent))
-    partial.replace(link)
+        raise ConfigError("the local network is running and in use; stop it first with `sentinel network down`")
+    use_network(app.settings, name)
+    app.emit({"name": name}, f"{name} is used from now on.")
 
 
-def _fetch(url: str) -> Network:
-    """A network file from the web, and the manifest beside it."""
-    from sentinel_market.chain.network import parse_network
-
-    return parse_network(_get(url), url, lambda name: _get(urljoin(url, name)))
-
-
-def _get(url: str) -> bytes:
-    import requests
-
-    try:
-        with requests.get(url, timeout=20, stream=True) as answer:
-            answer.raise_for_status()
-            content = answer.raw.read(_MAX_BYTES + 1, decode_content=True)
-    except requests.RequestException as exc:
-        raise ConfigError(f"cannot get {url}: {exc}") from None
-    if len(content) > _MAX_BYTES:
-        raise ConfigError(f"{url} is too large for a network file")
-    return bytes(content)
+def _describe_deployment(deployment: Deployment) -> dict[str, str]:
+    count = len(deployment.arbitrators)
+    return {
+        "least stake": exact_amount(deployment.min_stake),
+        "bond of a report": exact_amount(deployment.bond),
+        "coordinator's fee": f"{deployment.coordinator_fee_bps / 100:g} %",
+        "grace period": f"{deployment.grace_period / 60:g} min",
+        "slashable period": f"{deployment.slashable_period / 60:g} min",
+        "ruling period": f"{deployment.ruling_period / 60:g} min",
+        "a ruling needs": f"{deployment.arbitrator_threshold} of {count} arbitrators",
+        **{f"arbitrator {number}": account for number, account in enumerate(deployment.arbitrators, 1)},
+    }

@@ -1,4 +1,4 @@
-"""``sentinel job pull``, ``sentinel generate`` and ``sentinel model``."""
+"""`sentinel generate` and `sentinel model`."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ from pathlib import Path
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, App, job_or_fail, verb
+from sentinel_market.cli.common import DEVICE_HELP, App, subcommand
 from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError
+from sentinel_market.text import escape_controls
 
-CHANGED = 6
-"""Exit code of ``model verify`` for a folder that fails a check."""
+CHECK_FAILED = 6
+"""The exit code of `model verify` for a folder that fails a check."""
 _MAX_LINES = 20
 _group = click.Group()
 _folder = click.argument("folder", type=click.Path(path_type=Path))
 _base = click.option(
     "--base", type=click.Path(path_type=Path), help="Your copy of a model that the job names by its folder."
 )
+_device = click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 
 
 @click.group()
@@ -24,25 +26,7 @@ def model() -> None:
     """Folders of models: check or merge a result, or add a base to this machine."""
 
 
-@verb(_group, "pull", example="sentinel job pull 1 my-model")
-@click.argument("job_id", metavar="JOB", type=int)
-@_folder
-@click.option("--merge", is_flag=True, help="Write the whole model, not only the adapter.")
-@_base
-def pull(app: App, job_id: int, folder: Path, merge: bool, base: Path | None) -> None:
-    """Write the newest model of a job into a new folder. It is checked against the record that the verifiers signed."""
-    job_or_fail(app, job_id)
-    from sentinel_market.result.pull import pull as pull_result
-
-    receipt = pull_result(app.reader, app.coordinator, job_id, folder, merge=merge, base=base)
-    app.emit(
-        {"job_id": job_id, "steps": receipt.steps, "folder": str(folder), "files": list(receipt.files)},
-        f"The model after {receipt.steps} of {receipt.spec.training.steps} steps is in {folder}.\n"
-        f'Try it: sentinel generate {folder} "your prompt"',
-    )
-
-
-@verb(_group, "generate", example='sentinel generate my-model "How much stake do I have?"')
+@subcommand(_group, "generate", example='sentinel generate my-model "How much stake do I have?"')
 @_folder
 @click.argument("prompt")
 @click.option("--max-tokens", type=click.IntRange(1), default=200, show_default=True, help="The longest answer.")
@@ -51,52 +35,48 @@ def pull(app: App, job_id: int, folder: Path, merge: bool, base: Path | None) ->
     type=click.FloatRange(0, 10),
     help="0 always gives the same answer; more gives more variety. Default: 0 for chats, 0.7 for texts.",
 )
-@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
-def generate(app: App, folder: Path, prompt: str, max_tokens: int, temperature: float | None, device: str) -> None:
+@_device
+def generate(app: App, folder: Path, prompt: str, *, max_tokens: int, temperature: float | None, device: str) -> None:
     """Ask a trained model. One that learned from chats answers the prompt; one that learned from texts continues it."""
-    from sentinel_market.models.device import use_device
+    from sentinel_market.models.device import require_device
     from sentinel_market.result.answers import TextGenerator
 
-    use_device(device)
-    generator = TextGenerator.of_result(folder)
-    chat = generator.spec.data.chat
+    require_device(device)
+    generator = TextGenerator.of_result(folder, device=device)
+    chat = generator.source.chat
     if temperature is None:
-        temperature = 0.0 if chat else 0.7  # a greedy text soon repeats itself
+        temperature = 0.0 if chat else 0.7  # A greedy text soon repeats itself.
     (answer,) = generator.answers([generator.prompt(prompt)], max_tokens, temperature)
     app.emit({"prompt": prompt, "answer": answer}, _printable(answer if chat else prompt + answer))
 
 
-@verb(model, "verify", example="sentinel model verify my-model")
+@subcommand(model, "verify", example="sentinel model verify my-model\nsentinel model verify my-model --audit 5")
 @_folder
-@click.option("--chain", is_flag=True, help="Fail unless the network in use confirms the job and its verifiers.")
-def verify(app: App, folder: Path, chain: bool) -> int:
-    """Name each file and byte of a result that was changed. The weights must be those that the verifiers signed."""
-    from sentinel_market.result.receipt import read_receipt
-    from sentinel_market.result.verify import chain_confirms, changes
+@click.option("--chain", is_flag=True, help="Fail unless the network in use confirms the job and its records.")
+@click.option("--replay", is_flag=True, help="Rebuild the weights from what `job pull --with-updates` kept.")
+@click.option("--audit", metavar="N", type=click.IntRange(0), default=0, help="Replay, and recompute N random steps.")
+@_device
+def verify(app: App, folder: Path, *, chain: bool, replay: bool, audit: int, device: str) -> int:
+    """Check a result against its receipt and the chain. Each changed file and byte is named."""
+    from sentinel_market.models.device import require_device
+    from sentinel_market.result.verify import verify_result
 
-    if found := changes(folder):
-        more = [f"and {len(found) - _MAX_LINES} more; --json lists all"] if len(found) > _MAX_LINES else []
-        lines = [f"{folder} is not as its job made it:", *found[:_MAX_LINES], *more]
-        app.emit({"changes": found, "confirmed_by_chain": False}, _printable("\n  ".join(lines)))
-        return CHANGED
-    receipt = read_receipt(folder)
+    require_device(device)
     try:
-        doubt = "" if chain_confirms(receipt, app.reader) else "the network in use has no such job"
+        reader = app.reader
     except (ConfigError, ChainMismatch, ChainUnavailable):
-        doubt = "no network can be reached"
-    lines = [
-        f"All {len(receipt.files)} files match the receipt. Nobody signs the tokenizer or the README.",
-        f"The weights match the signed record of job {receipt.job_id} after {receipt.steps} steps.",
-        f"NOT CHECKED: who signed that record, because {doubt}.\n"
-        "If the folder is from somebody else, join its network and run this again."
-        if doubt
-        else "The chain confirms the job's settings, and that its verifiers signed.",
-    ]
-    app.emit({"changes": [], "confirmed_by_chain": not doubt}, "\n".join(lines))
-    return CHANGED if chain and doubt else 0
+        reader = None
+    verdict = verify_result(folder, reader, replay=replay, num_audits=audit, device=device)
+    lines = list(verdict.sentences)
+    if verdict.problems:
+        hidden = len(verdict.problems) - _MAX_LINES
+        lines = [f"{folder} fails a check:", *(f"  {problem}" for problem in verdict.problems[:_MAX_LINES])]
+        lines += [f"  and {hidden} more; --json lists all"] if hidden > 0 else []
+    app.emit(vars(verdict), "\n".join(map(escape_controls, lines)))
+    return CHECK_FAILED if verdict.problems or (chain and not verdict.confirmed_by_chain) else 0
 
 
-@verb(model, "merge", example="sentinel model merge my-model my-merged-model")
+@subcommand(model, "merge", example="sentinel model merge my-model my-merged-model")
 @_folder
 @click.argument("out", type=click.Path(path_type=Path))
 @_base
@@ -111,11 +91,10 @@ def merge_adapter(app: App, folder: Path, out: Path, base: Path | None) -> None:
     )
 
 
-@verb(model, "add", example="sentinel model add models/our-base")
+@subcommand(model, "add", example="sentinel model add models/our-base")
 @_folder
 def add(app: App, folder: Path) -> None:
-    """Copy a model's weights into this machine's store. Workers and verifiers need that for a model that is not on the
-    hub."""
+    """Copy a model into this machine's store. Workers and verifiers need that if it is not on the hub."""
     from sentinel_market.models.base import add_base
 
     digest = add_base(folder)
@@ -123,5 +102,5 @@ def add(app: App, folder: Path) -> None:
 
 
 def _printable(text: str) -> str:
-    """Answers and file names may come from a stranger, and must not steer the terminal."""
-    return "".join(one if one in "\n\t" or " " <= one < "\x7f" or one >= "\xa0" else "?" for one in text)
+    """Return a model's text without the characters that could steer a terminal."""
+    return "".join(char if char in "\n\t" or " " <= char < "\x7f" or char >= "\xa0" else "?" for char in text)

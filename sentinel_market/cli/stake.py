@@ -1,242 +1,126 @@
-"""``sentinel stake``."""
+"""`sentinel stake`."""
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import App, verb, wrapped
-from sentinel_market.domain.amounts import format_amount, show_amount
-from sentinel_market.errors import ConfigError, Rejected
+from sentinel_market.amounts import show_amount
+from sentinel_market.cli.common import App, parse_address, subcommand, table
+from sentinel_market.errors import ConfigError
 
 if TYPE_CHECKING:
-    from sentinel_market.chain.stake_vault import Limits, Stake, Unbond
-
-_PER_JOB = click.option("--per-job", metavar="TOKENS", help="The most stake that the hot key can lock in one job.")
-_TOTAL = click.option("--total", metavar="TOKENS", help="The most stake that the hot key can lock in all jobs.")
+    from sentinel_market.chain.client import ChainClient
+    from sentinel_market.chain.staking import Lock
 
 
 @click.group()
 def stake() -> None:
-    """Stake in the vault. What is locked for a duty cannot be unbonded; what is unbonding pays out after a while."""
+    """An account's money in the vault.
+
+    A deposit moves money from the wallet to the free stake. A claim or a report locks some of that for a time.
+    Pay, refunds and unbonded stake go to the balance, and a withdrawal moves the balance to the wallet.
+    """
 
 
-@verb(
-    stake,
-    "deposit",
-    example="sentinel stake deposit alice 100\nsentinel stake deposit alice 900 --per-job 150 --total 300",
-    sends=True,
+@subcommand(
+    stake, "deposit", example="sentinel stake deposit alice 100\nsentinel stake deposit alice 0 --limit 20", sends=True
 )
 @click.argument("name")
-@click.argument("tokens_", metavar="TOKENS")
-@_PER_JOB
-@_TOTAL
-def deposit(app: App, name: str, tokens_: str, per_job: str | None, total: str | None) -> None:
-    """Deposit stake, and register the hot key of an account that never had one. Sent by the cold account.
+@click.argument("amount")
+@click.option("--limit", metavar="AMOUNT", help="The most that the hot key may lock. At first that is all the stake.")
+@click.option("--recipient", metavar="ADDRESS", help="Send all later withdrawals there.")
+def deposit(app: App, *, name: str, amount: str, limit: str | None, recipient: str | None) -> None:
+    """Add to the free stake, and register the hot key. With the amount 0, it only does the latter.
 
-    Without options the hot key can lock the whole stake. A limit that you have set below your stake stays as it is."""
-    units, chosen = app.amount(tokens_), _chosen_limits(app, per_job, total)
-    identity = app.keystore.get(name)
-    client = app.cold(name)
-    receipt = client.vault.deposit(units)
-    told = ""
-    if not client.vault.had_hot_key(identity.account):
-        client.vault.register_signer(app.keystore.open_hot(name, app.password(name)))
-    elif client.vault.hot_key_of(identity.account) != identity.hot:
-        # Never again by itself: it may have been revoked because it was stolen.
-        told = f"\nthe hot key {identity.hot} acts for {name} no more; `sentinel key rotate {name}` grants a new one"
-    found, limits = client.vault.stake_of(identity.account), client.vault.limits_of(identity.account)
-    before = found.bonded if receipt.dry else found.bonded - units
-    raised = {key: max(value, before + units) for key, value in asdict(limits).items() if value >= before}
-    wanted = replace(limits, **raised | chosen)
-    if wanted != limits:
-        client.vault.set_limits(wanted.per_job, wanted.total)
-    app.emit(
-        {"account": identity.account, "tx": receipt.hash, "hot": identity.hot, **_stake(found), **_limits(wanted)},
-        f"deposited {show_amount(units)}; {name} has {show_amount(found.free)} free of "
-        f"{show_amount(found.bonded)} bonded{told}\n{_limits_text(wanted, found)}",
-    )
+    A thief with the hot key can lose your stake up to the limit. The limit grows with each deposit, unless you have
+    set it lower than the stake.
+    """
+    from sentinel_market.chain.staking import deposit_stake
+
+    base_units = app.amount(amount)
+    hot_key_limit = None if limit is None else app.amount(limit)
+    recipient = None if recipient is None else parse_address(recipient)
+    chain = app.cold(name)
+    deposit_stake(chain, base_units, hot_key=app.keystore.get(name).hot, limit=hot_key_limit)
+    if recipient is not None:
+        chain.vault.set_recipient(recipient)
+    _show_account(app, chain, chain.address)
 
 
-@verb(stake, "limit", example="sentinel stake limit alice --per-job 150 --total 300", sends=True)
+@subcommand(stake, "unbond", example="sentinel stake unbond alice 40\nsentinel stake unbond alice all", sends=True)
 @click.argument("name")
-@_PER_JOB
-@_TOTAL
-def limit(app: App, name: str, per_job: str | None, total: str | None) -> None:
-    """Set how much stake the hot key can lock for slots, seats and bonds. Sent by the cold account. What is locked
-    already stays locked. Each loss lowers the total limit by the same amount."""
-    account, chosen = app.keystore.get(name).account, _chosen_limits(app, per_job, total)
-    if not chosen:
-        raise ConfigError(f"give --per-job or --total; `sentinel stake show {name}` shows the present limits")
-    vault = app.cold(name).vault
-    limits = replace(vault.limits_of(account), **chosen)
-    receipt = vault.set_limits(limits.per_job, limits.total)
-    app.emit({"account": account, "tx": receipt.hash, **_limits(limits)}, _limits_text(limits, vault.stake_of(account)))
+@click.argument("amount", metavar="AMOUNT|all")
+def unbond(app: App, name: str, amount: str) -> None:
+    """Release the stake that is due, and move free stake to the balance. There is no waiting time."""
+    from sentinel_market.chain.staking import release_due_stake
+
+    base_units = None if amount == "all" else app.amount(amount)
+    chain = app.cold(name)
+    release_due_stake(chain, chain.address)
+    if base_units is None:
+        base_units = chain.vault.get_account(chain.address).free_stake
+    if base_units > 0:
+        chain.vault.unbond(chain.address, base_units)
+    elif not app.dry_run:
+        raise ConfigError(f"there is nothing to unbond; `sentinel stake show {name}` says when stake becomes free")
+    _show_account(app, chain, chain.address)
 
 
-@verb(stake, "unbond", example="sentinel stake unbond alice 40\nsentinel stake unbond alice --all", sends=True)
-@click.argument("name")
-@click.argument("tokens_", metavar="[TOKENS]", required=False)
-@click.option("--all", "everything", is_flag=True, help="All free stake.")
-def unbond(app: App, name: str, tokens_: str | None, everything: bool) -> None:
-    """Release locks whose time is over, then start to unbond free stake."""
-    if (tokens_ is None) == (not everything):
-        raise ConfigError("say how much: an amount of tokens, or --all")
-    from sentinel_market.chain.duties import release_due
-
-    account = app.keystore.get(name).account
-    client = app.cold(name)
-    released = release_due(client, account)
-    had = client.vault.stake_of(account)
-    units = had.free if tokens_ is None else app.amount(tokens_)
-    try:
-        receipt, unbond_id = client.vault.request_unbond(units)
-    except Rejected as exc:
-        if exc.name not in ("InsufficientFreeStake", "ZeroAmount"):
-            raise
-        raise ConfigError(
-            f"{name} has {format_amount(had.free)} tokens of free stake to unbond; "
-            f"{show_amount(had.locked)} are locked for slots, seats or bonds, "
-            f"and {show_amount(had.unbonding)} are unbonding already"
-        ) from None
-    matures = next((one.matures_at for one in client.vault.unbonds(account) if one.id == unbond_id), 0)
-    seconds = max(0, matures - client.now())
-    app.emit(
-        {
-            "account": account,
-            "tx": receipt.hash,
-            "id": unbond_id,
-            "amount": str(units),
-            "matures_at": matures,
-            "released": released,
-            **_stake(client.vault.stake_of(account)),
-        },
-        f"{show_amount(units)} are unbonding; `sentinel stake withdraw {name}` in {seconds} s"
-        + "".join(f"\nreleased {line}" for line in released),
-    )
-
-
-@verb(stake, "withdraw", example="sentinel stake withdraw alice", sends=True)
+@subcommand(stake, "withdraw", example="sentinel stake withdraw alice", sends=True)
 @click.argument("name")
 def withdraw(app: App, name: str) -> None:
-    """Pay out every unbonding request that has matured."""
-    account = app.keystore.get(name).account
-    client = app.cold(name)
-    now = client.now()
-    open_ = client.vault.unbonds(account)
-    due = [one for one in open_ if one.matures_at <= now]
-    if not due and open_:
-        client.vault.withdraw(open_[0].id)  # refused by the vault, which says until when
-    for one in due:
-        client.vault.withdraw(one.id)
-    paid = sum(one.amount for one in due)
-    waiting = [
-        {"id": one.id, "amount": str(one.amount), "matures_at": one.matures_at} for one in open_ if one not in due
-    ]
-    text = f"withdrew {show_amount(paid)}" if due else "nothing is unbonding; start with `sentinel stake unbond`"
-    app.emit(
-        {
-            "account": account,
-            "withdrawn": str(paid),
-            "waiting": waiting,
-            "balance": str(client.token.balance_of(account)),
-        },
-        text + (f"; {len(waiting)} request(s) are not mature yet" if waiting else ""),
-    )
+    """Release the stake that is due, refund your ended jobs, and pay out the balance. Free stake stays."""
+    from sentinel_market.chain.staking import withdraw_all_due
+
+    chain = app.cold(name)
+    withdrawn = withdraw_all_due(chain, chain.address)
+    _show_account(app, chain, chain.address, withdrawn=withdrawn)
 
 
-@verb(
-    stake,
-    "cancel",
-    example="sentinel stake cancel alice\nsentinel stake cancel alice 0\nsentinel stake cancel alice --all",
-    sends=True,
-)
-@click.argument("name")
-@click.argument("unbond_id", metavar="[ID]", type=click.IntRange(0), required=False)
-@click.option("--all", "everything", is_flag=True, help="Every request.")
-def cancel(app: App, name: str, unbond_id: int | None, everything: bool) -> None:
-    """Turn an unbonding request back into free stake: matured or not, at once. Without ID the only one there is."""
-    account = app.keystore.get(name).account
-    if everything and unbond_id is not None:
-        raise ConfigError("say which: an ID, or --all")
-    open_ = app.reader.vault.unbonds(account)
-    chosen = [one for one in open_ if everything or one.id == unbond_id or (unbond_id is None and len(open_) == 1)]
-    if not chosen:
-        known = ", ".join(f"{one.id} ({show_amount(one.amount)})" for one in open_)
-        what = f"has no unbonding request {unbond_id}" if unbond_id is not None else "has several: choose one, or --all"
-        raise ConfigError(f"{name} {what}; open: {known}" if open_ else f"nothing of {name} is unbonding")
-    client = app.cold(name)
-    done = [client.vault.cancel_unbond(one.id).hash for one in chosen]
-    units = sum(one.amount for one in chosen)
-    found = client.vault.stake_of(account)
-    app.emit(
-        {"account": account, "txs": done, "ids": [one.id for one in chosen], "amount": str(units), **_stake(found)},
-        f"{show_amount(units)} are free stake again; {name} has {show_amount(found.free)} free",
-    )
+@subcommand(stake, "show", example="sentinel stake show alice --json")
+@click.argument("name", metavar="NAME|ADDRESS")
+def show(app: App, name: str) -> None:
+    """Show an account's wallet, balance and stake, and when each locked part becomes free."""
+    account = app.account(name)
+    _show_account(app, app.reader, account)
 
 
-@verb(stake, "show", example="sentinel stake show alice --json")
-@click.argument("name_or_address", metavar="NAME|ADDRESS")
-def show(app: App, name_or_address: str) -> None:
-    """Show the stake, the unbonding requests, the hot key and its limits."""
-    account = app.account(name_or_address)
-    client = app.reader
-    found = client.vault.stake_of(account)
-    unbonds = client.vault.unbonds(account)
-    hot, limits = client.vault.hot_key_of(account), client.vault.limits_of(account)
-    now = client.now()
-    lines = [
-        f"account    {account}" + ("  BANNED" if found.banned else ""),
-        f"hot key    {hot or 'none registered'}",
-        f"bonded     {show_amount(found.bonded)} ({show_amount(found.locked)} locked, {show_amount(found.free)} free)",
-        f"unbonding  {show_amount(found.unbonding)}",
-        *(
-            f"           {show_amount(one.amount)} "
-            + (f"in {one.matures_at - now} s" if one.matures_at > now else "ready to withdraw")
-            for one in unbonds
-        ),
-        f"credits    {show_amount(found.credits)}",
-        f"wallet     {show_amount(client.token.balance_of(account))}",
-        _limits_text(limits, found),
-    ]
-    app.emit(
-        {
-            "account": account,
-            "hot": hot,
-            **_limits(limits),
-            **_stake(found),
-            "credits": str(found.credits),
-            "banned": found.banned,
-            "wallet": str(client.token.balance_of(account)),
-            "unbonds": [_request(one) for one in unbonds],
-        },
-        "\n".join(lines),
-    )
+def _show_account(app: App, chain: ChainClient, address: str, *, withdrawn: int | None = None) -> None:
+    from sentinel_market.chain.staking import list_locks
+
+    block = chain.block_number()
+    account = chain.vault.get_account(address, block=block)
+    locks = list_locks(chain, address, block=block) if account.locked_stake else []
+    amounts = {} if withdrawn is None else {"withdrawn": withdrawn}
+    amounts |= {
+        "wallet": chain.token.balance_of(address, block=block),
+        "balance": account.balance,
+        "free_stake": account.free_stake,
+        "locked_stake": account.locked_stake,
+        "hot_key_limit": account.hot_key_limit,
+    }
+    lines = {"account": address + (" (banned)" if account.banned else ""), "hot key": account.hot_key or "none"}
+    lines |= {name.replace("_", " "): show_amount(amount) for name, amount in amounts.items()}
+    if account.recipient is not None:
+        lines["recipient"] = account.recipient
+    text = "\n".join(f"{label:<14} {value}" for label, value in lines.items())
+    if locks:
+        now = chain.reader.block_time(block)
+        text += "\n\n" + table(("LOCKED", "FOR", "FREE"), [_describe_lock(lock, now) for lock in locks])
+    data: dict[str, Any] = {"account": address, **asdict(account)} | {name: str(amounts[name]) for name in amounts}
+    app.emit(data | {"locks": [asdict(lock) | {"amount": str(lock.amount)} for lock in locks]}, text)
 
 
-def _request(one: Unbond) -> dict[str, Any]:
-    return {"id": one.id, "amount": str(one.amount), "matures_at": one.matures_at}
+def _describe_lock(lock: Lock, now: int) -> tuple[str, str, str]:
+    from sentinel_market.chain.reverts import show_time
 
-
-def _chosen_limits(app: App, per_job: str | None, total: str | None) -> dict[str, int]:
-    return {key: app.amount(text) for key, text in (("per_job", per_job), ("total", total)) if text is not None}
-
-
-def _limits(limits: Limits) -> dict[str, str]:
-    return {"limit_per_job": str(limits.per_job), "limit_total": str(limits.total)}
-
-
-def _limits_text(limits: Limits, found: Stake) -> str:
-    at_risk = min(found.bonded, max(limits.total, found.locked))
-    return wrapped(
-        f"The hot key can lock {show_amount(limits.per_job)} in one job and {show_amount(limits.total)} in all "
-        f"(`sentinel stake limit`). A stolen hot key can cost at most {show_amount(at_risk)} of stake, the gas that "
-        "the key holds, and a ban of the account."
-    )
-
-
-def _stake(found: Stake) -> dict[str, str]:
-    names = ("bonded", "locked", "free", "unbonding")
-    return {name: str(getattr(found, name)) for name in names}
+    purpose = f"slot {lock.slot} of job {lock.job}"
+    if lock.kind == "bond":
+        purpose = f"a report on {purpose}"
+    elif lock.open_cases:
+        purpose += ", with an open case"
+    when = "by `sentinel stake withdraw`" if now >= lock.free_at else f"by {show_time(lock.free_at)}"
+    return show_amount(lock.amount), purpose, when

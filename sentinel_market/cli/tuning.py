@@ -1,143 +1,276 @@
-"""What ``sentinel tune`` does and prints. ``job continue`` and the demo go the same way."""
+"""What `sentinel tune` and `sentinel job continue` ask and print."""
 
 from __future__ import annotations
 
 import itertools
+import math
 import shlex
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
-from blake3 import blake3
 
-from sentinel_market.chain.local import free_port
+from sentinel_market.amounts import show_amount
 from sentinel_market.cli.common import COLUMNS, App, wrapped
-from sentinel_market.cli.local.crew import Cast, Crew
-from sentinel_market.cli.local.market import LocalMarket, local_params
-from sentinel_market.cli.local.processes import Nursery, run_folder
-from sentinel_market.client import Client, Offer, Options
-from sentinel_market.client.offer import make_offer
+from sentinel_market.client import Client, Options, Progress, Quote, read_options
+from sentinel_market.client.client import Diverged, LocalClient
+from sentinel_market.client.quote import EarlierJob
+from sentinel_market.client.samples import Comparison, compare_answers
+from sentinel_market.client.summary import LABEL_COLUMNS
 from sentinel_market.client.tiny_model import tiny_model
-from sentinel_market.data.prepare import Sample
-from sentinel_market.domain.amounts import show_amount
-from sentinel_market.domain.quote import QuoteParams
 from sentinel_market.errors import ConfigError, SentinelError
-from sentinel_market.models.architecture import max_seq_len
-from sentinel_market.models.base import HubUnreachable, look_up
-from sentinel_market.result.answers import TextGenerator, load_tokenizer
-from sentinel_market.result.checkpoint import published_steps
+from sentinel_market.local.processes import interruptible
+from sentinel_market.models.base import HubUnreachable
 from sentinel_market.result.folder import require_free
-from sentinel_market.result.receipt import Receipt
+from sentinel_market.result.receipt import BEST, Receipt
+from sentinel_market.text import escape_controls
 
 SAMPLES_SHOWN: Final = 3
 _PROGRESS_LINES: Final = 10
 _QUIET_SECONDS: Final = 30.0
 
 
-@dataclass(frozen=True)
-class Trained:
-    """A result in its folder, and the held-out samples to try it on."""
+@dataclass(frozen=True, kw_only=True)
+class RunFlags:
+    """The flags that steer the command, and are no options of the job."""
 
-    folder: Path
-    receipt: Receipt
-    samples: Sequence[Sample]
+    out: Path | None
+    merge: bool
+    local: bool
+    key: str
+    yes: bool
+    quote_only: bool
 
-    def answers(self) -> tuple[list[str], list[str]]:
-        """What the model answers to the samples, before and after training."""
-        if not self.samples:
-            return [], []
-        spec = self.receipt.spec
-        before = _answers(TextGenerator.of_base(spec, load_tokenizer(look_up(spec.model)[1])), self.samples)
-        return before, _answers(TextGenerator.of_result(self.folder), self.samples)
+
+def parse_flags(flags: Mapping[str, Any]) -> tuple[RunFlags, Options]:
+    """Return the command's own flags, and the options of `--config` with the given flags in their place."""
+    given = dict(flags)
+    run = RunFlags(**{field.name: given.pop(field.name) for field in fields(RunFlags)})
+    config = given.pop("config")
+    given["map"] = ",".join(given.get("map", ())) or None
+    given["verifiers"] = tuple(name.strip() for text in given["verifiers"] for name in text.split(",")) or None
+    given = {name: value for name, value in given.items() if value is not None}
+    options = read_options(config) if config else Options()
+    if "epochs" in given:
+        options = replace(options, steps=None)  # Otherwise the file's steps would override the flag.
+    return run, replace(options, **given)
 
 
 def say(app: App, text: str = "") -> None:
-    """With --json the standard output is kept for the result."""
-    with suppress(OSError):  # a closed terminal or pipe must not cost the model
+    """Print a line. With --json, the standard output is kept for the result."""
+    with suppress(OSError):  # A closed terminal or pipe must not cost the model.
         click.echo(text, err=app.as_json)
 
 
-def market_params(app: App, *, local: bool) -> QuoteParams:
-    return local_params() if local else app.reader.params.get().quote_params()
+def open_client(app: App, run: RunFlags) -> Client:
+    """Return a local client if no network is joined. A network file that was named and is missing is an error."""
+    path = app.settings.network_file
+    has_no_network = path == app.settings.home / "network.json" and not path.exists() and not path.is_symlink()
+    return Client.local(app.settings) if run.local or has_no_network else Client(run.key, app.settings)
 
 
-def quote(app: App, model: str, data: str, options: Options, *, local: bool, offline: bool) -> Offer:
-    """Raises UserError."""
-    if offline:
-        say(app, "Offline: a tiny model from random weights is trained. It will not be useful.")
-        model = str(tiny_model())
+def unlocked_client(app: App, key: str) -> Client:
+    """Return a client of the network, after asking for its password."""
+    client = Client(key, app.settings)
+    client.use_password(app.password(client.identity.name))
+    return client
+
+
+def quote_or_advise(client: Client, model: str | None, data: str, *, options: Options) -> Quote:
+    """Return the quote for a model, or with None for the tiny one. If the hub is away, point to --offline."""
     try:
-        return make_offer(model, data, options, market_params(app, local=local), local=local)
+        return client.quote(tiny_model() if model is None else model, data, options)
     except HubUnreachable as error:
         raise HubUnreachable(f"{error}. To try it all with a tiny model, add --offline") from None
 
 
-@dataclass(frozen=True)
-class KeptFiles:
-    """The files of the job that made a result. A local run keeps them in its folder, a network at its coordinator."""
-
-    app: App
-    result: Path
-
-    def get(self, digest: str) -> bytes:
-        """Raises ConfigError, PeerGone."""
-        runs = self.app.settings.home / "runs"
-        for path in (*runs.glob(f"*/blobs*/{digest}"), *self.result.resolve().parent.glob(f"blobs*/{digest}")):
-            if blake3(data := path.read_bytes()).hexdigest() == digest:
-                return data
-        if self.app.settings.network_file.exists():
-            return self.app.coordinator.get(digest)
-        raise ConfigError(f"the checkpoint of {self.result} is not in {runs}; continue where the job ran")
+def find_checkpoint(app: App, job: str, *, key: str, best: bool) -> EarlierJob:
+    """Return the checkpoint of a job that is named by its number or by its result folder."""
+    if not job.isdecimal():
+        return Client(key, app.settings).read_checkpoint(job, best=best)
+    if best:
+        raise ConfigError(f"--best needs a result folder; write one with `sentinel job pull {job} FOLDER`")
+    _ = app.reader  # A missing network is reported before a missing key.
+    with unlocked_client(app, key) as client:
+        history = client.history(int(job))
+        if not history.job.is_closed:
+            say(app, f"Job {job} still runs and costs money. To stop it: sentinel job close {job}")
+        for steps in history.unaudited:
+            say(app, wrapped(steps.describe(history.job.number, history.job.terms.replicas)))
+        return client.fetch_checkpoint(int(job))
 
 
-def run(app: App, offer: Offer, *, out: Path | None, key: str, merge: bool, yes: bool, quote_only: bool) -> None:
-    """Show the offer, ask, train, and show the result. Raises SentinelError."""
-    out = out or _new_folder(offer.spec.name)
+def confirm_and_train(app: App, client: Client, quote: Quote, *, run: RunFlags) -> None:
+    """Show the quote, ask, train, and show the result."""
+    out = run.out or _unused_folder(quote.spec.name)
     require_free(out)
-    say(app, f"\n{offer}\n{'Result':10}{out}\n")
-    if quote_only:
-        _stop_at_quote(app, offer)
+    say(app, f"\n{quote}\n{'Result':{LABEL_COLUMNS}}{out}\n")
+    if not run.quote_only and not isinstance(client, LocalClient):
+        client.require_funds(quote)
+    if run.quote_only or not (run.yes or _confirm_start()):
+        app.emit(_quote_json(quote), "Nothing was started and nothing was paid.")
         return
-    payer = ""
-    if not offer.local:
-        with closing(Client(key, app.settings)) as client:
-            payer = client.payer(offer)
-    if not yes and not _confirm_start():
-        _stop_at_quote(app, offer)
-        return
-    if offer.local:
-        with (
-            run_folder(app.settings.home / "runs") as folder,
-            closing(LocalMarket(folder, free_port(), free_port(), Nursery())) as market,
-        ):
-            say(app, "Starting a network on this machine ...")
-            market.start()
-            crew = Crew(market, offer.spec, Cast.of(offer.spec.parallelism.num_slots, offer.spec.seats.num))
-            trained = train_here(app, crew, offer, out, SAMPLES_SHOWN, merge=merge)
-            money = market.reader.escrow.money(trained.receipt.job_id)
-        spent = f"It cost {show_amount(money.paid + money.fee)} of test money."
+
+    if isinstance(client, LocalClient):
+        with interruptible():
+            out, receipt = _train_locally(app, client, quote, out=out, merge=run.merge)
     else:
-        with closing(Client(key, app.settings)) as client:
-            trained = _train_there(app, client, payer, offer, out, merge=merge)
-        spent = f"Once the job is settled, take back the rest: sentinel pay claim {payer}"
-    before, after = trained.answers()
-    show_result(app, trained, before, after)
-    say(app, spent)
+        receipt = _train_on_network(app, client, quote, out=out, merge=run.merge)
+    paid = client.history(receipt.job_number).job.paid
+    cost = paid + paid * quote.fee_bps // 10_000
+    client.close()
+
+    comparisons = compare_answers(quote, out, SAMPLES_SHOWN)
+    show_result(app, out, receipt, comparisons=comparisons)
+    say(app, f"It cost {show_amount(cost)}{' of test money' if quote.workload.machines.local else ''}.")
     if app.as_json:
-        answers = [
-            {"prompt": sample.prompt, "expected": sample.answer, "before": old, "after": new}
-            for sample, old, new in zip(trained.samples, before, after, strict=True)
-        ]
-        told = trained.receipt.model_dump(include={"job_id", "steps", "figures"})
-        app.emit({**told, "result": str(out), "answers": answers}, "")
+        answers = [asdict(comparison) for comparison in comparisons]
+        app.emit(result_json(out, receipt) | {"cost": str(cost), "answers": answers}, "")
 
 
-def _new_folder(name: str) -> Path:
+class ProgressPrinter:
+    """Prints what is new in a job's progress: about ten lines of steps, each held-out loss, and each note."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._shown = Progress(steps=0)
+        self._printed_step = 0
+        self._printed_at = -math.inf
+
+    def show(self, progress: Progress) -> None:
+        """Print what has changed since the last call."""
+        is_due = progress.step >= min(progress.steps, self._printed_step + progress.steps / _PROGRESS_LINES)
+        is_quiet = time.monotonic() - self._printed_at > _QUIET_SECONDS
+        for steps, loss in progress.held_out:
+            if steps not in dict(self._shown.held_out):
+                say(self._app, f"held-out loss {loss:.3f} {f'after step {steps}' if steps else 'before training'}")
+        if progress.loss is not None and progress.step > self._printed_step and (is_due or is_quiet):
+            self._printed_step, self._printed_at = progress.step, time.monotonic()
+            say(self._app, str(progress))
+        for note in progress.notes:
+            if note not in self._shown.notes:
+                say(self._app, wrapped(note))
+        self._shown = progress
+
+
+def show_result(app: App, folder: Path, receipt: Receipt, *, comparisons: Sequence[Comparison] = ()) -> None:
+    """Print answers before and after, the losses, the warnings, and how to use the folder."""
+    for comparison in comparisons:
+        say(app)
+        for label, text in (
+            ("Prompt", comparison.prompt),
+            ("  before", comparison.before),
+            ("  after", comparison.after),
+        ):
+            line = f"{label:{LABEL_COLUMNS}}{escape_controls(' '.join(text.split()))}"
+            say(app, line if len(line) <= COLUMNS else line[: COLUMNS - 3] + "...")
+    say(app)
+    held_out_before = next((point.loss for point in receipt.held_out if point.steps == 0), None)
+    for name, losses in (
+        ("Training loss", {"at first": receipt.first_loss, "at the end": receipt.last_loss}),
+        ("Held-out loss", {"before": held_out_before, "after": receipt.held_out_loss}),
+    ):
+        if known := [f"{loss:.3f} {when}" for when, loss in losses.items() if loss is not None]:
+            say(app, f"{name}: {', '.join(known)}.")
+    for warning in receipt.warnings():
+        say(app, wrapped(warning))
+    steps_before = receipt.spec.start.steps
+    total = steps_before + receipt.spec.training.steps
+    say(app, f"The model after step {steps_before + receipt.steps} of {total} is in {folder}")
+    if receipt.best_record is not None:
+        say(app, f"An earlier checkpoint had a lower held-out loss. It is in {folder / BEST}")
+    say(app, f'Ask it: sentinel generate {shlex.quote(str(folder))} "your prompt"')
+
+
+def result_json(folder: Path, receipt: Receipt) -> dict[str, Any]:
+    """Return what --json says of a result."""
+    return {
+        "job": receipt.job_number,
+        "steps": receipt.steps,
+        "steps_before": receipt.spec.start.steps,
+        "first_loss": receipt.first_loss,
+        "last_loss": receipt.last_loss,
+        "held_out": [{"steps": point.steps, "loss": point.loss} for point in receipt.held_out],
+        "warnings": receipt.warnings(),
+        "result": str(folder),
+    }
+
+
+def _train_locally(app: App, client: LocalClient, quote: Quote, *, out: Path, merge: bool) -> tuple[Path, Receipt]:
+    say(app, "Starting a network on this machine ...")
+    number = client.tune(quote)
+    try:
+        _follow(app, client, number)
+    except (KeyboardInterrupt, SentinelError) as error:
+        say(app, "\nThe job stops here, because its network ends with this command.")
+        advice = _save_unfinished(app, client, number, out=out, merge=merge)
+        if not isinstance(error, Diverged):
+            say(app, advice)
+        raise
+    return _write_local_result(app, client, number, out=out, merge=merge)
+
+
+def _write_local_result(app: App, client: LocalClient, number: int, *, out: Path, merge: bool) -> tuple[Path, Receipt]:
+    """The network ends with the command. So if the folder was taken meanwhile, or its disk is full, use another."""
+    try:
+        return out, client.result(number, out, merge=merge)
+    except ConfigError as error:
+        say(app, wrapped(f"The model could not be written: {error}"))
+        out = _unused_folder(str(app.settings.home / "runs" / "saved-model"))
+        return out, client.result(number, out)
+
+
+def _save_unfinished(app: App, client: LocalClient, number: int, *, out: Path, merge: bool) -> str:
+    """Write the newest checkpoint of a job that has stopped, and return how to go on."""
+    again = "To go on, run the same command again."
+    try:
+        client.stop_training()
+        if client.history(number).job.recorded_steps == 0:
+            return f"It had no checkpoint yet. {again}"
+        say(app, "Saving its last checkpoint ...")
+        out, receipt = _write_local_result(app, client, number, out=out, merge=merge)
+    except SentinelError as error:
+        return wrapped(f"The model could not be written: {error}. {again}")
+    show_result(app, out, receipt)
+    if receipt.steps == receipt.spec.training.steps:
+        return "All its steps were done."
+    return f"To go on: sentinel job continue {shlex.quote(str(out))} --local"
+
+
+def _train_on_network(app: App, client: Client, quote: Quote, *, out: Path, merge: bool) -> Receipt:
+    client.use_password(app.password(client.identity.name))
+    number = client.tune(quote)
+    key = f" --key {client.identity.name}"
+    pull = f"  get the model:  sentinel job pull {number} {shlex.quote(str(out))}{' --merge' * merge}{key}"
+    try:
+        if client.chain.network.local:
+            say(app, "You start the workers and verifiers of this network. --local starts its own.")
+        _follow(app, client, number)
+        return client.result(number, out, merge=merge)
+    except KeyboardInterrupt:
+        say(app, f"\nJob {number} goes on without this command.\n  follow it:      sentinel job watch {number}{key}")
+        say(app, f"{pull}\n  stop it:        sentinel job close {number}{key}")
+        raise
+    except SentinelError as error:
+        say(app, f"\nIf job {number} has a checkpoint:\n{pull}")
+        if not isinstance(error, Diverged):
+            say(app, f"  go on from it:  sentinel job continue {number}{key}")
+        raise
+
+
+def _follow(app: App, client: Client, number: int) -> None:
+    say(app, f"Job {number} is posted. Watch it in a browser: {client.coordinator.url}/")
+    printer = ProgressPrinter(app)
+    for progress in client.follow(number):
+        printer.show(progress)
+
+
+def _unused_folder(name: str) -> Path:
     names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
     return next(path for path in map(Path, names) if not path.exists())
 
@@ -152,136 +285,14 @@ def _confirm_start() -> bool:
     raise ConfigError("nothing was started and nothing was paid; to start, answer y or add --yes")
 
 
-def _stop_at_quote(app: App, offer: Offer) -> None:
-    quoted = {
+def _quote_json(quote: Quote) -> dict[str, Any]:
+    return {
         "started": False,
-        "steps": offer.spec.training.steps,
-        "seconds": offer.seconds,
-        "cost": str(offer.cost),
-        "budget": str(offer.spec.market.budget),
-        "model_warnings": offer.model_warnings,
-        "data": offer.prepared.report.to_json() if offer.prepared else None,
+        "steps": quote.spec.training.steps,
+        "seconds": quote.seconds,
+        "cost": str(quote.cost),
+        "budget": str(quote.budget),
+        "warnings": quote.warnings,
+        "job": quote.spec,
+        "data": quote.prepared.report.to_json() if quote.prepared else None,
     }
-    app.emit(quoted, "Nothing was started and nothing was paid.")
-
-
-def train_here(
-    app: App,
-    crew: Crew,
-    offer: Offer,
-    out: Path,
-    samples: int,
-    *,
-    merge: bool = False,
-    on_step: Callable[[int], None] | None = None,
-) -> Trained:
-    """Train on a network that ends with this command. If the job stops, its last checkpoint is saved first."""
-    client = crew.market.submitter(crew.cast.submitter)
-    job_id = client.tune(offer)
-    say(app, f"Job {job_id} is posted. Watch it in a browser: {client.coordinator.url}/")
-    try:
-        crew.start(job_id)
-        follow(app, client, job_id, crew, on_step)
-        crew.wait()
-        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, samples))
-    except (KeyboardInterrupt, Exception) as error:
-        say(app, "\nThe job stops here, because its network ends with this command.")
-        again = _save_checkpoint(app, crew, client, job_id, out, merge=merge)
-        say(app, _advice(error, again))
-        raise
-
-
-def _advice(error: BaseException, again: str) -> str:
-    """With the same settings a diverged run would diverge again."""
-    return "Start a new run with a lower --learning-rate." if "NaN" in str(error) else again
-
-
-def _save_checkpoint(app: App, crew: Crew, client: Client, job_id: int, out: Path, *, merge: bool) -> str:
-    """Returns how to go on."""
-    crew.market.nursery.stop()
-    try:
-        if not any(step.records for step in published_steps(client.coordinator, job_id)):
-            say(app, "It had no checkpoint yet.")
-            return "Run the same command to start again."
-        say(app, "Saving its last checkpoint ...")
-        try:
-            receipt = client.result(job_id, out, merge=merge)
-        except ConfigError:  # the folder was taken meanwhile, or its disk is full
-            out = crew.market.directory / "saved-model"
-            receipt = client.result(job_id, out)
-    except SentinelError as error:
-        say(app, wrapped(f"The checkpoint could not be saved: {error}"))
-        return ""
-    say(app, f"The model after step {receipt.steps} is in {out}")
-    unfinished = receipt.steps < receipt.spec.training.steps
-    return f"To go on: sentinel job continue {shlex.quote(str(out))} --local" if unfinished else ""
-
-
-def _train_there(app: App, client: Client, payer: str, offer: Offer, out: Path, *, merge: bool) -> Trained:
-    job_id = client.tune(offer, app.password(payer))
-    get = f"  get the model:  sentinel job pull {job_id} {shlex.quote(str(out))}{' --merge' * merge}"
-    try:
-        say(app, f"Job {job_id} is posted. Watch it in a browser: {client.coordinator.url}/")
-        if client.chain.network.local:
-            say(app, "You start the workers and verifiers of this network. --local starts its own.")
-        follow(app, client, job_id)
-        return Trained(out, client.result(job_id, out, merge=merge), _samples(offer, SAMPLES_SHOWN))
-    except KeyboardInterrupt:
-        say(app, f"\nJob {job_id} goes on without this command.\n  follow it:      sentinel job watch {job_id}\n{get}")
-        say(app, f"  stop it:        sentinel job cancel {payer} {job_id}")
-        raise
-    except SentinelError as error:
-        say(app, f"\nIf job {job_id} has a checkpoint:\n{get}")
-        say(app, _advice(error, f"  go on from it:  sentinel job continue {job_id}"))
-        say(app, f"Once it is settled, take back the rest: sentinel pay claim {payer}")
-        raise
-
-
-def follow(
-    app: App, client: Client, job_id: int, crew: Crew | None = None, on_step: Callable[[int], None] | None = None
-) -> None:
-    """Print progress until the last checkpoint is there. ``on_step`` gets the number of trained steps. Raises Fatal."""
-    step, saved, printed_at, told = 0, 0, time.monotonic(), tuple[str, ...]()
-    for now in client.follow(job_id, interval=2.0):
-        due = now.step >= min(now.steps, step + now.steps / _PROGRESS_LINES)
-        if now.step > step and (due or not step or time.monotonic() - printed_at > _QUIET_SECONDS):
-            step, printed_at = now.step, time.monotonic()
-            say(app, str(now))
-        if now.saved > saved and now.held_out_loss is not None:
-            saved = now.saved
-            say(app, f"checkpoint of step {saved}: held-out loss {now.held_out_loss:.3f}")
-        for note in now.notes:
-            # A verdict grows by a sentence when the court has ruled.
-            old = next((one for one in told if note.startswith(one)), "")
-            if note != old:
-                say(app, wrapped(f"{note.partition(':')[0]}:{note.removeprefix(old)}" if old else note))
-        told = now.notes
-        if on_step is not None:
-            on_step(now.step)
-        if crew is not None:
-            crew.check(begun=now.step > 0)
-
-
-def _samples(offer: Offer, count: int) -> list[Sample]:
-    held_out = offer.prepared.held_out if offer.prepared else []
-    return [one for one in held_out if len(one.prompt_tokens) < max_seq_len(offer.spec.model)][:count]
-
-
-def _answers(model: TextGenerator, samples: Sequence[Sample]) -> list[str]:
-    """With room for the true answers and their end, up to 64 tokens: an untrained model would go on and on."""
-    longest = max(len(model.tokenizer.encode(one.answer)) for one in samples)
-    return model.answers([one.prompt_tokens for one in samples], min(64, longest + 4))
-
-
-def show_result(app: App, trained: Trained, before: Sequence[str], after: Sequence[str]) -> None:
-    """The first samples before and after, the loss, and how to use the folder."""
-    for sample, old, new in zip(trained.samples[:SAMPLES_SHOWN], before, after, strict=False):
-        say(app)
-        for label, text in (("Prompt", sample.prompt), ("  before", old), ("  after", new)):
-            line = f"{label:10}" + "".join(filter(str.isprintable, " ".join(text.split())))
-            say(app, line if len(line) <= COLUMNS else line[: COLUMNS - 3] + "...")
-    figures = trained.receipt.figures
-    losses = {"at first": figures.first_loss, "at the end": figures.last_loss, "held out": figures.held_out_loss}
-    say(app, "\nLoss: " + ", ".join(f"{loss:.3f} {when}" for when, loss in losses.items() if loss is not None) + ".")
-    say(app, f"The model is in {trained.folder}")
-    say(app, f'Ask it: sentinel generate {shlex.quote(str(trained.folder))} "your prompt"')

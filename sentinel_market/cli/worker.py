@@ -1,36 +1,36 @@
-"""``sentinel worker``."""
+"""`sentinel worker`."""
 
 from __future__ import annotations
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, App, verb
+from sentinel_market.cli.common import DEVICE_HELP, App, subcommand
+from sentinel_market.cli.programs import running_node
 
 
 @click.group()
 def worker() -> None:
-    """Workers compute a stage of a job and are paid a microbatch."""
+    """Workers train, and are paid for each step."""
 
 
-@verb(worker, "start", example="sentinel worker start alice\nsentinel worker start alice --job 1 --slot 4")
-@click.argument("name")
-@click.option("--job", "job_id", type=int, help="Job to work for; by default the newest one with a vacant slot.")
-@click.option("--slot", type=int, help="Slot to claim; by default the emptiest stage's.")
-@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
-@click.option("--wait", is_flag=True, help="Wait for a slot while others hold them all.")
-@click.option(
-    "--appeal/--no-appeal",
-    default=True,
-    show_default=True,
-    help="When a quorum convicts this worker, look at the evidence, and appeal if it does not convict here. The bond "
-    "is lost if the arbitrators uphold the verdict.",
+@subcommand(
+    worker,
+    "start",
+    example="sentinel worker start alice\nsentinel worker start alice --min-price 0.01",
+    json_flag=False,
 )
-def start(app: App, name: str, job_id: int | None, slot: int | None, device: str, wait: bool, appeal: bool) -> int:
-    """Claim a slot (or take up the one that is held) and compute until the job is over or Ctrl-C."""
-    app.keystore.get(name)
-    _ = app.reader  # the chain is checked before a password is asked for and torch is loaded
-    password = app.password(name)
-    from worker.agent import WorkerOptions, main
+@click.argument("name")
+@click.option("--job", type=click.IntRange(min=1), help="Work only for the job with this number.")
+@click.option("--slot", type=click.IntRange(min=0), help="Claim only this slot.")
+@click.option("--min-price", default="0", show_default=True, help="Claim a slot only when a step pays this much.")
+@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
+def start(app: App, name: str, *, job: int | None, slot: int | None, min_price: str, device: str) -> None:
+    """Work for one job after another, and collect the pay.
 
-    options = WorkerOptions(name=name, job_id=job_id, slot=slot, wait=wait, appeal=appeal, device=device)
-    return main(app.settings, password, options, app.say)
+    Ctrl-C hands in the finished steps and leaves the slot. After a crash, the same command goes on in the same slot.
+    """
+    price = app.amount(min_price)
+    with running_node(app, name, device) as node:
+        from worker.service import WorkerOptions, serve
+
+        serve(node, WorkerOptions(job=job, slot=slot, min_price=price))

@@ -1,7 +1,8 @@
-"""Train a model from Python: ``Client.quote``, ``tune``, ``follow``, ``result``. See docs/train.md."""
+"""Train a model from Python: `Client.quote`, `tune`, `follow` and `result`."""
 
-from sentinel_market.client.client import Client, Progress
-from sentinel_market.client.offer import Offer
-from sentinel_market.client.options import Options
+from sentinel_market.client.client import Client
+from sentinel_market.client.options import Options, read_options
+from sentinel_market.client.progress import Progress
+from sentinel_market.client.quote import Quote
 
-__all__ = ["Client", "Offer", "Options", "Progress"]
+__all__ = ["Client", "Options", "Progress", "Quote", "read_options"]

@@ -1,186 +1,498 @@
-"""A submitter on one network."""
+"""A submitter: on a network that others run, or on one that it starts on this machine."""
 
 from __future__ import annotations
 
+import fcntl
 import logging
+import secrets
+import shutil
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from getpass import getpass
 from pathlib import Path
+from typing import Any, Final, Self
 
+from sentinel_market.amounts import TEST_CURRENCY, show_amount, use_currency
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.network import network_in_use
-from sentinel_market.client.draft import post_job, with_base
-from sentinel_market.client.offer import Offer, duration, make_offer
-from sentinel_market.client.options import Options
-from sentinel_market.config import Settings, load_settings
-from sentinel_market.court.record_watch import RecordWatch
+from sentinel_market.client import posting
+from sentinel_market.client.options import SELF, Options
+from sentinel_market.client.planning import given_or
+from sentinel_market.client.pricing import LOCAL_RULES, NetworkRules, terms_to_post
+from sentinel_market.client.progress import Progress, read_progress
+from sentinel_market.client.quote import EarlierJob, Quote, make_quote, quote_continuation, with_base_digest
+from sentinel_market.client.sources import prepare_again
+from sentinel_market.client.store import JobStore, SavedCheckpoint, name_run, remaining_job
+from sentinel_market.config.job import JobSpec
+from sentinel_market.config.settings import PasswordSource, Settings, load_settings
 from sentinel_market.data.sources import Data
-from sentinel_market.domain.amounts import show_amount, use_decimals
-from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.errors import ConfigError, Fatal, Recoverable
-from sentinel_market.keys import Keystore
-from sentinel_market.result.checkpoint import newest_among
+from sentinel_market.errors import ChainUnavailable, ConfigError, CoordinatorUnavailable, Fatal, Recoverable, UserError
+from sentinel_market.keys.keystore import Identity, Keystore
+from sentinel_market.local.network import LocalNetwork
+from sentinel_market.models.device import require_device
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.signing import HotKey
+from sentinel_market.result.checkpoint import read_start
+from sentinel_market.result.history import JobHistory
 from sentinel_market.result.pull import pull
-from sentinel_market.result.receipt import Receipt
-from sentinel_market.wire.http_client import CoordinatorClient, Refused
+from sentinel_market.result.receipt import Receipt, Source, read_receipt
+from sentinel_market.text import escape_controls
+from sentinel_market.transport.client import CoordinatorClient, Refused
 
-log = logging.getLogger("client")
-_RECENT_JOBS = 200
+log = logging.getLogger(__name__)
 
-
-@dataclass(frozen=True, kw_only=True)
-class Progress:
-    """A job after ``step`` of its ``steps``; ``saved`` of them are in a checkpoint. Losses are in nats a token, the
-    held-out one is that of the checkpoint. ``money_left`` is an estimate in base units. ``notes``: sentences on who was
-    caught or is away, on false step records, and on what the job waits for."""
-
-    steps: int
-    money_left: int
-    step: int = 0
-    saved: int = 0
-    loss: float | None = None
-    held_out_loss: float | None = None
-    seconds_left: float | None = None
-    notes: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        loss = "" if self.loss is None else f"  loss {self.loss:.3f}"
-        time_left = f"{duration(self.seconds_left)} and " if self.seconds_left else ""
-        return f"step {self.step}/{self.steps}{loss}  {time_left}{show_amount(self.money_left)} left"
+_LAST_LOSS_SECONDS: Final = 120
+"""The last held-out loss is measured after the job has ended. It is awaited this long."""
+_CHECK_FILES_SECONDS: Final = 10
+_DAY: Final = 86_400
 
 
 class Client:
-    """Prices, posts, follows and collects jobs. ``key`` names the identity that pays; it may be left out where there is
-    only one. Network and keys are those of the command ``sentinel``, unless ``settings`` names others.
+    """Prices, posts, follows and collects jobs. Close it, or use it as a context manager.
 
-    All errors are SentinelError: UserError for what you can mend, Recoverable for what another try may mend.
+    All its errors are a SentinelError: a UserError if you can fix it, and Recoverable if another try may succeed.
+
+    Args:
+        key: The name of the identity that pays. It may be left out if there is only one.
+        settings: By default the network and the keys are those of the command `sentinel`.
     """
 
     def __init__(self, key: str = "", settings: Settings | None = None) -> None:
-        self._key, self._settings = key, settings or load_settings()
-        self._keystore = Keystore(self._settings.keys_dir)
-        network = network_in_use(self._settings)
-        use_decimals(network.manifest.decimals)
-        self.chain = ChainClient.connect(network)
-        self.coordinator = CoordinatorClient(network.require_coordinator(), timeout=60.0)
+        self._key_name = key
+        self._settings = settings or load_settings()
+        self._store = JobStore(self._settings.home / "jobs")
+        self._histories: dict[int, JobHistory] = {}
+        self._start_blobs: dict[str, tuple[bytes, ...]] = {}
+        self._cleanup = ExitStack()
+
+    @staticmethod
+    def local(settings: Settings | None = None) -> LocalClient:
+        """Return a client that runs each job on this machine. It needs no network, no key and no money."""
+        return LocalClient(settings=settings)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def close(self) -> None:
-        """Close the connections. Jobs go on."""
-        self.coordinator.close()
+        """Close the connections. Jobs on a network go on."""
+        self._cleanup.close()
+        self._histories.clear()
+        for name in ("chain", "coordinator", "identity", "_key", "_sender"):
+            vars(self).pop(name, None)
 
-    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Offer:
-        """Return what it takes to train ``model`` (hub name or folder) on ``data``. Nothing is uploaded or paid.
+    @cached_property
+    def chain(self) -> ChainClient:
+        """A client that reads the chain."""
+        return self._cleanup.enter_context(closing(ChainClient.connect(network_in_use(self._settings))))
 
-        ``data`` is a path, the name of a data set on the hub, a list of dicts, or a ``datasets.Dataset`` or
-        ``DatasetDict``. Print the result to see what is learned and what is not used.
-        """
-        return make_offer(str(model), data, options or Options(), self.chain.params.get().quote_params())
+    @cached_property
+    def coordinator(self) -> CoordinatorClient:
+        """The coordinator. Only a job's parties may read the job there, so this opens the key."""
+        url = self.chain.network.require_coordinator()
+        return self._cleanup.enter_context(CoordinatorClient(url, self.chain.domain, self._key))
 
-    def payer(self, offer: Offer) -> str:
-        """The name of the identity that pays. UserError where there is none, or where it has too little."""
-        names = [self._key] if self._key else [one.name for one in self._keystore.identities()]
+    @cached_property
+    def identity(self) -> Identity:
+        """The identity that pays. Raises UserError if there is none, or if there are several."""
+        keystore = Keystore(self._settings.keys_dir)
+        names = [self._key_name] if self._key_name else [identity.name for identity in keystore.identities()]
         if not names:
             raise ConfigError("there is no key to pay with; make one with `sentinel key new NAME`, or use --local")
         if len(names) > 1:
-            raise ConfigError(f"say with --key who pays: {', '.join(names)}")
-        identity, budget = self._keystore.get(names[0]), offer.spec.market.budget
-        if (balance := self.chain.token.balance_of(identity.account)) < budget:
-            local = self.chain.network.local
-            way = f"run `sentinel faucet {identity.name}`" if local else f"send more to {identity.account}"
+            raise ConfigError(f"say with --key which identity is the submitter: {', '.join(names)}")
+        return keystore.get(names[0])
+
+    def use_password(self, password: str) -> None:
+        """Set the key's password. Without one here or in the settings, it is asked for when it is needed."""
+        self._settings = replace(self._settings, password=PasswordSource(value=password))
+
+    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:
+        """Return what it takes to train a model. Nothing is uploaded or paid. Print the quote to see what is learned.
+
+        Args:
+            model: A name on the hub, or a folder.
+            data: A path, a data set of the hub, a list of dicts, or a `datasets.Dataset` or `DatasetDict`.
+        """
+        return make_quote(str(model), data, options or Options(), rules=self._rules())
+
+    def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
+        """Return what it takes to go on from the checkpoint that `read_checkpoint` or `fetch_checkpoint` gave."""
+        return quote_continuation(earlier, options or Options(), rules=self._rules())
+
+    def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
+        """Return the last checkpoint of a result folder, or the one with the lowest held-out loss."""
+        receipt = read_receipt(Path(folder))
+        spec = receipt.spec
+        start, blobs = read_start(Path(folder), best=best)
+        source = self._store.read_source(spec.digest()) or receipt.source
+        data = self._store.read(spec.data.digest) or prepare_again(spec, source)
+        return EarlierJob(spec=spec, source=source, data=data, start=start, blobs=tuple(blobs))
+
+    def fetch_checkpoint(self, number: int) -> EarlierJob:
+        """Return the newest checkpoint of a job of the network."""
+        history = self.history(number)
+        spec = history.spec
+        start, blobs = posting.fetch_start(history)
+        data = self._store.read(spec.data.digest)
+        data = data or self.coordinator.get_blob(history.job.id, spec.data.digest, max_bytes=spec.data.size)
+        if data is None:
             raise ConfigError(
-                f"the budget is {show_amount(budget)}, and {identity.name} has {show_amount(balance)}; {way}"
+                f"the coordinator no longer has the data of job {number}; continue from its result folder"
             )
-        return identity.name
+        return EarlierJob(spec=spec, source=self._source_of(spec), data=data, start=start, blobs=blobs)
 
-    def tune(self, offer: Offer, password: str | None = None) -> int:
-        """Download the model, upload the data, pay the budget in. Returns the job's number, and does not wait for it.
-        Without a password here or in the settings, it is asked for. A job that this key has paid for is refused."""
-        name = self.payer(offer)
-        if password is None:
-            password = self._settings.password.read()
-        key = self._keystore.open_cold(name, getpass(f"Password of {name}: ") if password is None else password)
-        sender = ChainClient.connect(self.chain.network, key=key, journal_dir=self._settings.journal_dir)
-        spec = with_base(offer.spec)
-        self._require_new(spec, self._keystore.get(name).account)
-        return post_job(sender, self.coordinator, spec, offer.files, log.warning)[0]
+    def require_funds(self, quote: Quote) -> None:
+        """Raise UserError if the identity cannot pay. One with an open job passes, because it may have paid already."""
+        account, market = self.identity.account, self.chain.market
+        if self.chain.token.balance_of(account) < quote.budget:
+            open_jobs = (job for job in map(market.get_job, market.list_jobs()) if not job.is_closed)
+            if not any(job.submitter == account for job in open_jobs):
+                self._require_balance(quote)
 
-    def _require_new(self, spec: JobSpec, account: str) -> None:
-        """After a crash or a closed terminal, people run the same command again."""
-        same = (account, spec.digest())
-        for job in map(self.chain.market.job, range(self.chain.market.job_count(), 0, -1)[:_RECENT_JOBS]):
-            if (job.submitter, job.spec_digest) == same and job.state != "cancelled":
-                raise ConfigError(
-                    f"you have paid for the same job already: see `sentinel job watch {job.job_id}`, then "
-                    f"`sentinel job pull {job.job_id} FOLDER`. To pay for a second one, give another --budget"
-                )
+    def tune(self, quote: Quote) -> int:
+        """Download the base, pay the budget in, and upload the data. Return the job's number without waiting for it.
 
-    def spec(self, job_id: int) -> JobSpec:
-        """All settings of a posted job."""
-        job = self.chain.market.job(job_id)
-        if job.state == "none":
-            raise ConfigError(f"there is no job {job_id} on this chain; see `sentinel job list`")
-        return self.coordinator.spec(job.spec_digest)
+        A job that this key has paid for already is refused. If only its upload is missing, that is finished instead.
+        """
+        spec = with_base_digest(quote)
+        if any(entry.intent.startswith("post") for entry in self._sender.transactor.journal.list_unfinished()):
+            raise ChainUnavailable("a job that you posted earlier is not in a block yet; try again in a minute")
+        job = posting.find_same_job(self.chain, self.identity.account, spec.digest())
+        if job is None:
+            self._store.save(spec, quote.source, quote.data)
+            job = self._post(quote, spec)
+        elif job.is_closed or self.coordinator.get_job_file(job) is not None:
+            raise ConfigError(
+                f"you have paid for the same job already: see `sentinel job watch {job.number}`, then "
+                f"`sentinel job pull {job.number} FOLDER`. To pay for a second one, give another `name` in --config"
+            )
+        self._start_blobs[job.id] = quote.start_blobs
+        self._upload(job, [quote.data, *quote.start_blobs], spec)
+        return job.number
 
-    def follow(self, job_id: int, interval: float = 10.0) -> Iterator[Progress]:
-        """The job's progress every ``interval`` seconds, until its last checkpoint is there. It keeps trying while the
-        network is down. Fatal if the job ends early or cannot begin. Leaving the loop does not stop the job."""
-        spec = self.spec(job_id)
-        progress = Progress(steps=spec.training.steps, money_left=spec.market.budget)
-        warnings: list[str] = []
-        records = RecordWatch(self.chain, job_id, spec, None, warnings.append)
+    def follow(self, number: int, interval: float = 2.0) -> Iterator[Progress]:
+        """Yield a job's progress every `interval` seconds until it has ended. Then take back what was not spent.
+
+        This keeps trying while the network is down. Leaving the loop does not stop the job.
+
+        Raises:
+            Fatal: The job has ended before its last step.
+        """
+        job = posting.get_job(self.chain, number)
+        progress = Progress(steps=job.terms.steps)
+        first_step: tuple[int, float] | None = None
+        files_checked_at = -float(_CHECK_FILES_SECONDS)
         while True:
             try:
-                records.look()
-                progress = self._look(job_id, spec, progress)
-            except (Recoverable, Refused) as error:
-                if getattr(error, "code", "") != "unknown-job":  # a new job is indexed a moment later
-                    progress = replace(progress, notes=(f"No new figures: {error}",))
-            yield replace(progress, notes=(*progress.notes, *warnings))
-            if progress.saved == progress.steps:
-                return
+                if time.monotonic() - files_checked_at >= _CHECK_FILES_SECONDS:
+                    job = self.chain.market.get_job(job.id)
+                    self._restore_files(job)
+                    files_checked_at = time.monotonic()
+                history = self.history(number)
+                job, progress = history.job, read_progress(history)
+                self._after_refresh(history)
+                is_complete = not _awaits_last_loss(job, progress)
+            except Recoverable as error:
+                if isinstance(error, Refused) and error.status == 403 and job.submitter != self.identity.account:
+                    way_out = f"name one with --key, or see `sentinel job show {number}`"
+                    raise ConfigError(f"only the parties of job {number} can follow it; {way_out}") from None
+                progress, is_complete = replace(progress, notes=(f"No new figures: {error}",)), True
+            if first_step is None and progress.loss is not None:
+                first_step = progress.step, time.monotonic()
+            elif first_step is not None and progress.step > first_step[0]:
+                step_seconds = (time.monotonic() - first_step[1]) / (progress.step - first_step[0])
+                progress = replace(progress, seconds_left=step_seconds * (progress.steps - progress.step))
+            yield progress
+            if posting.is_over(job) and is_complete:
+                break
             time.sleep(interval)
+        self._finish(job)
 
-    def result(self, job_id: int, folder: str | Path, *, merge: bool = False) -> Receipt:
-        """Write the job's newest checkpoint to a new folder that ``transformers`` loads. ``merge``: the whole model in
-        place of an adapter."""
-        return pull(self.chain, self.coordinator, job_id, Path(folder), merge=merge)
+    def history(self, number: int) -> JobHistory:
+        """Return all that has happened in a job up to now."""
+        if number not in self._histories:
+            job = posting.get_job(self.chain, number)
+            job_file = self._store.read(job.terms.job_file)
+            spec = None if job_file is None else JobSpec.from_bytes(job_file)
+            self._histories[number] = JobHistory(self.chain, self.coordinator, job.id, spec)
+        self._histories[number].refresh()
+        return self._histories[number]
 
-    def _look(self, job_id: int, spec: JobSpec, known: Progress) -> Progress:
-        job, view, training = self.chain.market.job(job_id), self.coordinator.job(job_id), spec.training
-        reason = "".join(filter(str.isprintable, view.status.reason))
-        ended = bool(reason) or job.state not in ("open", "active")
-        step = 0 if view.last_step is None else view.last_step + 1
-        # Earlier steps too: the checkpoint of a step is told later than its loss.
-        since = max(known.saved, step - min(2 * training.epoch_steps, 1000))
-        steps = self.coordinator.metrics(job_id, since).steps
-        # Its held-out loss comes later still. That is waited for while the job goes on.
-        complete = [one for one in steps if one.validation_loss is not None or ended]
-        checkpoint = newest_among(self.chain, self.coordinator, job_id, complete)
-        for one in steps:
-            if one.loss is not None and one.tokens_per_second:
-                left = (training.steps - one.step - 1) * spec.step_tokens / one.tokens_per_second
-                known = replace(known, step=one.step + 1, loss=one.loss, seconds_left=left)
-            if checkpoint is not None and checkpoint.record_step == one.step:
-                known = replace(known, saved=checkpoint.steps, held_out_loss=one.validation_loss)
-        # The last checkpoint can be told after the record that closes the job.
-        awaited = (reason or step == known.steps) and known.saved < step and job.state in ("active", "closing")
-        if known.saved < known.steps and ended and not awaited:
-            raise Fatal(f"job {job_id} ended after {step} of {known.steps} steps" + (f": {reason}" if reason else ""))
-        notes = [f"Worker {one.slot}: {one.sentence}" for one in self.coordinator.workers(job_id) if one.sentence]
-        notes += view.status.away
-        if ended and awaited:
-            notes.append("Training has ended. Waiting for its last checkpoint.")
-        if not step:
-            if problem := job.stranded(self.chain.now()):
-                raise Fatal(problem)
-            notes.append(f"Waiting for {job.num_slots} workers and {job.num_seats} verifiers to begin.")
-        elif view.status.kind == "silent":
-            notes.append(
-                f"The job stands still after step {step}. It goes on when enough verifiers answer. "
-                "Check the network with `sentinel doctor`, "
-                f"or end the job with `sentinel job close NAME {job_id}`."
+    def result(
+        self,
+        number: int,
+        folder: str | Path,
+        *,
+        merge: bool = False,
+        with_updates: bool = False,
+        record: int | None = None,
+        base: Path | None = None,
+        chat: bool = False,
+    ) -> Receipt:
+        """Write a job's newest checkpoint to a new folder that `transformers` loads.
+
+        Args:
+            merge: Write the whole model in place of an adapter.
+            with_updates: Keep all updates, so that `sentinel model verify --replay` can rebuild the weights.
+            record: Take the checkpoint of the record with this number instead.
+            base: A copy of the job's model, if that is a folder which has moved or is on another machine.
+            chat: The data were chats. Only the machine that posted the job knows that by itself.
+        """
+        history = self.history(number)
+        source = self._source_of(history.spec)
+        source = replace(source, model=str(base.resolve()) if base else source.model, chat=chat or source.chat)
+        return pull(history, Path(folder), source=source, merge=merge, with_updates=with_updates, record=record)
+
+    def close_job(self, number: int) -> Job:
+        """Stop a job of this key. Finished work is still paid. If the job is over then, take back the rest."""
+        job = posting.get_job(self.chain, number)
+        if job.submitter != self.identity.account:
+            raise ConfigError(f"only its submitter {job.submitter} can close job {number}, not {self.identity.name}")
+        if not job.is_closed:
+            self._sender.market.close_job(job.id)
+            job = self.chain.market.get_job(job.id)
+        if posting.is_over(job):
+            posting.collect_refund(self._sender, job)
+        return self.chain.market.get_job(job.id)
+
+    @cached_property
+    def _key(self) -> HotKey:
+        name, password = self.identity.name, self._settings.password.read()
+        if password is None:
+            password = getpass(f"Password of {name}: ")
+        return Keystore(self._settings.keys_dir).open_cold(name, password)
+
+    @cached_property
+    def _sender(self) -> ChainClient:
+        sender = ChainClient.connect(self.chain.network, key=self._key, journal_dir=self._settings.journal_dir)
+        return self._cleanup.enter_context(closing(sender))
+
+    def _rules(self) -> NetworkRules:
+        return NetworkRules.from_deployment(self.chain.deployment, local=self.chain.network.local)
+
+    def _require_balance(self, quote: Quote) -> None:
+        name, account = self.identity.name, self.identity.account
+        if (balance := self.chain.token.balance_of(account)) < quote.budget:
+            way_out = f"run `sentinel faucet {name}`" if self.chain.network.local else f"send more to {account}"
+            raise ConfigError(
+                f"the budget is {show_amount(quote.budget)}, and {name} has {show_amount(balance)}; {way_out}"
             )
-        earned = known.step * training.microbatches * (spec.market.price_per_microbatch + spec.market.relay_price)
-        return replace(known, money_left=job.budget - max(earned, int(view.money.promised)), notes=tuple(notes))
+
+    def _post(self, quote: Quote, spec: JobSpec) -> Job:
+        self._require_balance(quote)
+        terms = terms_to_post(
+            quote.terms, job_file=spec.digest(), submitter=self.identity.account, now=self.chain.head_time()
+        )
+        return self.chain.market.get_job(self._sender.market.post_job(terms, secrets.token_bytes(32)))
+
+    def _upload(self, job: Job, blobs: list[bytes], spec: JobSpec) -> None:
+        try:
+            posting.upload_patiently(self.coordinator, job.id, blobs, job_file=spec.to_bytes())
+        except CoordinatorUnavailable as error:
+            if posting.is_final(error):
+                outcome = (
+                    "refunded" if self.close_job(job.number).refunded else "will be refunded by `sentinel job close`"
+                )
+                raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}; train on less data") from None
+            raise CoordinatorUnavailable(
+                f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
+                f"the upload, or take the budget back with `sentinel job close {job.number}`"
+            ) from None
+
+    def _restore_files(self, job: Job) -> None:
+        """Upload the job's files again if the coordinator has lost them."""
+        if job.has_ended or (job_file := self._store.read(job.terms.job_file)) is None:
+            return
+        digest = JobSpec.from_bytes(job_file).data.digest
+        if self.coordinator.has_blob(job.id, digest) and self.coordinator.get_job_file(job) is not None:
+            return
+        blobs = [*filter(None, [self._store.read(digest)]), *self._start_blobs.get(job.id, ())]
+        posting.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
+
+    def _after_refresh(self, history: JobHistory) -> None:
+        """A job on a network needs nothing from its follower."""
+
+    def _finish(self, job: Job) -> None:
+        """Take back the rest of the budget, and raise Fatal if steps are missing."""
+        if job.submitter == self.identity.account:
+            try:
+                posting.collect_refund(self._sender, job)
+            except (Recoverable, UserError) as error:  # The model matters more than the refund, which can wait.
+                log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
+        if job.recorded_steps < job.terms.steps:
+            ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
+            if job.number in self._histories and self._histories[job.number].diverged:
+                raise Diverged(f"{ended}, because training gave NaN or Inf; start again with a lower --learning-rate")
+            raise Fatal(f"{ended}, because it was closed or reached its deadline")
+
+    def _source_of(self, spec: JobSpec) -> Source:
+        return self._store.read_source(spec.digest()) or Source()
+
+
+class Diverged(Fatal):
+    """Training gave NaN or Inf. With the same settings it would do so again."""
+
+
+def _awaits_last_loss(job: Job, progress: Progress) -> bool:
+    is_measured = any(steps == progress.steps for steps, _ in progress.held_out)
+    return progress.recorded == progress.steps and not is_measured and job.time < job.ends_at + _LAST_LOSS_SECONDS
+
+
+class LocalClient(Client):
+    """Runs one job at a time on this machine: a chain, a coordinator, a worker for each slot, and one verifier.
+
+    `tune` starts them, and `close` stops them. While `follow` runs, each checkpoint is saved. After a crash, the same
+    call of `quote` gives the job that does the remaining steps.
+    """
+
+    def __init__(self, settings: Settings | None = None) -> None:
+        super().__init__(settings=settings)
+        self._runs = self._settings.home / "runs"
+        self._run: _LocalRun | None = None
+
+    @cached_property
+    def chain(self) -> ChainClient:
+        """A client that reads the chain of the running job."""
+        return self._require_run().network.reader
+
+    @property
+    def network(self) -> LocalNetwork:
+        """The processes of the running job."""
+        return self._require_run().network
+
+    def stop_training(self) -> None:
+        """Stop the workers and the verifier. `result` still gives the newest checkpoint."""
+        network = self._require_run().network
+        for name in network.identities:
+            if name.startswith(("worker", "verifier")):
+                with suppress(KeyError):  # It has keys, but has not been started yet.
+                    network.kill(name)
+
+    def close(self) -> None:
+        """Stop the job and its network. Its logs and its newest checkpoint stay."""
+        super().close()
+        self._run = None
+
+    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:
+        options = _local_options(options or Options())
+        return self._resumed(make_quote(str(model), data, options, rules=self._rules()))
+
+    def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
+        options = _local_options(options or Options())
+        if (
+            not earlier.spec.model.revision and not Path(earlier.source.model).is_dir()
+        ):  # The result needs its tokenizer.
+            folder = escape_controls(earlier.source.model)
+            raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
+        return self._resumed(quote_continuation(earlier, options, rules=self._rules()))
+
+    def tune(self, quote: Quote) -> int:
+        self.close()
+        quote = replace(quote, spec=with_base_digest(quote))
+        folder = self._runs / (quote.run_name or name_run(quote.spec))
+        num_workers = quote.terms.stages * quote.terms.replicas
+        self._lock(folder)
+        for earlier_network in folder.glob("network-*"):
+            shutil.rmtree(earlier_network, ignore_errors=True)
+        directory = folder / f"network-{time.strftime('%Y%m%d-%H%M%S')}"
+        self._cleanup.callback(shutil.rmtree, directory / "homes", ignore_errors=True)
+        network = self._cleanup.enter_context(LocalNetwork(directory, workers=num_workers))
+        self._run = _LocalRun(network, SavedCheckpoint(folder / "checkpoint"))
+        self._settings = network.submitter_settings
+
+        number = super().tune(replace(quote, terms=replace(quote.terms, verifiers=network.verifier_accounts)))
+        network.start_verifiers(device=quote.options.device)
+        for slot in range(num_workers):
+            network.start_worker(f"worker-{slot + 1}", device=quote.options.device, options=["--slot", str(slot)])
+        return number
+
+    def follow(self, number: int, interval: float = 2.0) -> Iterator[Progress]:
+        run = self._require_run()
+        try:
+            for progress in super().follow(number, interval):
+                yield progress
+                if progress.recorded < progress.steps:
+                    run.network.require_alive()
+        except Diverged:
+            shutil.rmtree(run.checkpoint.folder, ignore_errors=True)
+            raise
+
+    def result(self, number: int, folder: str | Path, **options: Any) -> Receipt:
+        receipt = super().result(number, folder, **options)
+        if receipt.steps == receipt.spec.training.steps:
+            shutil.rmtree(self._require_run().checkpoint.folder, ignore_errors=True)
+        return receipt
+
+    def _after_refresh(self, history: JobHistory) -> None:
+        """Save a new checkpoint. The last one would leave no step to do, so the one before stays until `result`."""
+        run, job = self._require_run(), history.job
+        if run.saved_steps < job.recorded_steps < job.terms.steps:
+            start, blobs = posting.fetch_start(history)
+            try:
+                run.checkpoint.save(remaining_job(history.spec, start), blobs)
+            except OSError as error:
+                log.warning("The checkpoint could not be saved (%s). Training goes on.", error)
+            run.saved_steps = job.recorded_steps
+        if any(record.dropped for record in history.records) and not job.has_ended:
+            raise Fatal(f"no other worker is there to go on. {' '.join(history.notes())}")
+
+    def _rules(self) -> NetworkRules:
+        use_currency(TEST_CURRENCY)
+        return LOCAL_RULES
+
+    def _resumed(self, quote: Quote) -> Quote:
+        """Return the quote for the remaining steps if the same run was interrupted, and otherwise the whole one."""
+        quote = replace(quote, run_name=name_run(quote.spec))
+        saved = SavedCheckpoint(self._runs / quote.run_name / "checkpoint").read()
+        if saved is None or saved[0].model.digest != with_base_digest(quote).model.digest:
+            return quote
+        spec, blobs = saved
+        microbatch_size = min(spec.training.microbatch_size, quote.spec.training.microbatch_size)
+        spec = replace(spec, training=replace(spec.training, microbatch_size=microbatch_size))
+        note = f"This run was interrupted. To start it from the beginning, delete {self._runs / quote.run_name}."
+        return replace(
+            quote,
+            spec=spec,
+            terms=replace(quote.terms, steps=spec.training.steps),
+            start_blobs=blobs,
+            warnings=(*quote.warnings, note),
+        )
+
+    def _lock(self, folder: Path) -> None:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        lock = self._cleanup.enter_context((folder / "lock").open("w"))
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(f"another program runs the same job in {folder}; wait for it, or stop it") from None
+
+    def _require_run(self) -> _LocalRun:
+        if self._run is None:
+            raise ConfigError("no job runs on this machine; start one with `tune`, or continue from a result folder")
+        return self._run
+
+
+@dataclass
+class _LocalRun:
+    network: LocalNetwork
+    checkpoint: SavedCheckpoint
+    saved_steps: int = 0
+
+
+def _local_options(options: Options) -> Options:
+    """Return options with which the only workers are never dropped, even if the machine sleeps for hours."""
+    if set(options.verifiers) - {SELF} or options.allowed_workers:
+        raise ConfigError("a local run starts its own verifier and workers; name others only on a network")
+    require_device(options.device)
+    return replace(
+        options,
+        step_seconds=given_or(options.step_seconds, _DAY),
+        timeout_seconds=given_or(options.timeout_seconds, _DAY),
+        deadline_hours=given_or(options.deadline_hours, LOCAL_RULES.bounds.max_duration / 3600 - 1),
+    )

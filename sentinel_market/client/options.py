@@ -1,140 +1,165 @@
-"""The few choices of a person, and the defaults that make a whole job of them."""
+"""The choices of a submitter, from Python, from flags, or from a TOML file."""
 
 from __future__ import annotations
 
-import math
-import re
-from dataclasses import dataclass, replace
+import difflib
+import tomllib
+from dataclasses import dataclass, fields
+from decimal import Decimal
+from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Any, Final, Literal, get_type_hints
 
-from sentinel_market.data.sources import Data, name_of
-from sentinel_market.domain.amounts import TOKEN_DECIMALS, canonical_real, parse_amount
-from sentinel_market.domain.job_checks import MAX_CHECKPOINT_BYTES
-from sentinel_market.domain.job_settings import BPS, DataSection, ModelSection, ParallelismSection
-from sentinel_market.domain.job_spec import JobSpec, parse_job, template
-from sentinel_market.domain.pay_math import ceil_div
-from sentinel_market.domain.quote import QuoteParams, quote, stage_flops
-from sentinel_market.domain.verification_cost import cpu_seconds
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
+
 from sentinel_market.errors import ConfigError
+from sentinel_market.text import decode_text, escape_controls
 
-FLOPS_FOR_A_UNIT_OF_MONEY: Final = 10**14
-"""FLOPs that one token of money (not of text) buys from workers."""
-_VERIFIER_MARGIN_BPS: Final = 10_000
-"""For its gas, for suspects and cheats, and because a primary works more than the average seat."""
-_MICROBATCH_TOKENS: Final = 128
-"""Text tokens in a microbatch. A larger one needs more memory, and is hardly faster on a CPU."""
-_MICROBATCHES_A_VERIFIER: Final = 3
-_FEWEST_STEPS: Final = 24
-"""With fewer updates a model learns little, so a small data set gets small microbatches."""
+SELF: Final = "self"
+"""In a list of verifiers, this word stands for the submitter's own account."""
+_MAX_FILE_BYTES: Final = 1 << 20
+
+Count = Annotated[int, Field(ge=1, le=1_000_000)]
+CountOrZero = Annotated[int, Field(ge=0, le=1_000_000)]
+Positive = Annotated[float, Field(ge=1e-12, le=1e9)]
+NonNegative = Annotated[float, Field(ge=0, le=1e9)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The options of ``sentinel tune``. Where the default is 0 or empty, the value is chosen from model and data.
+    """All that a submitter can choose. The quote chooses what is None, to suit the model, the data and the network.
 
-    ``budget`` is in whole tokens of the network, such as "5". ``steps`` overrides ``epochs``. ``worker_memory`` is in
-    GB: what the workers that you expect can spare. ConfigError for a number that is negative or not finite.
+    `config.job` explains the fields that go into the job file. Amounts are texts in the network's currency, such as
+    "0.5". Prices are for one step.
+
+    Attributes:
+        held_out: Data to measure on, in any form that the training data may have.
+        epochs: Passes over the data. The default is 3, and `steps` overrides it.
+        batch_size: Sequences in a step. Short examples are packed, so a sequence may hold several.
+        verifiers: Their accounts, or "self". The default is the submitter alone.
+        threshold: The verifiers that must sign a record. The default is the smallest majority.
+        allowed_workers: The accounts that may claim a slot. By default everybody may.
+        budget: The most that is paid. It lowers the highest price if it has to.
+        auction_seconds: The price of a vacant slot rises from the opening price to the highest price in this time.
+        stake: What a worker locks for a slot.
+        deadline_hours: The job is closed this long after it was posted.
+        worker_memory: The memory that a network's workers are assumed to have, in GB.
+        worker_gflops: Their assumed speed. `verifier_gflops` is the same by default.
+        uplink_mbps: Their assumed upload speed, in Mbit/s.
+        device: Where the workers and the verifier of a local run compute.
+
+    Raises:
+        ConfigError: A value has the wrong type or is out of range.
     """
 
-    budget: str = ""
-    epochs: float = 3.0
-    steps: int = 0
+    name: str | None = None
+    seed: Annotated[int, Field(ge=0, lt=2**63)] | None = None
+
+    revision: str | None = None
+    method: Literal["lora", "full"] | None = None
+    lora_rank: Annotated[int, Field(ge=1, le=1024)] | None = None
+    lora_alpha: Annotated[int, Field(ge=1, le=4096)] | None = None
+    seq_len: Count | None = None
     map: str = ""
-    held_out: Data = ""
-    method: str = ""
-    stages: int = 1
-    replicas: int = 3
-    revision: str = ""
-    seq_len: int = 0
-    learning_rate: float = 0.0
-    seed: int = 0
-    worker_memory: float = 16.0
+    held_out: Any = ""
+
+    epochs: Positive | None = None
+    steps: Count | None = None
+    batch_size: Annotated[int, Field(ge=1, le=4096)] | None = None
+    microbatch_size: Annotated[int, Field(ge=1, le=4096)] | None = None
+    bits: Literal[2, 4, 8, 32] | None = None
+    objective: Literal["cross_entropy"] | None = None
+    precision: Literal["fp32"] | None = None
+    learning_rate: Positive | None = None
+    min_learning_rate: NonNegative | None = None
+    warmup_steps: CountOrZero | None = None
+    beta1: NonNegative | None = None
+    beta2: NonNegative | None = None
+    eps: Positive | None = None
+    weight_decay: NonNegative | None = None
+    max_grad_norm: Positive | None = None
+    eval_steps: Count | None = None
+    eval_sequences: Count | None = None
+
+    stages: Annotated[int, Field(ge=1, le=128)] | None = None
+    replicas: Annotated[int, Field(ge=1, le=256)] | None = None
+    round_steps: Count | None = None
+    round_seconds: Annotated[int, Field(ge=1, le=300)] | None = None
+    step_seconds: Count | None = None
+    timeout_seconds: Count | None = None
+
+    audit: Literal["all", "sample"] | None = None
+    num_audits: CountOrZero | None = None
+    verifiers: tuple[str, ...] | list[str] = ()
+    threshold: Count | None = None
+    allowed_workers: tuple[str, ...] | list[str] = ()
+
+    budget: str | None = None
+    opening_price: str | None = None
+    highest_price: str | None = None
+    verifier_price: str | None = None
+    auction_seconds: CountOrZero | None = None
+    stake: str | None = None
+    deadline_hours: Positive | None = None
+
+    worker_memory: Positive = 16.0
+    worker_gflops: Positive | None = None
+    verifier_gflops: Positive | None = None
+    uplink_mbps: Positive | None = None
+    device: str = "cpu"
 
     def __post_init__(self) -> None:
-        for name, value in vars(self).items():
-            if name == "map" and not isinstance(value, str):
-                raise ConfigError(f'map is {value!r:.80}; give a text such as "prompt=question,completion=answer"')
-            positive = name in ("epochs", "stages", "replicas", "worker_memory")
-            if isinstance(value, int | float) and not (0 <= value < 2**63 and (value or not positive)):
-                wanted = "above 0" if positive else "of 0 or more"
-                raise ConfigError(f"--{name.replace('_', '-')} is {value}; give a number {wanted}")
-        if 0 < self.learning_rate < 1e-9:
-            raise ConfigError(f"--learning-rate is {self.learning_rate}; give 1e-9 or more")
-
-    def budget_units(self) -> int | None:
-        """The budget in base units. Raises ConfigError."""
-        try:
-            return None if self.budget == "" else parse_amount(str(self.budget))
-        except ValueError as error:
-            raise ConfigError(f"--budget: {error}") from None
+        for name, adapter in _field_adapters().items():
+            value = getattr(self, name)
+            try:
+                adapter.validate_python(value)
+            except ValidationError as error:
+                problem = error.errors()[-1]["msg"].replace("Input should", "it should")
+                raise ConfigError(escape_controls(f"{name} is {value!r:.80}; {problem}")) from None
 
 
-def outline(model: str, data: str, options: Options, method: str) -> JobSpec:
-    """A job that names model and data. Its training and its money are still those of the template."""
-    name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(model).name).strip(".-")[:58]
-    return replace(
-        parse_job(template(), decimals=TOKEN_DECIMALS),
-        name=f"{name or 'model'}-tuned",
-        seed=options.seed,
-        model=ModelSection(name=model, revision=options.revision, method=method, seq_len=options.seq_len),
-        data=DataSection(path=data, map=options.map, held_out=name_of(options.held_out)),
-        parallelism=ParallelismSection(stages=options.stages, replicas=options.replicas),
-    )
+AMOUNT_FIELDS: Final = ("budget", "opening_price", "highest_price", "verifier_price", "stake")
 
 
-def with_training(spec: JobSpec, sequences: int, options: Options, *, pretrained: bool) -> JobSpec:
-    """Batch, steps and learning rate for data of so many sequences."""
-    microbatches = spec.seats.num * max(_MICROBATCHES_A_VERIFIER, ceil_div(options.replicas, spec.seats.num))
-    read = math.ceil(sequences * options.epochs)
-    size = max(1, min(_MICROBATCH_TOKENS // spec.model.seq_len, read // (microbatches * _FEWEST_STEPS)))
-    steps = options.steps or ceil_div(read, microbatches * size)
-    # Wider models need smaller steps: 1e-3 at width 576, 1.5e-4 at 4096. Weights that are trained already need a tenth.
-    usual = min(0.003, 0.6 / spec.model.dim) / (10 if pretrained and spec.model.method == "full" else 1)
-    rate = options.learning_rate or float(f"{usual:.2g}")
-    every = checkpoint_steps(spec.model, steps)
-    training = replace(
-        spec.training,
-        steps=steps,
-        microbatches=microbatches,
-        microbatch_size=size,
-        learning_rate=canonical_real(f"{rate:g}"),
-        min_learning_rate=canonical_real(f"{rate / 10:g}"),
-        warmup_steps=min(100, steps // 10),
-        epoch_steps=every,
-        # One verifier measures the held-out loss alone: on a tenth of what all workers read since the last time.
-        validation_sequences=min(64, max(8, every * microbatches * size // 10)),
-    )
-    # Audits are ten times as frequent at first. That must not fill a short job.
-    warmup = min(spec.verification.warmup_steps, max(2, steps // 8))
-    return replace(spec, training=training, verification=replace(spec.verification, warmup_steps=warmup))
+@cache
+def _field_adapters() -> dict[str, TypeAdapter[Any]]:
+    config = ConfigDict(strict=True, allow_inf_nan=False)
+    hints = get_type_hints(Options, include_extras=True)
+    return {name: TypeAdapter(hint, config=config) for name, hint in hints.items()}
 
 
-def checkpoint_steps(model: ModelSection, steps: int) -> int:
-    """Steps from one checkpoint to the next. A job has 3 to 10 of them, or as many as a coordinator stores."""
-    stored = max(1, MAX_CHECKPOINT_BYTES // (12 * model.trained_in_stage(1)))  # fp32 weights and two moments
-    return ceil_div(steps, min(max(3, steps // 25), 10, stored))
+def read_options(path: Path) -> Options:
+    """Read a TOML file whose keys are the fields of `Options`. Raises ConfigError."""
+    values = _read_toml(path)
+    known = [field.name for field in fields(Options)]
+    for key, value in values.items():
+        shown = escape_controls(key[:80])
+        if isinstance(value, dict):
+            raise ConfigError(f"{path} has the table [{shown}]; write all settings at the top, without tables")
+        if key not in known:
+            similar = difflib.get_close_matches(key, known, n=1)
+            way_out = f"did you mean {similar[0]}?" if similar else f"these exist: {', '.join(known)}"
+            raise ConfigError(f"{path} has the unknown setting {shown}; {way_out}")
+        if key in AMOUNT_FIELDS and type(value) in (int, float):
+            values[key] = format(Decimal(repr(value)), "f")
+    if not isinstance(values.get("held_out", ""), str):
+        raise ConfigError(f"held_out in {path} is not a text; give the path or the name of the data")
+    try:
+        return Options(**values)
+    except ConfigError as error:
+        raise ConfigError(f"in {path}, {error}") from None
 
 
-def with_prices(spec: JobSpec) -> JobSpec:
-    """Workers are paid by the FLOP. Verifiers get the same for a CPU second, and a margin."""
-    stages = spec.parallelism.stages
-    flops = 3 * spec.training.microbatch_size * sum(stage_flops(spec.model, stages))
-    # However small the model, a microbatch has to be signed and sent.
-    price = ceil_div(max(flops, 10**10) * parse_amount("1"), FLOPS_FOR_A_UNIT_OF_MONEY)
-    workers, seats = cpu_seconds(spec)
-    relay = ceil_div(price * seats * (BPS + _VERIFIER_MARGIN_BPS), workers * BPS)
-    market = replace(spec.market, price_per_microbatch=price, relay_price=relay, audit_price=price // stages)
-    return replace(spec, market=market)
-
-
-def with_budget(spec: JobSpec, budget: int, params: QuoteParams) -> JobSpec:
-    """The budget in base units, and small stakes that the contracts accept and that make cheating a loss."""
-    stake = max(params.min_slot_stake, ceil_div(budget * params.kappa_bps, BPS * spec.parallelism.num_slots), 1)
-    for doublings in range(96):
-        slot_stake = stake << doublings
-        seat_stake = max(5 * slot_stake, params.min_seat_stake, ceil_div(budget, spec.seats.quorum))
-        spec = replace(spec, market=replace(spec.market, budget=budget, slot_stake=slot_stake, seat_stake=seat_stake))
-        if all(check.holds for check in quote(spec, params).checks):
-            return spec
-    raise ConfigError("no stake deters cheating under the rules of this network; choose another network")
+def _read_toml(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            content = file.read(_MAX_FILE_BYTES + 1)
+        if len(content) > _MAX_FILE_BYTES:
+            raise ConfigError(f"{path} is too large for a file of settings; name a TOML file")
+        return tomllib.loads(decode_text(content))
+    except OSError as error:
+        raise ConfigError(f"cannot read {path} ({error.strerror}); name a TOML file") from None
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path} is not UTF-8 text at byte {error.start}; save it as UTF-8") from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(escape_controls(f"{path} is not TOML ({error!s:.200}); write lines like steps = 9")) from None

@@ -1,4 +1,4 @@
-"""The model of ``--offline``: a Llama of 0.2 million parameters that reads bytes and starts from random weights."""
+"""The model of `--offline`: a Llama of 0.2 million parameters that reads bytes and starts from random weights."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _CONFIG: Final = {
 
 
 def tiny_model() -> Path:
-    """Its folder, with a configuration and a tokenizer. It is written when it is first asked for."""
+    """Return its folder, with a configuration and a tokenizer. It is written when it is first asked for."""
     folder = store_folder().with_name("tiny-llama")
     if not (folder / "config.json").exists():
         tokenizer = byte_tokenizer()

@@ -1,133 +1,137 @@
-"""Answers to questions about one job: list, detail, workers, cases, ledger."""
+"""What the public page shows. It follows from the chain, the job file and the feed's figures, never from a blob."""
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import Any
+from collections.abc import Sequence
+from dataclasses import dataclass
 
-from sentinel_market.coordinator.progress import status
-from sentinel_market.coordinator.service import Service
-from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.ledger import JobMoney
-from sentinel_market.domain.verdict_text import ACQUITTED, Finding, in_words, punishment
-from sentinel_market.domain.violations import ViolationKind
-from sentinel_market.store import UnitOfWork
-from sentinel_market.wire import dto
+from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.market import Case, Job, RoundRecord
+from sentinel_market.protocol.messages import FindingMessage
 
 
-def _summary(unit: UnitOfWork, row: dict[str, Any], spec: JobSpec | None) -> dict[str, Any]:
-    return {
-        **row,
-        "name": spec.name if spec else None,
-        "last_step": unit.metrics.last_step(row["job_id"]),
-        "steps": spec.training.steps if spec else None,
+@dataclass(frozen=True, kw_only=True)
+class JobSummary:
+    """A line of the list of jobs. Name and model are empty without the job file. Amounts are text with the symbol."""
+
+    number: int
+    name: str
+    model: str
+    state: str
+    steps: int
+    recorded_steps: int
+    budget: str
+    paid: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class SlotView:
+    """A cell of the grid of stages and replicas. `worker` is the account that holds the slot, or held it last."""
+
+    state: str
+    worker: str | None
+    price: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class FindingView:
+    """A failed audit with the state of its case. A case without a finding in the feed has no cursor and no cause."""
+
+    slot: int
+    worker: str
+    reporter: str
+    case: str
+    cursor: int | None = None
+    cause: str = ""
+    details: str = ""
+    reason: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobView:
+    """The page of a job. `grid` has a row for each replica, and the points of a curve are steps and nats."""
+
+    summary: JobSummary
+    submitter: str
+    verifiers: tuple[str, ...]
+    threshold: int
+    rounds: int
+    waits_for: str
+    grid: list[list[SlotView]]
+    training_loss: list[tuple[int, float]]
+    held_out_loss: list[tuple[int, float]]
+    findings: list[FindingView]
+
+
+def job_state(job: Job, spec: JobSpec | None) -> str:
+    """Return one word for how a job stands."""
+    if job.recorded_steps >= job.terms.steps:
+        return "finished"
+    if job.has_ended:
+        return "ended"
+    if job.is_closed:
+        return "closing"
+    return "waiting" if spec is None or _empty_stages(job) else "training"
+
+
+def waits_for(job: Job, spec: JobSpec | None) -> str:
+    """Return a sentence that says what holds a job up, or nothing if it trains or is over."""
+    if job.has_ended:
+        return ""
+    if job.is_closed:
+        return "The job is closed. It waits for the verifiers' last record."
+    if spec is None:
+        return "The job waits for a valid job file from its submitter."
+    if stages := _empty_stages(job):
+        where = "" if job.terms.stages == 1 else f" for stage {', '.join(map(str, stages))}"
+        return f"The job waits for a worker{where}."
+    if job.rounds == 0:
+        return "The job waits for the verifiers' first record."
+    return ""
+
+
+def _empty_stages(job: Job) -> list[int]:
+    stages = job.terms.stages
+    return sorted(set(range(stages)) - {worker.slot % stages for worker in job.holders})
+
+
+def arrange_slots(job: Job, record: RoundRecord | None) -> list[list[tuple[int, str]]]:
+    """Return the number and the state of each slot, by replica and stage. The roster decides who shares a pipeline."""
+    stages, holders = job.terms.stages, job.holders
+    roster = record.roster[: len(job.slots)] if record is not None else ()
+    placed = {
+        worker.slot: index
+        for index, worker in enumerate(roster)
+        if worker in holders and worker.slot % stages == index % stages
     }
+    cells = {index: (slot, "on the roster") for slot, index in placed.items()}
+    for stage in range(stages):
+        places = range(stage, len(job.slots), stages)
+        free_places = [index for index in places if index not in cells]
+        other_slots = [slot for slot in places if slot not in placed]
+        for index, slot in zip(free_places, other_slots, strict=True):
+            cells[index] = (slot, "ended" if job.has_ended else "vacant" if job.slots[slot].vacant else "claimed")
+    return [[cells[replica * stages + stage] for stage in range(stages)] for replica in range(job.terms.replicas)]
 
 
-def _money(job: JobMoney) -> dto.MoneyView:
-    values = {name: getattr(job, name) for name in dto.MoneyView.model_fields}
-    return dto.MoneyView(**{**values, "claimed": job.claimed_total})
+def finding_view(finding: FindingMessage, verifier: str, worker: str, *, cases: Sequence[Case]) -> FindingView:
+    """Return a finding with the state of the case that its verifier has opened against that generation."""
+    states = [case.status.name.lower() for case in cases if case.report.reporter == verifier]
+    return FindingView(
+        slot=finding.accused.slot,
+        worker=worker,
+        reporter=verifier,
+        case=states[0] if states and finding.evidence is not None else "not reported",
+        cursor=finding.cursor,
+        cause=finding.cause,
+        details=finding.details,
+        reason=finding.reason,
+    )
 
 
-def job_list(service: Service, before: int | None, limit: int) -> dto.JobList:
-    """A page of jobs, newest first."""
-    with service.store.read() as unit:
-        rows = unit.jobs.page(before, limit)
-        jobs = [dto.JobSummary(**_summary(unit, row, service.spec_of(unit, row))) for row in rows]
-    return dto.JobList(jobs=jobs, next_before=jobs[-1].job_id if len(jobs) == limit else None)
-
-
-def job_view(service: Service, job_id: int) -> dto.JobView:
-    """One job."""
-    with service.read_with_ledger() as (unit, book):
-        row = service.job_row(unit, job_id)
-        spec = service.spec_of(unit, row)
-        people = service.members(unit, job_id)
-        summary = _summary(unit, row, spec)
-        run, summary["last_step"] = status(unit, summary, len(people.seats), service.settings.clock())
-        return dto.JobView(
-            **summary,
-            status=run,
-            stages=spec.parallelism.stages if spec else None,
-            replicas=spec.parallelism.replicas if spec else None,
-            quorum=spec.seats.quorum if spec else None,
-            policy=spec.verification.policy if spec else None,
-            slots_claimed=people.slots_claimed(),
-            seats=[dto.SeatView.model_validate(one) for _, one in sorted(people.seats.items())],
-            money=_money(book.job(job_id)),
-        )
-
-
-def stage_and_replica(slot: int, spec: JobSpec | None) -> tuple[int | None, int | None]:
-    """(stage, replica) of a slot; unknown without the spec."""
-    return divmod(slot, spec.parallelism.replicas) if spec else (None, None)
-
-
-def workers(service: Service, job_id: int) -> list[dto.WorkerView]:
-    """Every assignment of a job, by slot and nonce."""
-    with service.read_with_ledger() as (unit, book):
-        spec = service.spec_of(unit, service.job_row(unit, job_id))
-        people = service.members(unit, job_id)
-        counts = unit.verdicts.counts(job_id)
-        quarantines = unit.quarantines.of_job(job_id)
-        banned = {one.account.lower() for one in book.accounts.values() if one.banned}
-    last_nonce: dict[int, int] = {}
-    for slot, nonce in people.assignments:
-        last_nonce[slot] = max(nonce, last_nonce.get(slot, 0))
-    outcomes = {(one.slot, one.nonce): one.outcome for one in people.cases.values() if not one.kind.of_seat}
-    twice = {(one.slot, one.nonce) for one in people.cases.values() if one.kind is ViolationKind.EQUIVOCATION}
-    lines = []
-    for (slot, nonce), held in sorted(people.assignments.items()):
-        own = [row for row in quarantines if (row["slot"], row["nonce"]) == (slot, nonce)]
-        stage, replica = stage_and_replica(slot, spec)
-        current = last_nonce[slot] == nonce
-        sentence, numbers = in_words("quarantine", own[0]["reason"]) if own else ("", None)
-        if (slot, nonce) in twice:
-            sentence += f" {Finding.EQUIVOCATION}"
-        if held.slashed:
-            sentence += f" {punishment(held.slashed)}"
-        elif own and outcomes.get((slot, nonce)) == "Overturned":
-            sentence += f" {ACQUITTED}"
-        lines.append(
-            dto.WorkerView(
-                **asdict(held),
-                stage=stage,
-                replica=replica,
-                suspects=counts.get((slot, "suspect"), 0) if current else 0,
-                violations=counts.get((slot, "violation"), 0) if current else 0,
-                quarantined_at_step=min((row["step"] for row in own), default=None),
-                quarantine_seats=len(own),
-                quarantine_reason=numbers,
-                sentence=sentence.strip(),
-                banned=held.account.lower() in banned,
-            )
-        )
-    return lines
-
-
-def cases(service: Service, job_id: int) -> list[dto.CaseView]:
-    """The court's cases on a job, in the order of their first event."""
-    with service.store.read() as unit:
-        service.job_row(unit, job_id)
-        people = service.members(unit, job_id)
-    return [dto.CaseView(**{**asdict(one), "kind": one.kind.label}) for one in people.cases.values()]
-
-
-def ledger(service: Service, job_id: int) -> dto.LedgerView:
-    """Who earned, was promised, drew and lost what."""
-    now = int(service.settings.clock())
-    lines = []
-    with service.read_with_ledger() as (unit, book):
-        row = service.job_row(unit, job_id)
-        block = unit.events.cursor()
-        roles = {row["submitter"]: "submitter", **service.members(unit, job_id).accounts()}
-        known = {account.lower() for account in roles}
-        paid = {f"0x{account.hex()}" for _, leaves in book.job(job_id).records for account in leaves}
-        roles |= dict.fromkeys(paid - known, "stranger")  # only a false record pays one
-        for account, role in roles.items():
-            line = asdict(book.row(job_id, account, now))
-            lines.append(dto.LedgerLine(**{**line, "account": account, "role": role}))
-        money = _money(book.job(job_id))
-        problems = book.problems()
-    lines.sort(key=lambda one: (one.role, one.account.lower()))
-    return dto.LedgerView(job_id=job_id, block=block, rows=lines, money=money, problems=problems)
+def case_view(case: Case) -> FindingView:
+    """Return a case for which the feed has no finding."""
+    report = case.report
+    return FindingView(
+        slot=report.accused.slot, worker=case.worker, reporter=report.reporter, case=case.status.name.lower()
+    )

@@ -10,9 +10,9 @@ from typing import Final
 
 from blake3 import blake3
 
+from sentinel_market.config.job import PPM
 from sentinel_market.data.documents import Document
 from sentinel_market.data.examples import Chat, Example
-from sentinel_market.domain.job_settings import PPM
 
 _MAX_BRANCHES: Final = 4
 """A beginning that goes on in more ways than this is a greeting, and does not identify a conversation."""

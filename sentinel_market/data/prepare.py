@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 import torch
 
+from sentinel_market.config.job import PPM
 from sentinel_market.data.columns import ColumnMap
 from sentinel_market.data.corpus import Corpus, Sequences
 from sentinel_market.data.documents import Document, Encoder
@@ -23,7 +24,6 @@ from sentinel_market.data.held_out import Unit, remove_overlap, split_off
 from sentinel_market.data.reading import EncodedRow, read_files
 from sentinel_market.data.report import Report, Span
 from sentinel_market.data.sources import Data, name_of, open_source
-from sentinel_market.domain.job_settings import PPM
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.packing import IGNORED
 
@@ -37,6 +37,8 @@ _MIN_TEXT_SEQUENCES: Final = 64
 _MIN_SEQUENCES_WITH_OUTLIER: Final = 100
 _LONGEST_OUTLIER: Final = 2048
 _MAX_SAMPLES: Final = 1000
+_USUAL_DOCUMENTS_PER_SEQUENCE: Final = 8
+_MAX_PADDING_FACTOR: Final = 8
 
 
 @dataclass(frozen=True)
@@ -268,16 +270,22 @@ def _pieces_of_only_text(rows: list[EncodedRow], seq_len: int, report: Report) -
 
 
 def _pack(documents: list[Document], seq_len: int, padding: int, seed: int) -> Sequences:
-    """In a shuffled order, each document goes into the fullest sequence that has room for all of it."""
-    shortest = min(map(len, documents))
+    """In a shuffled order, each document goes into the fullest sequence that has room for all of it.
+
+    If a rare long document has set `seq_len`, the others fill only the beginning of their sequences. So a step can
+    still have few examples, and training skips the padding.
+    """
+    lengths = sorted(map(len, documents))
+    shortest, median = lengths[0], lengths[len(lengths) // 2]
+    capacity = min(seq_len, max(_USUAL_DOCUMENTS_PER_SEQUENCE * median, seq_len // _MAX_PADDING_FACTOR))
     count = 0
     places = []
     free: list[tuple[int, int]] = []  # The room and the index of each sequence that is not full, sorted.
     for document in random.Random(seed).sample(documents, len(documents)):
         position = bisect.bisect_left(free, (len(document), 0))
-        room, index = free.pop(position) if position < len(free) else (seq_len, count)
+        room, index = free.pop(position) if position < len(free) else (capacity, count)
         count = max(count, index + 1)
-        places.append((document, index, seq_len - room))
+        places.append((document, index, capacity - room))
         if room - len(document) >= shortest:
             bisect.insort(free, (room - len(document), index))
     tokens, targets = (np.full((count, seq_len), value, np.int32) for value in (padding, IGNORED))

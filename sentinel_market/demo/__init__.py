@@ -1,1 +1,1 @@
-"""`sentinel demo`: the whole market on one machine, nothing faked, every claim checked against the chain."""
+"""`sentinel demo`: a whole market on this machine, in which workers cheat and processes crash."""

@@ -1,56 +1,79 @@
-"""Kills a verifier and a worker in the middle of the demo, and starts them again."""
+"""Kill a worker and a verifier in the middle of the demo, and start them again."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
-from sentinel_market.cli.local.crew import Crew
-from sentinel_market.demo.plan import Victims
-from sentinel_market.demo.run import JobRun, Killed
+from sentinel_market.local.network import LocalNetwork
+from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
+from sentinel_market.result.history import JobHistory
 
-DOWN_STEPS: Final = 2
+_WORKER_DOWN_SECONDS: Final = 1.0
 
 
-@dataclass
+@dataclass(frozen=True, kw_only=True)
+class Killed:
+    """A process whose newest signed step was `step` when it was killed, and the first later step that it signed."""
+
+    role: Literal["worker", "verifier"]
+    name: str
+    step: int
+    back_at_step: int | None
+
+
 class Outage:
-    """Both die at one moment, just after a step has ended. So only the start of one step is done twice."""
+    """Both are killed at one moment. The worker returns soon, and the verifier after a round has ended without it."""
 
-    crew: Crew
-    victims: Victims
-    say: Callable[[str], None]
-    _killed_at: float | None = None
-    _restart_step: int | None = None
+    def __init__(self, network: LocalNetwork, worker: str, verifier: str) -> None:
+        self._network = network
+        self._worker = worker
+        self._verifier = verifier
+        self._killed_at: float | None = None
+        self._down: set[str] = set()
+        self._newest_step: dict[str, int] = {}
 
-    def on_step(self, done: int) -> None:
-        """``done``: the steps that are trained so far."""
-        crew, victims = self.crew, self.victims
-        names = crew.cast.verifiers[victims.verifier], crew.cast.workers[victims.slot]
-        if self._killed_at is None and done >= victims.step:
-            crew.kill(*names)
-            self._killed_at, self._restart_step = time.time(), min(done + DOWN_STEPS, crew.spec.training.steps)
-            seat = crew.market.reader.market.member(crew.job_id, crew.market.people[names[0]].account).seat
-            self.say(f"The demo kills verifier {victims.verifier} (in seat {seat}) and honest worker {victims.slot}.")
-        if self._restart_step is not None and done >= self._restart_step:
-            crew.restart(*names)
-            self._restart_step = None
-            self.say("The demo starts both again, each with the same command as before.")
-
-    def measured(self, run: JobRun) -> list[Killed]:
-        """From the verifiers' own logs."""
+    def advance(self, history: JobHistory, *, is_due: bool) -> list[str]:
+        """Kill or restart whoever is next. Return sentences that say so."""
+        network, worker, verifier = self._network, self._worker, self._verifier
         if self._killed_at is None:
-            return []
-        trained = [one for one in run.steps if "multisets" in one]
-        step = 1 + max(one["step"] for one in trained if one["at"] < self._killed_at)
-        # In the step of its death a worker may have handed in its sum already.
-        worked = [
-            one["step"]
-            for one in trained
-            if one["step"] > step and any(dict(stage).get(self.victims.slot) for stage in one["multisets"])
-        ]
+            if not is_due:
+                return []
+            self._down = {worker, verifier}
+            for name in self._down:
+                network.kill(name)
+            self._killed_at = time.monotonic()
+            self._newest_step = {name: max(self._signed_steps(history, name), default=0) for name in self._down}
+            return [f"The demo kills {worker} and {verifier} with SIGKILL."]
+        if worker in self._down:
+            if time.monotonic() - self._killed_at >= _WORKER_DOWN_SECONDS:
+                self._restart(worker)
+                return [f"The demo starts {worker} again, with the same command."]
+        elif verifier in self._down and history.job.recorded_steps > self._newest_step[verifier]:
+            self._restart(verifier)
+            return [f"The other verifiers have closed a round alone. The demo starts {verifier} again."]
+        return []
+
+    def list_killed(self, history: JobHistory) -> list[Killed]:
+        """Return who was killed and when it was back, by the messages that it has signed."""
         return [
-            Killed("verifier", step, run.rejoined.get(run.cast.verifiers[self.victims.verifier])),
-            Killed("worker", step, min(worked, default=None)),
+            Killed(
+                role="worker" if name == self._worker else "verifier",
+                name=name,
+                step=step,
+                back_at_step=min((later for later in self._signed_steps(history, name) if later > step), default=None),
+            )
+            for name, step in sorted(self._newest_step.items())
         ]
+
+    def _restart(self, name: str) -> None:
+        self._network.restart(name)
+        self._down.remove(name)
+
+    def _signed_steps(self, history: JobHistory, name: str) -> list[int]:
+        """Return the steps, counted from 1, of a worker's updates or of the records for which a verifier has voted."""
+        key = self._network.identities[name].hot
+        messages = [signed.message for signed in history.read_messages() if signed.signer == key]
+        updates = [message.cursor + 1 for message in messages if isinstance(message, UpdateMessage)]
+        return updates + [sum(message.record.cursors) for message in messages if isinstance(message, VoteMessage)]

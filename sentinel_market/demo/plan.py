@@ -1,61 +1,85 @@
-"""Who plays what in a demo: a pure function of the seed. Only the hostile workers' own processes are told."""
+"""What is trained in a demo, who cheats, and who is killed. It is a pure function of the seed."""
 
 from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
 
-ATTACKS: tuple[tuple[str, ...], ...] = (
-    ("sign_flip", "identity", "random_value", "scale", "zeros"),
-    ("ones:direction=backward", "random_value:direction=backward", "grad_sign_flip:consistent=0"),
-)
-"""For each of the two stages, attacks that spoil the result if nobody stops them."""
-MIN_STEPS_TO_KILL = 14
-"""A shorter run would be over before the killed are back."""
+from sentinel_market.client.options import Options
+
+MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
+DATA: Final = Path(__file__).with_name("commands")
+NUM_STAGES: Final = 2
+NUM_VERIFIERS: Final = 3
+NUM_ARBITRATORS: Final = 3
+FUNDS: Final = "100"
+"""The submitter's money, and the stake of each worker and verifier."""
 
 
-@dataclass(frozen=True)
-class Hostile:
-    """One hostile worker."""
+@dataclass(frozen=True, kw_only=True)
+class WorkerPlan:
+    """One worker. A cheat has an attack of `sentinel-lab worker start`, and lies from `first_false_step` on."""
 
+    name: str
     slot: int
-    attack: str
-    onset: int
-    seed: int
+    attack: str | None = None
+    first_false_step: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DemoPlan:
+    """The cheats get the slots first. The honest workers wait until those are vacant.
+
+    Attributes:
+        victims: The honest worker and the verifier that are killed.
+    """
+
+    cheats: tuple[WorkerPlan, ...]
+    honest_workers: tuple[WorkerPlan, ...]
+    victims: tuple[str, str]
 
     @property
-    def arguments(self) -> tuple[str, ...]:
-        """Its extra options. It does not appeal: that would recompute evidence that it knows to be right."""
-        attack = "--attack", self.attack, "--attack-seed", str(self.seed), "--attack-onset", str(self.onset)
-        return *attack, "--no-appeal"
+    def workers(self) -> tuple[WorkerPlan, ...]:
+        """All workers."""
+        return self.cheats + self.honest_workers
 
 
-def draw_hostiles(seed: int, steps: int, replicas: int) -> tuple[Hostile, ...]:
-    """One for each stage. It works honestly at first, and begins in the first third of the run."""
-    rng = random.Random(f"sentinel-demo-{seed}")
-    return tuple(
-        Hostile(
-            slot=stage * replicas + rng.randrange(replicas),
-            attack=rng.choice(attacks),
-            onset=rng.randint(steps // 6, steps // 3),
-            seed=rng.randrange(2**31),
-        )
-        for stage, attacks in enumerate(ATTACKS)
+def plan_demo(seed: int) -> DemoPlan:
+    """Return a plan with one cheat for each way of finding it.
+
+    A worker's first step is always audited, which finds the cheat that lies at once. The other lies only when the
+    screen has seen enough of its activations to judge them.
+    """
+    generator = random.Random(seed)
+    cheats = (
+        WorkerPlan(name="worker-1", slot=0, attack="scale-activations", first_false_step=generator.randint(10, 12)),
+        WorkerPlan(
+            name="worker-2", slot=1, attack=generator.choice(["flip-gradient", "zero-gradient"]), first_false_step=1
+        ),
     )
+    honest_workers = (WorkerPlan(name="worker-3", slot=0), WorkerPlan(name="worker-4", slot=1))
+    victims = generator.choice(honest_workers).name, f"verifier-{generator.randint(1, NUM_VERIFIERS)}"
+    return DemoPlan(cheats=cheats, honest_workers=honest_workers, victims=victims)
 
 
-@dataclass(frozen=True)
-class Victims:
-    """The verifier and the worker that are killed after ``step`` steps."""
-
-    verifier: int
-    slot: int
-    step: int
-
-
-def draw_victims(seed: int, steps: int, replicas: int, verifiers: int) -> Victims:
-    """The worker is honest. They die after the attacks have begun, and in the first half of the run."""
-    rng = random.Random(f"sentinel-demo-victims-{seed}")
-    hostile = {one.slot for one in draw_hostiles(seed, steps, replicas)}
-    honest = [slot for slot in range(len(ATTACKS) * replicas) if slot not in hostile]
-    return Victims(rng.randrange(verifiers), rng.choice(honest), rng.randint(steps * 2 // 5, steps // 2))
+def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
+    """Return the options of a job that ends in minutes, though all its parties share one machine."""
+    steps = 36
+    return Options(
+        seed=seed,
+        held_out=str(DATA / "held_out.jsonl"),
+        stages=NUM_STAGES,
+        verifiers=verifiers,
+        steps=steps,
+        batch_size=4,  # Steps are small, because each verifier and arbitrator computes a false one seven times.
+        lora_rank=8,
+        learning_rate=0.003,  # This is three times the default, because the job is so short.
+        round_steps=4,
+        num_audits=1,
+        eval_steps=steps,
+        eval_sequences=12,
+        timeout_seconds=3600,  # The worker that is killed must not be dropped, however slow the machine is.
+        stake="10",
+    )

@@ -1,6 +1,6 @@
-"""Keystores: an identity is a cold account (owns stake, receives pay) and a hot key (signs frames and reports)."""
+"""Keystores. An identity is an account, whose cold key owns the money, and a hot key, which signs the work."""
 
-import sentinel_market.recursion  # noqa: F401 - before eth-keyfile
+import sentinel_market.recursion  # noqa: F401 - This must come before eth-keyfile.
 from sentinel_market.keys.keylock import KeyLock
 from sentinel_market.keys.keystore import ColdKey, Identity, Keystore
 

@@ -1,8 +1,6 @@
-"""One process a hot key, on one machine.
+"""Lets only one process of a machine use a hot key, because two would sign conflicting messages.
 
-Two processes with one hot key would sign two different commitments under one number, which is an objective
-fault and slashed. ``flock`` is used because the system drops it with the process, however that ends: a lock
-that outlives its owner would make people delete lock files by hand.
+The system drops an `flock` however its process ends, so nobody has to delete a lock file by hand.
 """
 
 from __future__ import annotations
@@ -10,53 +8,44 @@ from __future__ import annotations
 import fcntl
 import os
 from pathlib import Path
-from types import TracebackType
 
 from sentinel_market.errors import KeystoreError
 
 
 class KeyLock:
-    """Exclusive use of a hot key, held until ``release`` or the end of the process."""
+    """Exclusive use of a hot key, until `release` or the end of the process."""
 
     def __init__(self, path: Path, *, label: str) -> None:
         self.path = path
         self._label = label
-        self._fd: int | None = None
+        self._descriptor: int | None = None
 
     def acquire(self) -> KeyLock:
-        """Take the lock; KeystoreError naming the holder when another process has it."""
+        """Take the lock. If another process has it, the KeystoreError names that process."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            holder = os.read(fd, 64).decode("ascii", "replace").strip() or "unknown"
-            os.close(fd)
+            holder = os.read(descriptor, 64).decode("ascii", "replace").strip() or "unknown"
+            os.close(descriptor)
             raise KeystoreError(
-                f"the hot key of {self._label} is in use by another process (pid {holder}); two processes with "
-                "one hot key would sign against each other and be slashed. Stop that process, or start this "
-                "one under another key (`sentinel key new NAME`)"
+                f"the hot key of {self._label} is in use by another process (pid {holder}); stop that process, or use "
+                "another identity (`sentinel key new NAME`)"
             ) from None
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-        self._fd = fd
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+        self._descriptor = descriptor
         return self
 
     def release(self) -> None:
-        """Give the lock back; harmless when it is not held. The file stays: removing it would race."""
-        if self._fd is not None:
-            os.close(self._fd)
-            self._fd = None
-
-    @property
-    def held(self) -> bool:
-        """Whether this object holds the lock."""
-        return self._fd is not None
+        """Give the lock back, if it is taken. The file stays, because removing it would race with another process."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
 
     def __enter__(self) -> KeyLock:
-        return self if self.held else self.acquire()
+        return self.acquire() if self._descriptor is None else self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.release()

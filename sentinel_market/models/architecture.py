@@ -1,6 +1,6 @@
-"""The models that a job may name, built by ``transformers`` and ``peft`` without their weights.
+"""The models that a job may name, built by `transformers` and `peft` without their weights.
 
-A job holds its model's ``config.json`` as one line of text, ``model.architecture``. That text is not trusted. So only
+A job holds its model's `config.json` as one line of text, `model.architecture`. That text is not trusted. So only
 the families below are built, and only from the settings that their configuration class declares: no other setting can
 make the library fetch code.
 """
@@ -19,11 +19,11 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from sentinel_market.domain.job_settings import MAX_LAYERS, ModelSection
+from sentinel_market.config.job import MAX_LAYERS, ModelSection
 from sentinel_market.errors import ConfigError
 
 FAMILIES: Final = ("llama", "mistral", "qwen2", "qwen3", "gemma3_text", "gpt2")
-"""Values of ``model_type``. A family is added here once ``tests/models/test_stage.py`` passes for it."""
+"""The values of `model_type`. A family is added here once `tests/unit/models/test_stage.py` passes for it."""
 _MAX_WIDTH: Final = 65_536
 _WIDTHS: Final = ("hidden_size", "n_embd", "head_dim")
 _DEPTHS: Final = ("num_hidden_layers", "n_layer")
@@ -36,7 +36,7 @@ _BUILDING = threading.Lock()
 
 
 def described(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSection:
-    """``model`` with the architecture of this ``config.json``, and with the sizes that follow from it.
+    """Return `model` with the architecture of this `config.json`, and with the sizes that follow from it.
 
     Raises ConfigError for a model that cannot be trained here, and names what is missing.
     """
@@ -45,7 +45,7 @@ def described(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSecti
 
 
 def require_described(model: ModelSection) -> None:
-    """ConfigError unless a stranger's model can be built and has the sizes that it states: pay follows from those."""
+    """Raise ConfigError unless a stranger's model can be built and has the sizes that it states."""
     if not re.fullmatch(r"([0-9a-f]{40})?", model.revision):  # the hub's client would open anything else as a path
         raise ConfigError(f"the revision {model.revision!r:.60} of the job's model is no commit; choose another job")
     if _with_sizes(model) != model:
@@ -53,7 +53,7 @@ def require_described(model: ModelSection) -> None:
 
 
 def miniature(model: ModelSection) -> ModelSection:
-    """A model with the same settings and layers, but a few random weights in each. Raises ConfigError."""
+    """Return a model with the same settings and layers, but a few random weights in each. Raises ConfigError."""
     settings = _declared(skeleton(model).config.to_dict())
     settings |= {name: min(settings[name], most) for name, most in _MINIATURE.items() if settings.get(name)}
     settings |= dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))
@@ -61,12 +61,12 @@ def miniature(model: ModelSection) -> ModelSection:
 
 
 def max_seq_len(model: ModelSection) -> int:
-    """The most tokens that the model reads at once."""
+    """Return the most tokens that the model reads at once."""
     return int(skeleton(model).config.max_position_embeddings)
 
 
 def lora_config(model: ModelSection) -> Any:
-    """The ``peft.LoraConfig`` of a job: adapters on all linear layers but the head, no dropout."""
+    """Return the `peft.LoraConfig` of a job: adapters on all linear layers but the head, no dropout."""
     from peft import LoraConfig
 
     return LoraConfig(
@@ -79,8 +79,10 @@ def lora_config(model: ModelSection) -> Any:
 
 
 def skeleton(model: ModelSection) -> Any:
-    """The whole model, adapters included. Its parameters have shapes and no values; ``requires_grad`` says which of
-    them train. It is shared: copy it before you change it. Raises ConfigError."""
+    """Return the whole model with its adapters. It is shared, so copy it before you change it. Raises ConfigError.
+
+    Its parameters have shapes and no values. `requires_grad` says which of them train.
+    """
     # Building takes a second. So the key of the cache holds only the fields that the building reads.
     shaping = {name: getattr(model, name) for name in ("architecture", "method", "lora_rank", "lora_alpha")}
     return _cached_skeleton(ModelSection(name="", **shaping))
@@ -107,11 +109,11 @@ def _cached_skeleton(model: ModelSection) -> Any:
         raise
     except Exception as error:
         raise _not_built(error) from error
-    return whole.eval()  # no dropout: a recompute must find the same
+    return whole.eval()  # A step with dropout could not be audited.
 
 
 def layers_of(whole: Any) -> nn.ModuleList:
-    """The transformer blocks of a model."""
+    """Return the transformer blocks of a model."""
     return next(child for child in whole.base_model.children() if isinstance(child, nn.ModuleList))
 
 
@@ -127,7 +129,7 @@ def _compute_buffers(whole: Any) -> None:
 
 class _PowersInDouble(TorchFunctionMode):
     """The last bit of a power in fp32 depends on the processor. In a rotary frequency each position multiplies that
-    difference, and the second look in fp64 does not see it. So it could convict an honest worker."""
+    difference. So it could make an honest worker fail its audit."""
 
     def __torch_function__(self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None) -> Any:
         if func.__name__ == "__rpow__":
@@ -145,13 +147,13 @@ def _with_sizes(model: ModelSection) -> ModelSection:
         dim=whole.config.hidden_size,
         num_layers=len(layers_of(whole)),
         vocab_size=whole.config.vocab_size,
-        layer_weights=sum(one.numel() for one in layer.values() if one.ndim == 2),
-        layer_trained=sum(one.numel() for one in layer.values() if one.requires_grad),
+        layer_weights=sum(weight.numel() for weight in layer.values() if weight.ndim == 2),
+        layer_trained=sum(weight.numel() for weight in layer.values() if weight.requires_grad),
     )
 
 
 def _family(settings: Mapping[str, Any]) -> Any:
-    """The configuration class."""
+    """Return the configuration class."""
     from transformers import CONFIG_MAPPING
 
     kind = settings.get("model_type")
@@ -163,7 +165,7 @@ def _family(settings: Mapping[str, Any]) -> Any:
 def _declared(settings: Mapping[str, Any]) -> dict[str, Any]:
     from transformers import PreTrainedConfig
 
-    own, common = ({one.name for one in dataclasses.fields(cls)} for cls in (_family(settings), PreTrainedConfig))
+    own, common = ({field.name for field in dataclasses.fields(cls)} for cls in (_family(settings), PreTrainedConfig))
     kept = (own - common) | {"model_type", "head_dim"}
     return {name: value for name, value in settings.items() if name in kept}
 
@@ -189,7 +191,7 @@ def _configuration(settings: Mapping[str, Any]) -> Any:
     original_length = "original_max_position_embeddings"
     overruled = original_length in rotary and settings.get(original_length) not in (None, rope.get(original_length))
     local_rope_type = (rope.get("sliding_attention") or {}).get("rope_type", "default")
-    for found, what in (
+    for is_present, feature in (
         (rotary != "null" and (width or config.hidden_size // queries) % 2, "rotary positions on heads of odd width"),
         (settings.get("quantization_config"), "quantized weights"),
         (settings.get("use_bidirectional_attention"), "attention in both directions"),
@@ -202,8 +204,8 @@ def _configuration(settings: Mapping[str, Any]) -> Any:
         ("longrope" in rotary, "rotary positions of type longrope"),  # they depend on the other sequences of a batch
         ("partial_rotary_factor" in rotary, "rotary positions on a part of each head"),
     ):
-        if found:
-            raise ConfigError(f"the model has {what}, which cannot be trained here; choose another model")
+        if is_present:
+            raise ConfigError(f"the model has {feature}, which cannot be trained here; choose another model")
     return config
 
 

@@ -22,9 +22,10 @@ from typing import Any, Final
 import numpy as np
 import safetensors
 import torch
+from blake3 import blake3
 from torch import Tensor
 
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
 from sentinel_market.errors import ConfigError, DownloadFailed
 from sentinel_market.models.architecture import described, require_described, skeleton
 from sentinel_market.models.folder import (
@@ -42,7 +43,6 @@ from sentinel_market.models.folder import (
     weight_files,
     weights_among,
 )
-from sentinel_market.models.layout import spec_of
 
 TOKENIZER_FILES: Final = (
     "tokenizer.json",
@@ -56,10 +56,11 @@ TOKENIZER_FILES: Final = (
     "chat_template.jinja",
     "additional_chat_templates/*.jinja",
 )
-"""Patterns of the files that ``AutoTokenizer`` reads."""
+"""Patterns of the files that `AutoTokenizer` reads."""
 _SMALL_FILES: Final = ("config.json", "generation_config.json", "adapter_config.json", INDEX_FILE, *TOKENIZER_FILES)
 _HUB_TIMEOUT_SECONDS: Final = 10
 _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+_CHECKSUM_FILE: Final = "checksum"
 _TENSOR_NAME: Final = re.compile(r"\w[\w.]{0,200}", re.ASCII)
 
 
@@ -68,7 +69,7 @@ class HubUnreachable(DownloadFailed):
 
 
 def store_folder() -> Path:
-    """Where this machine keeps its bases. Anything in it may be deleted while no job runs."""
+    """Return where this machine keeps its bases. Anything in it may be deleted while no job runs."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sentinel" / "bases"
 
 
@@ -82,7 +83,7 @@ def look_up(model: ModelSection) -> tuple[ModelSection, Path]:
         The model with its revision, architecture and sizes, and the folder with its configuration and tokenizer.
 
     Raises:
-        ConfigError: The model cannot be read as ``from_pretrained`` reads it.
+        ConfigError: The model cannot be read as `from_pretrained` reads it.
         HubUnreachable: The hub does not answer, and the model is not in its cache.
     """
     folder = Path(model.name).expanduser()
@@ -100,7 +101,7 @@ def look_up(model: ModelSection) -> tuple[ModelSection, Path]:
 
 
 def has_weights(model: ModelSection) -> bool:
-    """Whether training starts from given weights and not from random ones, for a model from ``look_up``."""
+    """Return whether training starts from given weights and not from random ones, for a model from `look_up`."""
     in_folder = any(Path(model.name, file).is_file() for file in (SINGLE_FILE, INDEX_FILE))
     return bool(model.revision or model.digest) or in_folder
 
@@ -131,8 +132,10 @@ def hub_restriction(model: ModelSection) -> str:
 
 
 def with_weights(model: ModelSection) -> ModelSection:
-    """A model from ``look_up`` with the digest of its weights, which are in this machine's store afterwards. A folder
-    without weights means random weights, and no digest. Raises ConfigError, HubUnreachable."""
+    """Put the weights of a model from `look_up` into this machine's store, and return the model with their digest.
+
+    A folder without weights means random weights, and no digest. Raises ConfigError, HubUnreachable.
+    """
     folder = _download_weights(model) if model.revision else Path(model.name)
     model = replace(model, digest=add_base(folder, model.digest) if has_weights(model) else "")
     require_base(model)
@@ -169,42 +172,44 @@ def _check_hub_weights(model: ModelSection, snapshot: Path) -> None:
 
 
 def missing_base_bytes(model: ModelSection) -> int:
-    """Bytes of disk that the base still needs on this machine: the download, and the fp32 copy."""
+    """Return the bytes of disk that the base still needs on this machine: the download, and the fp32 copy."""
     if not model.digest or (store_folder() / model.digest).is_dir():
         return 0
-    return 8 * sum(int(one.numel()) for one in skeleton(model).parameters())
+    return 8 * sum(int(parameter.numel()) for parameter in skeleton(model).parameters())
 
 
 def require_base(model: ModelSection) -> None:
-    """Make sure that a stranger's model can be computed here; its base is downloaded where it is missing. A folder
-    that a job names is one of the submitter's machine, and is never read. Raises ConfigError, HubUnreachable."""
+    """Make sure that a stranger's model can be computed here. Its base is downloaded if it is missing or damaged.
+
+    A folder that a job names is on the submitter's machine, and is never read. Raises ConfigError, HubUnreachable.
+    """
     require_described(model)
     if not model.digest:
         if model.method != "full":
             raise ConfigError(f"{model.name} has no weights to adapt; to train it from random weights, use method full")
         return
-    if missing_base_bytes(model):
+    if not _is_intact(store_folder() / model.digest):
         if not model.revision:
-            raise ConfigError(
-                f"the model {Path(model.name).name} (digest {model.digest[:16]}) is a folder of the job's submitter; "
-                "get a copy and run `sentinel model add FOLDER`"
+            raise DownloadFailed(
+                f"the model {Path(model.name).name} (digest {model.digest[:16]}) is a folder of the job's submitter, "
+                "and is missing or damaged here; get a copy and run `sentinel model add FOLDER`"
             )
         add_base(_download_weights(model), model.digest)
-    for name, one in skeleton(model).named_parameters():
-        if ".lora_" not in name and (shape := base_weight(model, name).shape) != one.shape:
+    for name, parameter in skeleton(model).named_parameters():
+        if ".lora_" not in name and (shape := base_weight(model, name).shape) != parameter.shape:
             raise ConfigError(
-                f"{name} of {model.name} is {list(shape)}, but its config.json says {list(one.shape)}; "
+                f"{name} of {model.name} is {list(shape)}, but its config.json says {list(parameter.shape)}; "
                 "choose another model"
             )
 
 
 def add_base(folder: Path, wanted: str = "") -> str:
-    """Put the weights of a model's folder into this machine's store; returns their digest.
+    """Put the weights of a model's folder into this machine's store, and return their digest.
 
-    The digest is the SHA-256 of the files that ``from_pretrained`` reads, in the order of their names. A valid file
+    The digest is the SHA-256 of the files that `from_pretrained` reads, in the order of their names. A valid file
     states its own length, and no tensor may be there twice. So these bytes can mean only a single set of tensors.
 
-    Raises ConfigError, also where the digest is not the ``wanted`` one.
+    Raises ConfigError, also where the digest is not the `wanted` one.
     """
     names = weight_files(folder, list_files(folder), str(folder))
     tensors_by_name(read_headers(folder, names, str(folder)), str(folder))
@@ -227,19 +232,13 @@ def add_base(folder: Path, wanted: str = "") -> str:
 
 
 def base_weight(model: ModelSection, name: str, device: str = "cpu") -> Tensor:
-    """One parameter of the base in fp32; shared, do not write. Raises ConfigError where it is not in the store."""
+    """Return a parameter of the base in fp32. It is shared, so do not write to it. Raises ConfigError."""
     name = name.replace(".base_layer", "")  # peft moves the layer that it adapts
     for stored in (name, name.partition(".")[2]):  # some files leave out the first part of each name
         path = store_folder() / model.digest / f"{stored}.npy"
         if path.is_file():
             return _mapped(path, device)
     raise ConfigError(f"the weights of {model.name} in {path.parent} have no {name}; choose another model")
-
-
-def parameter(flat: Tensor, model: ModelSection, stage: int, num_stages: int, name: str) -> Tensor:
-    """A parameter of a stage by name: a view of its flat buffer [N] where it trains, else that of the base."""
-    spec = spec_of(model, stage, num_stages, name)
-    return base_weight(model, name) if spec is None else spec.of(flat)
 
 
 @cache
@@ -262,13 +261,31 @@ def _digest(files: list[Path]) -> str:
     return hasher.hexdigest()
 
 
+def _checksum(folder: Path) -> str:
+    hasher = blake3()
+    for path in sorted(folder.glob("*.npy")):
+        hasher.update(f"{path.name} {path.stat().st_size}\n".encode())
+        with path.open("rb") as file:
+            while chunk := file.read(1 << 20):
+                hasher.update(chunk)
+    return hasher.hexdigest()
+
+
+def _is_intact(folder: Path) -> bool:
+    """Return whether a base in the store still has the bytes with which it was written."""
+    try:
+        return (folder / _CHECKSUM_FILE).read_bytes() == _checksum(folder).encode()
+    except OSError:
+        return False
+
+
 def _convert(files: list[Path], target: Path) -> None:
     """One process does it while the others wait. The folder appears only when it is whole and on the disk: a worker
     that computed with damaged weights would lose its stake."""
     target.parent.mkdir(parents=True, exist_ok=True)
     with target.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if target.is_dir():
+        if _is_intact(target):
             return
         part = target.with_suffix(".part")
         part.mkdir(exist_ok=True)
@@ -282,13 +299,16 @@ def _convert(files: list[Path], target: Path) -> None:
                             np.save(file, tensors.get_tensor(name).float().numpy())
                             file.flush()
                             os.fsync(file.fileno())
+            (part / _CHECKSUM_FILE).write_text(_checksum(part))
+            shutil.rmtree(target, ignore_errors=True)
             part.rename(target)
+            _mapped.cache_clear()
         finally:
             shutil.rmtree(part, ignore_errors=True)
 
 
 def _download_weights(model: ModelSection) -> Path:
-    """Download and check the files that ``from_pretrained`` reads. Return their folder in the hub's cache."""
+    """Download and check the files that `from_pretrained` reads. Return their folder in the hub's cache."""
     snapshot = _download(model, [SINGLE_FILE, INDEX_FILE], weights=True)
     files = weight_files(snapshot, list_files(snapshot), model.name)
     if files != [SINGLE_FILE]:
@@ -298,7 +318,7 @@ def _download_weights(model: ModelSection) -> Path:
 
 
 def _download(model: ModelSection, patterns: Sequence[str], *, weights: bool = False) -> Path:
-    """The folder of the hub's cache that has these files of the model."""
+    """Return the folder of the hub's cache that has these files of the model."""
     from huggingface_hub import errors, snapshot_download
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
@@ -312,14 +332,14 @@ def _download(model: ModelSection, patterns: Sequence[str], *, weights: bool = F
             # The disk was checked for the model that the job describes. Its name may be that of a much larger one.
             with suppress(errors.DryRunError), disable_progress_bars():  # without a hub only its cache is read
                 listed: Any = fetch(dry_run=True)
-                if (size := sum(one.file_size for one in listed)) > room + MAX_INDEX_BYTES:
+                if (size := sum(file.file_size for file in listed)) > room + MAX_INDEX_BYTES:
                     raise ConfigError(
                         f"{model.name} has {size >> 20:,} MiB of weights, far more than its config.json in the job "
                         "needs; choose another job"
                     )
         takes_long = weights and (not model.digest or missing_base_bytes(model))
         with nullcontext() if takes_long else disable_progress_bars():
-            found = fetch()
+            snapshot = fetch()
     except ConfigError:
         raise
     except errors.GatedRepoError:
@@ -327,12 +347,12 @@ def _download(model: ModelSection, patterns: Sequence[str], *, weights: bool = F
             f"the hub gives {model.name} only to those who accept its licence; accept it there and set HF_TOKEN"
         ) from None
     except Exception as error:  # the hub's client lets the errors of its HTTP library through
-        answers = (getattr(one, "response", None) for one in (error, error.__cause__))
-        refused = any(getattr(one, "status_code", 0) in (401, 403, 404) for one in answers)
+        answers = (getattr(cause, "response", None) for cause in (error, error.__cause__))
+        refused = any(getattr(answer, "status_code", 0) in (401, 403, 404) for answer in answers)
         if refused or isinstance(error, errors.HFValidationError):
             raise unknown from error
         reason = getattr(error, "strerror", None) or "no connection"
         raise HubUnreachable(
             f"{model.name} cannot be downloaded from the model hub ({reason}); try again, or name a model's folder"
         ) from error
-    return Path(found)
+    return Path(snapshot)

@@ -1,4 +1,4 @@
-"""Where this process computes its stages. Tensors that go in and out of a stage stay on the CPU."""
+"""The check that a torch device can be used."""
 
 from __future__ import annotations
 
@@ -6,24 +6,15 @@ import torch
 
 from sentinel_market.errors import ConfigError
 
-_device = "cpu"
 
-
-def use_device(name: str) -> None:
-    """Compute on this torch device from now on, in plain fp32. ConfigError where this machine has no such device."""
-    global _device  # noqa: PLW0603
+def require_device(name: str) -> None:
+    """Make this process compute in plain fp32 on a device. Raises ConfigError if this machine has no such device."""
     try:
-        torch.ones(1, dtype=torch.float64, device=name).cpu()  # the second look before a conviction is in fp64
+        torch.ones(1, device=name).cpu()
     except (RuntimeError, AssertionError, TypeError, ImportError) as error:
         reason = str(error).splitlines()[0][:120]
         raise ConfigError(f"--device {name} does not work on this machine ({reason}); use --device cpu") from None
-    # TF32 keeps 10 bits of each factor. That is far outside the tolerance, so an honest worker would be convicted.
+    # TF32 keeps 10 bits of each factor. That is far outside the tolerance, so an honest worker would fail its audits.
     torch.set_float32_matmul_precision("highest")
     if torch.device(name).type == "cuda":
-        torch.backends.cuda.enable_mem_efficient_sdp(False)  # its backward adds in an order that changes
-    _device = name
-
-
-def device() -> str:
-    """What ``use_device`` chose; the CPU before that."""
-    return _device
+        torch.backends.cuda.enable_mem_efficient_sdp(False)  # Its backward pass adds in an order that changes.

@@ -1,6 +1,6 @@
-"""Reads a model's folder as ``from_pretrained`` does, or refuses it. docs/models.md lists the rules.
+"""Reads a model's folder as `from_pretrained` does, or refuses it. docs/models.md lists the rules.
 
-In each function, ``source`` is the name of the model in an error: its folder, or its name on the hub.
+In each function, `source` is the name of the model in an error: its folder, or its name on the hub.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import safetensors
 
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.architecture import skeleton
 from sentinel_market.models.layout import table_names
@@ -42,7 +42,7 @@ _UNSUPPORTED_SETTINGS: Final = {
 
 
 class TensorHeader(NamedTuple):
-    """What the header of a safetensors file says about a tensor. ``dtype`` is a name such as ``BF16``."""
+    """What the header of a safetensors file says about a tensor. `dtype` is a name such as `BF16`."""
 
     name: str
     dtype: str
@@ -92,7 +92,7 @@ def read_json(path: Path, source: str) -> dict[str, Any]:
 
 
 def read_config(folder: Path, source: str) -> dict[str, Any]:
-    """Read ``config.json``. Raises ConfigError for an adapter, and for settings that change how a model is loaded."""
+    """Read `config.json`. Raises ConfigError for an adapter, and for settings that change how a model is loaded."""
     names = list_files(folder)
     if "adapter_config.json" in names:
         way_out = "merge it into its base with merge_and_unload of peft, and name that folder"
@@ -116,7 +116,7 @@ def read_config(folder: Path, source: str) -> dict[str, Any]:
 
 
 def weight_files(folder: Path, names: Collection[str], source: str) -> list[str]:
-    """Choose the files that ``from_pretrained`` reads: the single file, or else the shards that the index names.
+    """Choose the files that `from_pretrained` reads: the single file, or else the shards that the index names.
 
     Args:
         folder: It must hold the index, if there is one. The weights may still be on the hub.
@@ -202,7 +202,7 @@ def match_parameters(model: ModelSection, tensors: Mapping[str, TensorHeader]) -
     """Find the tensor of each parameter. A tied head is in the result only if a file has it.
 
     Raises:
-        ConfigError: A tensor is missing, has another shape, or has no place in the model. ``from_pretrained`` would
+        ConfigError: A tensor is missing, has another shape, or has no place in the model. `from_pretrained` would
             fill a missing tensor with random values, and would drop one without a place.
     """
     network, unmatched = skeleton(model), dict(tensors)
@@ -234,7 +234,7 @@ def match_parameters(model: ModelSection, tensors: Mapping[str, TensorHeader]) -
 
 
 def require_loadable(model: ModelSection, folder: Path, files: Sequence[str]) -> None:
-    """Raise ConfigError unless these local files give the model that ``from_pretrained`` makes of them."""
+    """Raise ConfigError unless these local files give the model that `from_pretrained` makes of them."""
     matched = match_parameters(model, tensors_by_name(read_headers(folder, files, model.name), model.name))
     embedding, head = table_names(model)
     if embedding == head and "lm_head.weight" in matched:

@@ -22,29 +22,27 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.models.layout import ParamSpec
-
 _CHUNK = 1 << 17
-"""Elements that are updated at once: no temporary is as large as a stage."""
+"""So many elements are updated at once. No temporary is as large as a stage."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdamWConfig:
-    """Settings of the optimizer and its schedule; ``step`` counts from 0."""
+    """The settings of the optimizer and its schedule; `step` counts from 0."""
 
     learning_rate: float
     min_learning_rate: float
     warmup_steps: int
     total_steps: int
     steps_before: int = 0
-    """Done by the jobs that this one continues. They count in ``warmup_steps`` and ``total_steps``."""
+    """The steps of the jobs that this one continues. They count in `warmup_steps` and `total_steps`."""
     beta1: float = 0.9
     beta2: float = 0.95
     eps: float = 1e-8
     weight_decay: float = 0.1
 
     def validate(self) -> list[str]:
-        """Every problem at once; empty when the settings can be used."""
+        """Return every problem of the settings. The list is empty if they can be used."""
         problems = []
         if not 0 < self.learning_rate < math.inf:
             problems.append(f"learning_rate is {self.learning_rate}; it must be positive")
@@ -66,7 +64,7 @@ class AdamWConfig:
         return problems
 
     def learning_rate_at(self, step: int) -> float:
-        """Linear warm-up to ``learning_rate``, then a cosine to ``min_learning_rate`` at the last step, then flat."""
+        """Return the rate of a step: a linear warm-up, then a cosine down to `min_learning_rate` at the last step."""
         step += self.steps_before
         if step < self.warmup_steps:
             return round(self.learning_rate * (step + 1) / self.warmup_steps, 12)
@@ -77,18 +75,8 @@ class AdamWConfig:
         return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
 
 
-def decay_mask(specs: tuple[ParamSpec, ...]) -> Tensor:
-    """fp32 [N]: 1 where a parameter is decayed (matrices), 0 on norms and padding."""
-    last = specs[-1]
-    mask = torch.zeros(last.offset + last.padded_size)
-    for spec in specs:
-        if spec.decay:
-            mask[spec.offset : spec.offset + spec.size] = 1.0
-    return mask
-
-
 def _cosine(x: float) -> float:
-    """For x from 0 to pi, by its Taylor series. ``math.cos`` differs between systems in the last place."""
+    """Return the cosine of x from 0 to pi by its Taylor series. The last bit of `math.cos` depends on the system."""
     result = 1.0
     for n in range(32, 0, -2):
         result = 1.0 - result * x * x / (n * (n - 1))
@@ -109,18 +97,18 @@ def _power(base: float, exponent: int) -> float:
 def step_(
     weights: Tensor, grad: Tensor, m: Tensor, v: Tensor, step: int, config: AdamWConfig, decay_mask: Tensor
 ) -> None:
-    """Update ``weights``, ``m`` and ``v`` (fp32 [N]) in place by ``grad`` (fp32 [N], not changed)."""
+    """Update `weights`, `m` and `v` (fp32 [N]) in place by `grad` (fp32 [N], not changed)."""
     lr = config.learning_rate_at(step)
     correction1 = 1.0 - _power(config.beta1, config.steps_before + step + 1)
     correction2 = 1.0 - _power(config.beta2, config.steps_before + step + 1)
     for first in range(0, len(weights), _CHUNK):
-        w, g, mean, square, mask = (one[first : first + _CHUNK] for one in (weights, grad, m, v, decay_mask))
+        w, g, mean, square, mask = (flat[first : first + _CHUNK] for flat in (weights, grad, m, v, decay_mask))
         mean.mul_(config.beta1).add_(g * (1.0 - config.beta1))
         square.mul_(config.beta2).add_((g * g).mul_(1.0 - config.beta2))
         if config.weight_decay:
             w.sub_((w * mask).mul_(lr * config.weight_decay))
         denominator = square / correction2
-        # Not torch's own: on some processors it is off by one in the last place.
+        # On some processors the last bit of torch's own square root is wrong.
         np.sqrt(denominator.numpy(), out=denominator.numpy())
         denominator.add_(config.eps)
         w.sub_((mean / denominator).mul_(lr / correction1))

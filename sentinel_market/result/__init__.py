@@ -1,1 +1,1 @@
-"""What a job leaves behind: its checkpoint, the model's folder with a receipt, and the answers of that model."""
+"""What a submitter gets: the history of a job, a folder with the model and its receipt, and their checks."""

@@ -10,23 +10,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 import torch
 
+from sentinel_market.config.job import JobSpec, ModelSection
 from sentinel_market.data.documents import Encoder, prompt_tokens
-from sentinel_market.domain.job_spec import JobSpec
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.architecture import max_seq_len
 from sentinel_market.models.base import TOKENIZER_FILES, require_base
-from sentinel_market.models.device import device
-from sentinel_market.models.evaluate import build_stages
 from sentinel_market.models.folder import read_json, require_file
 from sentinel_market.models.init import init_flat
-from sentinel_market.result.receipt import read_receipt
-from sentinel_market.result.weights import ADAPTER, WHOLE, flat_of, read_tensors
+from sentinel_market.result.receipt import Source, read_receipt
+from sentinel_market.result.weights import ADAPTER, WHOLE, flatten_tensors, read_tensors
+from sentinel_market.training.model import StageModel
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _BATCH_TOKENS: Final = 8192
-"""Bounds the memory of the attention cache."""
+"""This bounds the memory of the attention cache."""
 _PROBE: Final = "the first word"
 
 
@@ -71,7 +70,7 @@ def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
 
 
 def saved_stop_ids(folder: Path) -> list[int]:
-    """Return the end tokens in a folder's ``generation_config.json``. Like transformers, ignore a damaged file."""
+    """Return the end tokens in a folder's `generation_config.json`. Like transformers, ignore a damaged file."""
     try:
         saved = read_json(folder / "generation_config.json", str(folder)).get("eos_token_id")
     except ConfigError:
@@ -79,69 +78,89 @@ def saved_stop_ids(folder: Path) -> list[int]:
     return [token for token in (saved if isinstance(saved, list) else [saved]) if type(token) is int and token >= 0]
 
 
-def generation_config(spec: JobSpec, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]) -> dict[str, Any]:
-    """Decode greedily, up to any of ``stop_ids`` or the token that ended an answer in training."""
+def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int], *, chat: bool) -> dict[str, Any]:
+    """Return settings that decode greedily, up to any of `stop_ids` or the token that ended an answer in training."""
     encoder = Encoder(tokenizer)
-    ends = {encoder.end_id, encoder.end_of_answer_id} if spec.data.chat else {encoder.end_id}
+    ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
     return {"do_sample": False, "eos_token_id": sorted({*ends, *stop_ids}), "pad_token_id": encoder.end_id}
 
 
 class TextGenerator:
-    """A whole model with its tokenizer. ``flat``: its trained weights [N], as one stage."""
+    """A whole model with its tokenizer.
+
+    Args:
+        weights: The trained weights [N] of the model as one stage.
+        source: It says how training formatted a prompt.
+    """
 
     def __init__(
-        self, spec: JobSpec, tokenizer: PreTrainedTokenizerBase, flat: torch.Tensor, stop_ids: Sequence[int] = ()
+        self,
+        model: ModelSection,
+        tokenizer: PreTrainedTokenizerBase,
+        weights: torch.Tensor,
+        *,
+        source: Source,
+        stop_ids: Sequence[int] = (),
+        device: str = "cpu",
     ) -> None:
-        self._stop_ids = stop_ids
-        self.spec = spec
         self.tokenizer = tokenizer
-        self._model = build_stages(spec.model, [flat])[0].model
+        self.source = source
+        self._settings = generation_config(tokenizer, stop_ids, chat=source.chat)
+        self._max_length = max_seq_len(model)
+        self._model = StageModel(model, device=device)
+        self._model.load_weights(weights)
 
     @classmethod
-    def of_base(cls, spec: JobSpec, tokenizer: PreTrainedTokenizerBase) -> TextGenerator:
-        """The model before any training. Raises ConfigError."""
+    def of_base(
+        cls, spec: JobSpec, tokenizer: PreTrainedTokenizerBase, source: Source, *, device: str = "cpu"
+    ) -> TextGenerator:
+        """Return the model before any training. Raises ConfigError."""
         require_base(spec.model)
-        return cls(spec, tokenizer, init_flat(spec.model, 0, 1, spec.seed))
+        return cls(spec.model, tokenizer, init_flat(spec.model, 0, 1, spec.seed), source=source, device=device)
 
     @classmethod
-    def of_result(cls, folder: Path) -> TextGenerator:
-        """The model in a result's folder. An adapter's base is downloaded where it is missing. Raises UserError."""
+    def of_result(cls, folder: Path, *, device: str = "cpu") -> TextGenerator:
+        """Return the model in a result's folder. An adapter's base is downloaded if it is missing. Raises UserError."""
         receipt = read_receipt(folder)
-        spec = receipt.spec
-        if receipt.merged:
-            spec = replace(spec, model=replace(spec.model, method="full"))
-        if spec.model.method == "lora":
-            require_base(spec.model)
-        tensors = read_tensors(folder, ADAPTER if spec.model.method == "lora" else WHOLE)
-        return cls(spec, load_tokenizer(folder), flat_of(spec.model, tensors, 0, 1), saved_stop_ids(folder))
+        model = replace(receipt.model, method="full") if receipt.merged else receipt.model
+        if model.method == "lora":
+            require_base(model)
+        weights = flatten_tensors(model, read_tensors(folder, ADAPTER if model.method == "lora" else WHOLE))
+        stop_ids = saved_stop_ids(folder)
+        return cls(model, load_tokenizer(folder), weights, source=receipt.source, stop_ids=stop_ids, device=device)
 
     def prompt(self, text: str) -> list[int]:
-        """The tokens of a prompt, in the format of the training data. Raises ConfigError."""
-        return prompt_tokens(self.tokenizer, text, self.spec.data.chat, self.spec.data.system)
+        """Return the tokens of a prompt, in the format of the training data. Raises ConfigError."""
+        return prompt_tokens(self.tokenizer, text, self.source.chat, self.source.system)
 
     def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
-        """One answer for each prompt of token ids; greedy at temperature 0. ConfigError for a prompt that is empty or
-        too long."""
-        most = max_seq_len(self.spec.model)
-        for prompt in prompts:
-            if not 0 < len(prompt) < most:
-                raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {most - 1}")
-        longest = max(map(len, prompts), default=1) + max_tokens
-        # Alone where room is short: a long prompt would cut the answers of the others.
-        size = max(1, _BATCH_TOKENS // longest) if longest <= most else 1
-        batches = (prompts[first : first + size] for first in range(0, len(prompts), size))
-        return [answer for batch in batches for answer in self._batch(batch, max_tokens, temperature)]
+        """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
 
-    def _batch(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> list[str]:
-        settings, length = generation_config(self.spec, self.tokenizer, self._stop_ids), max(map(len, prompts))
-        if temperature:
-            settings |= {"do_sample": True, "temperature": temperature}
-        padded = torch.tensor([[-1] * (length - len(one)) + list(one) for one in prompts], device=device())
-        room = min(max_tokens, max_seq_len(self.spec.model) - length)
-        rows = self._model.generate(
-            padded.clamp(min=0), attention_mask=(padded >= 0).long(), max_new_tokens=room, use_cache=True, **settings
+        Raises:
+            ConfigError: A prompt is empty or too long.
+        """
+        for prompt in prompts:
+            if not 0 < len(prompt) < self._max_length:
+                raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
+        longest = max(map(len, prompts), default=1) + max_tokens
+        # Near the model's limit each prompt runs alone, because a long one would cut the answers of the others.
+        size = max(1, _BATCH_TOKENS // longest) if longest <= self._max_length else 1
+        batches = (prompts[first : first + size] for first in range(0, len(prompts), size))
+        return [answer for batch in batches for answer in self._answer_batch(batch, max_tokens, temperature)]
+
+    def _answer_batch(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> list[str]:
+        settings = self._settings | ({"do_sample": True, "temperature": temperature} if temperature else {})
+        length = max(map(len, prompts))
+        rows = [[-1] * (length - len(prompt)) + list(prompt) for prompt in prompts]
+        padded = torch.tensor(rows, device=self._model.device)
+        generated = self._model.transformer.generate(
+            padded.clamp(min=0),
+            attention_mask=(padded >= 0).long(),
+            max_new_tokens=min(max_tokens, self._max_length - length),
+            use_cache=True,
+            **settings,
         )
         texts = self.tokenizer.batch_decode(
-            rows[:, length:], skip_special_tokens=True, clean_up_tokenization_spaces=False
+            generated[:, length:], skip_special_tokens=True, clean_up_tokenization_spaces=False
         )
-        return [text.strip() if self.spec.data.chat else text for text in texts]
+        return [text.strip() if self.source.chat else text for text in texts]

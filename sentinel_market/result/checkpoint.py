@@ -1,130 +1,84 @@
-"""The newest checkpoint of a job, and the signed record that proves it."""
+"""The blobs that a result keeps under their digests: its checkpoint with the optimizer's state, and any updates."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from http import HTTPStatus
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Final
 
-from google.protobuf.message import DecodeError
+from sentinel_market.config.job import JobSpec, StartSection
+from sentinel_market.errors import ConfigError, MalformedError
+from sentinel_market.models.architecture import require_described
+from sentinel_market.models.layout import flat_size
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, CheckpointManifest, digest_of
+from sentinel_market.result.receipt import BEST, read_receipt
+from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.training.tensors import file_limit
 
-from sentinel_market.chain.eip712 import Domain
-from sentinel_market.domain.job_settings import StartSection
-from sentinel_market.domain.job_spec import JobSpec
-from sentinel_market.domain.step_record import NONE
-from sentinel_market.errors import ChainMismatch, ConfigError, PeerGone, ProtocolError
-from sentinel_market.wire.dto import StepView
-from sentinel_market.wire.http_client import CoordinatorClient, Refused
-from sentinel_market.wire.records import check_quorum
-from sentinel_market.wire.relay_pb2 import SignedRecord
-
-if TYPE_CHECKING:
-    from sentinel_market.chain.client import ChainClient
+BLOBS: Final = "blobs"
 
 
-@dataclass(frozen=True)
-class Checkpoint:
-    """A job after ``steps`` of its steps. ``signed`` has the hashes of each stage's weights and optimizer state, which
-    are also the digests of their blobs. ``verifiers``: the hot keys of the job's seats."""
+def read_start(folder: Path, *, best: bool = False) -> tuple[StartSection, list[bytes]]:
+    """Return the start of a job that continues a result, and the blobs that it must upload, the manifest last.
 
-    job_id: int
-    spec: JobSpec
-    steps: int
-    domain: Domain
-    verifiers: tuple[str, ...]
-    signed: SignedRecord
-    earned: Mapping[str, int]
-    """What the record pays each account, in base units."""
+    Args:
+        best: Start from the checkpoint with the lowest held-out loss, and not from the last.
 
-    @property
-    def record_step(self) -> int:
-        """The step of the record. After an early stop it is the first step that was not trained."""
-        return self.steps - bool(self.signed.work)
-
-    @classmethod
-    def of(cls, job_id: int, spec: JobSpec, domain: Domain, verifiers: Sequence[str], data: bytes) -> Checkpoint:
-        """From the bytes of a signed record. ChainMismatch unless a quorum of ``verifiers`` signed it for this job."""
-        try:
-            signed = SignedRecord.FromString(data)
-            cheque = check_quorum(domain, job_id, signed, verifiers, spec.seats.quorum)
-            if len(signed.new_weights) != spec.parallelism.stages:
-                raise ProtocolError("record", f"it names {len(signed.new_weights)} stages")
-            if signed.checkpoint == NONE:
-                raise ProtocolError("record", "it names no checkpoint")
-        except (DecodeError, ProtocolError) as error:
-            raise ChainMismatch(f"the signed record of job {job_id} is not valid ({error})") from None
-        steps = cheque.record.step + bool(signed.work)
-        return cls(job_id, spec, steps, domain, tuple(sorted(verifiers)), signed, cheque.amounts)
-
-
-def continued(checkpoint: Checkpoint, steps: int = 0) -> JobSpec:
-    """The spec of a job that does ``steps`` more steps; 0: those that the old job had left.
-
-    Weights, moments and the order of the data go on where they were. The learning rate is that of one job with all the
-    steps. Replicas, seats and money may be changed afterwards. Raises ConfigError, JobSpecError.
+    Raises:
+        ConfigError: The folder is no result, or its checkpoint is missing or damaged.
     """
-    spec, done = checkpoint.spec, checkpoint.steps
-    old = spec.training
-    steps = steps or old.steps - done
-    if not steps:
-        raise ConfigError(f"job {checkpoint.job_id} has done all its {done} steps; say how much more to train")
-    start = StartSection(
-        job=checkpoint.job_id,
-        steps=spec.start.steps + done,
-        sequences=spec.start.sequences + done * old.microbatches * old.microbatch_size,
-        weights=" ".join(one.hex() for one in checkpoint.signed.new_weights),
-        states=" ".join(one.hex() for one in checkpoint.signed.new_states),
+    if best and read_receipt(folder).best_record is not None:
+        folder = folder / BEST
+    receipt = read_receipt(folder)
+    blobs = _read_stage_blobs(folder, receipt.spec, receipt.checkpoint)
+    blobs.append(read_blob(folder, receipt.checkpoint, max_bytes=MAX_INDEX_BYTES))
+    return start_after(receipt.spec, receipt.records[-1]), blobs
+
+
+def start_after(spec: JobSpec, record: RoundRecord) -> StartSection:
+    """Return the start of a job that goes on from a record of the job `spec`."""
+    # It begins behind the replica that has read furthest, so that no batch comes twice in an epoch.
+    batches = max(record.cursors, default=0) * spec.parallelism.replicas
+    return StartSection(
+        checkpoint=record.checkpoint,
+        steps=spec.start.steps + sum(record.cursors),
+        sequences=spec.start.sequences + batches * spec.training.batch_size,
     )
-    warmup = min(old.warmup_steps, start.steps + steps)
-    training = replace(old, steps=steps, epoch_steps=min(old.epoch_steps, steps), warmup_steps=warmup)
-    return replace(spec, start=start, training=training).checked()
 
 
-def published_steps(coordinator: CoordinatorClient, job_id: int) -> list[StepView]:
-    """All steps that the verifiers have published, in order. Raises PeerGone."""
-    steps: dict[int, StepView] = {}
-    since = 0
-    while True:
-        try:
-            page = coordinator.metrics(job_id, since)
-        except Refused as error:
-            if error.code != "unknown-job":
-                raise
-            return []  # the coordinator has not indexed the job yet
-        steps |= {one.step: one for one in page.steps}
-        if page.next_since <= since:
-            return list(steps.values())
-        since = page.next_since
+def read_checkpoints(folder: Path, spec: JobSpec, manifest: str) -> list[Checkpoint]:
+    """Return the state of each stage that a manifest in the folder names. Raises ConfigError, MalformedError."""
+    blobs = _read_stage_blobs(folder, spec, manifest)
+    sizes = (flat_size(spec.model, stage, len(blobs)) for stage in range(len(blobs)))
+    return [Checkpoint.from_bytes(blob, size=size) for blob, size in zip(blobs, sizes, strict=True)]
 
 
-def newest_checkpoint(chain: ChainClient, coordinator: CoordinatorClient, job_id: int) -> Checkpoint:
-    """Checked against the job's seats on the chain. ConfigError where there is none; PeerGone."""
-    found = newest_among(chain, coordinator, job_id, published_steps(coordinator, job_id))
-    if found is None:
-        raise ConfigError(f"job {job_id} has no checkpoint yet; `sentinel job watch {job_id}` shows how far it is")
-    return found
+def stage_blob_limits(spec: JobSpec, manifest: bytes) -> list[tuple[str, int]]:
+    """Return the digest and the size limit of each stage's blob. Raises ConfigError, MalformedError."""
+    require_described(spec.model)
+    digests = CheckpointManifest.from_bytes(manifest).stages
+    if len(digests) != spec.parallelism.stages:
+        raise MalformedError(f"a checkpoint has {len(digests)} stages, and its job has {spec.parallelism.stages}")
+    sizes = (flat_size(spec.model, stage, len(digests)) for stage in range(len(digests)))
+    return [(digest, file_limit(4, 12 * size + 8)) for digest, size in zip(digests, sizes, strict=True)]
 
 
-def newest_among(
-    chain: ChainClient, coordinator: CoordinatorClient, job_id: int, steps: Sequence[StepView]
-) -> Checkpoint | None:
-    """The last checkpoint of these steps. One verifier can publish anything, so a false record is passed over.
-    Raises PeerGone."""
-    named = [(one.step, digest) for one in steps for digest in one.records]
-    if not named:
-        return None
-    spec = coordinator.spec(chain.market.job(job_id).spec_digest)
-    domain, verifiers = chain.network.domain("JobMarket"), [seat.hot_key for seat in chain.seats.of_job(job_id)]
-    for step, digest in reversed(named):
-        try:
-            found = Checkpoint.of(job_id, spec, domain, verifiers, coordinator.get(digest))
-        except ChainMismatch:
-            continue
-        except PeerGone as error:
-            if isinstance(error.__cause__, Refused) and error.__cause__.status == HTTPStatus.NOT_FOUND:
-                continue
-            raise
-        if found.record_step == step:
-            return found
-    return None
+def read_blob(folder: Path, digest: str, *, max_bytes: int) -> bytes:
+    """Return a blob of a result. Raises ConfigError if it is missing or has another digest."""
+    path = folder / BLOBS / digest
+    if not path.is_file():
+        raise ConfigError(f"{path} is missing; get the folder again")
+    if path.stat().st_size > max_bytes or digest_of(data := path.read_bytes()) != digest:
+        raise ConfigError(f"{path} is damaged; get the folder again")
+    return data
+
+
+def write_blob(folder: Path, data: bytes) -> None:
+    """Add a blob to a result that is being written."""
+    (folder / BLOBS).mkdir(parents=True, exist_ok=True)
+    (folder / BLOBS / digest_of(data)).write_bytes(data)
+
+
+def _read_stage_blobs(folder: Path, spec: JobSpec, manifest: str) -> list[bytes]:
+    limits = stage_blob_limits(spec, read_blob(folder, manifest, max_bytes=MAX_INDEX_BYTES))
+    return [read_blob(folder, digest, max_bytes=limit) for digest, limit in limits]

@@ -1,20 +1,22 @@
-"""Merges the adapter of a result into its base afterwards."""
+"""The later merge of a result's adapter into its base."""
 
 from __future__ import annotations
 
 import os
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.base import missing_base_bytes, require_base
-from sentinel_market.result.folder import fetch_base, require_free, write_folder
-from sentinel_market.result.receipt import Receipt, code_in_use, read_receipt
+from sentinel_market.result.folder import CARD, fetch_base, require_free, staging_folder, write_model
+from sentinel_market.result.receipt import Receipt, read_receipt
 from sentinel_market.result.verify import changes
 from sentinel_market.result.weights import ADAPTER, ADAPTER_CONFIG, read_tensors
 
 
 def merge_result(folder: Path, out: Path, base: Path | None = None) -> Receipt:
-    """Write the merged model of an adapter's result into ``out``. It needs neither the chain nor a coordinator.
+    """Write the merged model of an adapter's result into `out`. It needs neither the chain nor a coordinator.
 
     Args:
         folder: An unchanged result with an adapter.
@@ -22,11 +24,11 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> Receipt:
         base: This machine's copy of the base. It is needed only if the base is not in the store and not on the hub.
 
     Raises:
-        ConfigError: The result has no adapter or was changed, ``out`` is in use, or the base is not the job's.
+        ConfigError: The result has no adapter or was changed, `out` is in use, or the base is not the job's.
         HubUnreachable: The base must be downloaded, and the hub does not answer.
     """
     receipt = read_receipt(folder)
-    model = receipt.spec.model
+    model = receipt.model
     if receipt.merged:
         raise ConfigError(f"{folder} is merged already; use it as it is")
     if model.method != "lora":
@@ -42,7 +44,10 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> Receipt:
     if base or (missing_base_bytes(model) and not model.revision):
         model, _ = fetch_base(model, base)
     require_base(model)
-    written_again = (ADAPTER, ADAPTER_CONFIG, "README.md")
-    text_files = {name: (folder / name).read_bytes() for name in receipt.files if name not in written_again}
-    merged = receipt.model_copy(update={"merged": True, "code": code_in_use(), "files": {}})
-    return write_folder(out, merged, model, trained=read_tensors(folder, ADAPTER), text_files=text_files)
+    merged = receipt.model_copy(update={"merged": True, "source": replace(receipt.source, model=model.name)})
+    with staging_folder(out) as staging:
+        for name in receipt.files.keys() - {ADAPTER, ADAPTER_CONFIG, CARD}:
+            (staging / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(folder / name, staging / name)
+        write_model(staging, merged, read_tensors(folder, ADAPTER))
+    return read_receipt(out)

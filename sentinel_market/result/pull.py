@@ -2,38 +2,168 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+from shutil import rmtree
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.domain.job_settings import PPM
-from sentinel_market.result.checkpoint import newest_checkpoint, published_steps
-from sentinel_market.result.folder import write_result
-from sentinel_market.result.receipt import Figures, Receipt
-from sentinel_market.wire.http_client import CoordinatorClient
+from sentinel_market.errors import ConfigError, CoordinatorUnavailable, MalformedError
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES
+from sentinel_market.result.checkpoint import read_checkpoints, stage_blob_limits, write_blob
+from sentinel_market.result.curve import curve_csv, curve_svg
+from sentinel_market.result.folder import fetch_base, require_free, staging_folder, write_model, write_tokenizer
+from sentinel_market.result.history import JobHistory
+from sentinel_market.result.receipt import BEST, Receipt, Signer, Source, read_receipt
+from sentinel_market.result.records import paid_steps
+from sentinel_market.result.updates import UPDATES, index_updates, recorded_updates
+from sentinel_market.result.weights import trained_tensors
+from sentinel_market.training.job import training_config
+from sentinel_market.training.model import StageModel
+from sentinel_market.training.payloads import max_update_bytes
+
+
+class BlobMissing(CoordinatorUnavailable):
+    """The coordinator does not have a blob. The job's parties may upload it again."""
 
 
 def pull(
-    chain: ChainClient,
-    coordinator: CoordinatorClient,
-    job_id: int,
+    history: JobHistory,
     folder: Path,
     *,
+    source: Source,
     merge: bool = False,
-    base: Path | None = None,
+    with_updates: bool = False,
+    record: int | None = None,
 ) -> Receipt:
-    """Write the job's newest checkpoint as ``write_result`` does. Raises ConfigError, ChainMismatch, PeerGone."""
-    checkpoint = newest_checkpoint(chain, coordinator, job_id)
-    steps = [one for one in published_steps(coordinator, job_id) if one.step <= checkpoint.record_step]
-    losses = [one.loss for one in steps if one.loss is not None]
-    workers = coordinator.workers(job_id)
-    figures = Figures(
-        tokens=checkpoint.steps * checkpoint.spec.step_tokens,
-        first_loss=losses[0] if losses else None,
-        last_loss=losses[-1] if losses else None,
-        held_out_loss=steps[-1].validation_loss if steps else None,
-        banned=len({one.account for one in workers if one.banned}),
+    """Write a checkpoint of a job as a result. No file appears before all are written.
+
+    Args:
+        history: The caller has refreshed it.
+        folder: A new or empty folder.
+        merge: Write the whole model in place of an adapter.
+        with_updates: Also keep the data and every signed update, for `replay.replay_result`.
+        record: The number of the record whose checkpoint is written. The default is the newest.
+
+    Raises:
+        ConfigError: There is no such record, the base is not the job's, or the folder cannot be written.
+        CoordinatorUnavailable: The coordinator is away, or lacks a blob.
+        MalformedError: A recorded checkpoint does not fit the job.
+    """
+    require_free(folder)
+    receipt = _draft_receipt(history, _record_number(history, record), source)
+    # A folder can also stand in for a model of the hub.
+    base = Path(source.model) if source.model and Path(source.model).is_dir() else None
+    model, base_folder = fetch_base(receipt.model, base)
+    source = replace(source, model=model.name)
+
+    with staging_folder(folder) as staging:
+        _download_checkpoint(history, staging, receipt.checkpoint)
+        if with_updates:
+            _download_updates(history, staging, receipt)
+        best_record = _write_best(history, staging / BEST, receipt, source=source, base_folder=base_folder)
+        options = {"merged": merge and model.method == "lora", "with_updates": with_updates}
+        receipt = receipt.model_copy(update={"source": source, "best_record": best_record, **options})
+        _write_files(history, staging, receipt, base_folder=base_folder)
+    return read_receipt(folder)
+
+
+def _record_number(history: JobHistory, record: int | None) -> int:
+    number, count = history.job.number, len(history.rounds)
+    if count == 0:
+        raise ConfigError(f"job {number} has no checkpoint yet; `sentinel job watch {number}` shows how far it is")
+    if record is not None and not 1 <= record <= count:
+        raise ConfigError(f"job {number} has no record {record}; name one from 1 to {count}")
+    return record or count
+
+
+def _draft_receipt(history: JobHistory, record: int, source: Source) -> Receipt:
+    """Return the receipt of a record's checkpoint, still without files."""
+    records = tuple(history.records[:record])
+    losses = list(history.losses_until(record).items())
+    steps = sum(records[-1].cursors)
+    # If the coordinator has lost messages, the known losses may begin late or end early.
+    last_loss = losses[-1][1] if losses and losses[-1][0] + history.job.terms.replicas >= steps else None
+    generations = [history.generations[worker] for worker in paid_steps(records)]
+    return Receipt(
+        job_id=history.job.id,
+        job_number=history.job.number,
+        domain=history.chain.domain,
+        spec=history.spec,
+        source=source,
+        verifiers=history.job.terms.verifiers,
+        records=records,
+        signers=tuple(Signer(worker=claim.id, account=claim.worker, key=claim.key) for claim in generations),
+        first_loss=dict(losses).get(0),
+        last_loss=last_loss,
+        held_out=tuple(point for point in history.held_out if point.steps <= steps),
+        unaudited=tuple(history.unaudited_until(record)),
     )
-    # A pass is paid by its cost, so a share of the workers' pay is a share of the work.
-    earned = {one.account: checkpoint.earned.get(one.account, 0) for one in workers}
-    shares = {account: amount * PPM // sum(earned.values()) for account, amount in earned.items() if amount > 0}
-    return write_result(folder, checkpoint, coordinator, figures, shares, merge=merge, base=base)
+
+
+def _write_best(history: JobHistory, folder: Path, last: Receipt, *, source: Source, base_folder: Path) -> int | None:
+    """Write the checkpoint with the lowest held-out loss, and return the number of its record.
+
+    Nothing is written if that is the last checkpoint, or if the coordinator no longer has it.
+    """
+    best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
+    if best is None or best.checkpoint == last.checkpoint:
+        return None
+    number = [record.checkpoint for record in last.records].index(best.checkpoint) + 1
+    with suppress(BlobMissing):
+        _download_checkpoint(history, folder, best.checkpoint)
+        _write_files(history, folder, _draft_receipt(history, number, source), base_folder=base_folder)
+        return number
+    rmtree(folder, ignore_errors=True)
+    return None
+
+
+def _write_files(history: JobHistory, folder: Path, receipt: Receipt, *, base_folder: Path) -> None:
+    """Write the files of a result into a folder that has its blobs."""
+    losses = history.losses_until(len(receipt.records))
+    (folder / "loss.csv").write_text(curve_csv(losses, receipt.held_out), encoding="utf-8")
+    (folder / "loss.svg").write_text(curve_svg(losses, receipt.held_out), encoding="utf-8")
+    write_tokenizer(folder, base_folder, chat=receipt.source.chat)
+    weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, receipt.spec, receipt.checkpoint)]
+    write_model(folder, receipt, trained_tensors(receipt.spec.model, weights))
+
+
+def _download_checkpoint(history: JobHistory, folder: Path, digest: str) -> None:
+    name = f"the checkpoint {digest[:12]}"
+    manifest = _fetch(history, digest, max_bytes=MAX_INDEX_BYTES, name=name)
+    write_blob(folder, manifest)
+    for stage_digest, limit in stage_blob_limits(history.spec, manifest):
+        write_blob(folder, _fetch(history, stage_digest, max_bytes=limit, name=name))
+
+
+def _download_updates(history: JobHistory, folder: Path, receipt: Receipt) -> None:
+    """Keep all that a replay needs: the start, the data, and the recorded updates with their signatures."""
+    spec, rounds = receipt.spec, history.rounds[: len(receipt.records)]
+    if spec.start.checkpoint:
+        _download_checkpoint(history, folder, spec.start.checkpoint)
+    write_blob(folder, _fetch(history, spec.data.digest, max_bytes=spec.data.size, name="the data"))
+    updates = index_updates(history.read_messages(), rounds, {signer.worker: signer.key for signer in receipt.signers})
+    with (folder / UPDATES).open("wb") as file:
+        for stage in range(spec.parallelism.stages):
+            limit = max_update_bytes(StageModel(spec.model, stage, spec.parallelism.stages), training_config(spec))
+            try:
+                recorded = [
+                    signed
+                    for round_ in rounds
+                    for replica in round_.plan.replicas
+                    for signed in recorded_updates(updates, round_, replica, stage=stage)
+                ]
+            except MalformedError as error:
+                raise ConfigError(f"the coordinator has lost updates ({error}); leave out --with-updates") from None
+            for signed in recorded:
+                write_blob(folder, _fetch(history, signed.message.blob, max_bytes=limit, name="all updates"))
+                file.write(signed.envelope.to_bytes() + b"\n")
+
+
+def _fetch(history: JobHistory, digest: str, *, max_bytes: int, name: str) -> bytes:
+    data = history.coordinator.get_blob(history.job.id, digest, max_bytes=max_bytes)
+    if data is None:
+        raise BlobMissing(
+            f"the coordinator does not have {name} of job {history.job.number}; "
+            "try again while the job's verifiers run, because they upload what they still have"
+        )
+    return data

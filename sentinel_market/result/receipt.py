@@ -1,140 +1,216 @@
-"""``receipt.json``: what a result was made from, who made it, and what each of its files holds."""
+"""`receipt.json`: the job of a result, every round record that led to it, and what each of its files holds."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from importlib.metadata import version
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple
 
 import numpy as np
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from sentinel_market.chain.eip712 import Domain
-from sentinel_market.domain.job_spec import JobSpec
+from sentinel_market.config.job import Digest, JobSpec, ModelSection
 from sentinel_market.errors import ConfigError
-from sentinel_market.result.checkpoint import Checkpoint
-from sentinel_market.wire.dto import AddressText, Count, Hex32
+from sentinel_market.protocol.market import Domain, GenerationId, RoundRecord
+from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.result.records import HeldOutLoss, Round, UnauditedSteps, paid_steps
+from sentinel_market.text import escape_controls
 
 RECEIPT: Final = "receipt.json"
+BEST: Final = "best"
+"""This subfolder is a whole result too. It is there if an earlier checkpoint had a lower held-out loss."""
 BLOCK_BYTES: Final = 1 << 20
+
+Address = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Source:
+    """What the submitter knows, and the public job file does not hold. Nobody signs it.
+
+    Attributes:
+        model: The model's folder on the submitter's machine, or its name on the hub.
+        data: The path or hub name of the examples.
+        map: The meaning of their columns, as `--map` gave it.
+        held_out: The path of separate held-out examples.
+        chat: Whether the examples went through the chat template.
+        system: The system message that most chats share.
+    """
+
+    model: str = ""
+    data: str = ""
+    map: str = ""
+    held_out: str = ""
+    chat: bool = False
+    system: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Signer:
+    """The account behind a generation, and the key that signed its updates."""
+
+    worker: GenerationId
+    account: Address
+    key: Address
 
 
 class Block(NamedTuple):
-    """One MiB of a file: its BLAKE3, the sum of its bytes, and the sum of each byte times its position."""
+    """One MiB of a file: its BLAKE3 digest, the sum of its bytes, and the sum of each byte times its position."""
 
     digest: str
     total: int
     weighted: int
 
     @classmethod
-    def of(cls, data: bytes) -> Block:
+    def from_bytes(cls, data: bytes) -> Block:
+        """Return the description of these bytes."""
         values = np.frombuffer(data, np.uint8).astype(np.int64)
         return cls(blake3(data).hexdigest(), int(values.sum()), int(values @ np.arange(len(data))))
 
-    def changed_byte(self, data: bytes) -> int | None:
-        """Its position, if ``data`` differs from this block in exactly one byte."""
-        found = self.of(data)
-        change = found.total - self.total
-        at = (found.weighted - self.weighted) // change if change else -1
-        if not (0 <= at < len(data) and 0 <= data[at] - change < 256):
+    def find_changed_byte(self, data: bytes) -> int | None:
+        """Return its position, if `data` differs from this block in exactly one byte."""
+        changed = self.from_bytes(data)
+        change = changed.total - self.total
+        position = (changed.weighted - self.weighted) // change if change else -1
+        if not (0 <= position < len(data) and 0 <= data[position] - change < 256):
             return None
-        return at if self.of(data[:at] + bytes([data[at] - change]) + data[at + 1 :]) == self else None
+        restored = data[:position] + bytes([data[position] - change]) + data[position + 1 :]
+        return position if self.from_bytes(restored) == self else None
 
 
-class _Part(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-
-class File(_Part):
-    """``size`` in bytes."""
+@dataclass(frozen=True)
+class File:
+    """The size of a file in bytes, and its blocks."""
 
     size: int
-    blocks: list[Block]
+    blocks: tuple[Block, ...]
 
     @classmethod
-    def of(cls, path: Path) -> File:
-        return cls(size=path.stat().st_size, blocks=list(map(Block.of, blocks_of(path))))
+    def from_path(cls, path: Path) -> File:
+        """Return the description of a file."""
+        return cls(path.stat().st_size, tuple(map(Block.from_bytes, read_blocks(path))))
 
 
-class Figures(_Part):
-    """Of the run, as the verifiers published them. Losses in nats a token."""
+class Receipt(BaseModel):
+    """The chain vouches for the job, the records and the signers. All other fields are only reported.
 
-    tokens: int = 0
+    Attributes:
+        records: All records up to the one whose checkpoint the folder holds.
+        signers: The generations that those records pay.
+        first_loss: The training loss of the first step in nats, if it is known.
+        best_record: The number of the record whose checkpoint is in the subfolder `best`, if there is one.
+        with_updates: Whether the folder also has the data and every signed update.
+        code: The program that wrote the folder.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    version: Literal[5] = 5
+    job_id: Digest
+    job_number: int
+    domain: Domain
+    spec: JobSpec
+    source: Source
+    verifiers: tuple[Address, ...]
+    records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
+    signers: tuple[Signer, ...]
     first_loss: float | None = None
     last_loss: float | None = None
-    held_out_loss: float | None = None
-    banned: int = 0
-
-
-class Receipt(_Part):
-    """See docs/result.md for what is signed, and what is only reported."""
-
-    version: Literal[4] = 4
-    job_id: Count
-    steps: Count
-    merged: bool
-    figures: Figures
-    shares_ppm: dict[str, int]
-    """Each worker's share of the paid work, in parts per million."""
-    code: dict[str, str]
-    job: dict[str, Any]
-    """The job's spec. It has the digests of base and data."""
-    chain_id: Count
-    market: AddressText
-    verifiers: list[AddressText]
-    record: Annotated[str, Field(pattern="^([0-9a-f]{2})+$")]
-    files: dict[str, File]
-    checksum: Hex32 = "0" * 64
+    held_out: tuple[HeldOutLoss, ...] = ()
+    best_record: int | None = None
+    unaudited: tuple[UnauditedSteps, ...] = ()
+    merged: bool = False
+    with_updates: bool = False
+    code: dict[str, str] = {}
+    files: dict[str, File] = {}
+    checksum: Digest = "0" * 64
 
     @property
-    def spec(self) -> JobSpec:
-        """Raises JobSpecError."""
-        return JobSpec.from_canonical(json.dumps(self.job, sort_keys=True, separators=(",", ":")).encode())
+    def steps(self) -> int:
+        """The steps of this job that the model has had."""
+        return sum(self.records[-1].cursors)
 
-    def checkpoint(self) -> Checkpoint:
-        """ChainMismatch unless the verifiers that are named here signed the record. Raises JobSpecError."""
-        domain = Domain("JobMarket", "1", self.chain_id, self.market)
-        return Checkpoint.of(self.job_id, self.spec, domain, self.verifiers, bytes.fromhex(self.record))
+    @property
+    def checkpoint(self) -> str:
+        """The digest of the manifest of the folder's checkpoint."""
+        return self.records[-1].checkpoint
+
+    @property
+    def model(self) -> ModelSection:
+        """The job's model. If it is not on the hub, its name is that of the submitter's folder."""
+        model = self.spec.model
+        return model if model.revision else replace(model, name=self.source.model or model.name)
+
+    @property
+    def held_out_loss(self) -> float | None:
+        """The held-out loss of the folder's checkpoint, if a verifier has measured it."""
+        return next((point.loss for point in self.held_out if point.checkpoint == self.checkpoint), None)
+
+    def steps_by_account(self) -> dict[str, int]:
+        """Return the steps that each worker was paid for. In a pipeline, every stage counts each step."""
+        paid = paid_steps(self.records)
+        steps: Counter[str] = Counter()
+        for signer in self.signers:
+            steps[signer.account] += paid.get(signer.worker, 0)
+        return dict(steps)
+
+    def warnings(self) -> list[str]:
+        """Return what the submitter must know before it uses the model."""
+        return [steps.describe(self.job_number, self.spec.parallelism.replicas) for steps in self.unaudited]
+
+    def rounds(self) -> list[Round]:
+        """Return each record with its plan. Raises MalformedError if a record does not fit the job."""
+        plan = plan_round(self.job_id, self.spec, None, self.job_id)
+        rounds = []
+        for number, record in enumerate(self.records, start=1):
+            rounds.append(Round(number, plan, record))
+            plan = plan_round(self.job_id, self.spec, record, self.domain.record_digest(record))
+        return rounds
 
     def to_bytes(self) -> bytes:
-        """The file. Its checksum shows damage to the receipt itself."""
-        content = self.model_dump(exclude={"checksum"})
+        """Return the file. Its checksum shows damage to the receipt itself."""
+        content = self.model_dump(mode="json", exclude={"checksum"})
         content["checksum"] = blake3(json.dumps(content).encode()).hexdigest()
         return json.dumps(content, indent=1).encode() + b"\n"
 
 
 def read_receipt(folder: Path) -> Receipt:
-    """Raises ConfigError."""
+    """Read the receipt of a result. Raises ConfigError, or JobSpecError for a job that contradicts itself."""
     path = folder / RECEIPT
     if not path.is_file():
         raise ConfigError(f"{folder} has no {RECEIPT}; name a folder that `sentinel tune` or `sentinel job pull` wrote")
     try:
-        return Receipt.model_validate_json(path.read_bytes())
+        receipt = Receipt.model_validate_json(path.read_bytes())
     except ValidationError as error:
-        if error.errors()[0]["loc"] == ("version",):
+        if any(problem["loc"] == ("version",) for problem in error.errors()):
             raise ConfigError(f"{path} is of another version of this program; use the one that wrote it") from None
-        raise ConfigError(f"{path} is damaged ({error.errors()[0]['msg']}); get the folder again") from None
+        reason = escape_controls(error.errors()[0]["msg"][:200])
+        raise ConfigError(f"{path} is damaged ({reason}); get the folder again") from None
+    receipt.spec.checked()
+    return receipt
 
 
-def blocks_of(path: Path) -> Iterator[bytes]:
+def read_blocks(path: Path) -> Iterator[bytes]:
+    """Read a file in blocks of `BLOCK_BYTES`."""
     with path.open("rb") as file:
         while block := file.read(BLOCK_BYTES):
             yield block
 
 
 def files_in(folder: Path) -> dict[str, Path]:
-    """Everything but the receipt, by its path below the folder."""
+    """Return everything but the receipt, by its path below the folder."""
     paths = (path for path in sorted(folder.rglob("*")) if path.is_symlink() or not path.is_dir())
     return {path.relative_to(folder).as_posix(): path for path in paths if path != folder / RECEIPT}
 
 
 def code_in_use() -> dict[str, str]:
-    """The SHA-256 of this program's sources, and the versions of the libraries that compute."""
-    from importlib.metadata import version
-
+    """Return the SHA-256 of this program's sources, and the versions of the libraries that compute."""
     root, hasher = Path(__file__).parents[2], hashlib.sha256()
     for package in ("sentinel_market", "verifier", "worker"):
         for path in sorted((root / package).rglob("*.py")):

@@ -1,4 +1,4 @@
-"""Between the flat buffers of the stages and the files of ``transformers`` and ``peft``."""
+"""The conversion between the flat vectors of the stages and the files of `transformers` and `peft`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.architecture import lora_config, skeleton
 from sentinel_market.models.base import base_weight
@@ -27,28 +27,32 @@ SHARD_BYTES = 2 << 30
 
 
 def _saved(name: str) -> str:
-    """The name of a parameter in its file."""
+    """Return the name of a parameter in its file."""
     return f"base_model.model.{name.replace('.default', '')}" if ".lora_" in name else name.replace(".base_layer", "")
 
 
-def trained_tensors(model: ModelSection, flats: Sequence[Tensor]) -> dict[str, Tensor]:
-    """Views of the stages' buffers [N], by their names in a file."""
-    return {_saved(one.name): one.of(flat) for s, flat in enumerate(flats) for one in layout(model, s, len(flats))}
+def trained_tensors(model: ModelSection, weights: Sequence[Tensor]) -> dict[str, Tensor]:
+    """Return views of the stages' weights [N], by their names in a file."""
+    return {
+        _saved(spec.name): spec.of(flat)
+        for stage, flat in enumerate(weights)
+        for spec in layout(model, stage, len(weights))
+    }
 
 
-def flat_of(model: ModelSection, tensors: Mapping[str, Tensor], stage: int, num_stages: int) -> Tensor:
-    """The inverse for one stage: fp32 [N]. ConfigError where a tensor is missing or of another kind."""
-    flat = torch.zeros(flat_size(model, stage, num_stages))
-    for one in layout(model, stage, num_stages):
-        found = tensors.get(_saved(one.name))
-        if found is None or found.shape != one.shape or found.dtype != flat.dtype:
-            raise ConfigError(f"the weights have no fp32 {_saved(one.name)} {list(one.shape)}; get the folder again")
-        one.of(flat).copy_(found)
+def flatten_tensors(model: ModelSection, tensors: Mapping[str, Tensor]) -> Tensor:
+    """Return the weights [N] of the model as one stage. Raises ConfigError if a tensor is missing or wrong."""
+    flat = torch.zeros(flat_size(model, 0, 1))
+    for spec in layout(model, 0, 1):
+        tensor = tensors.get(_saved(spec.name))
+        if tensor is None or tensor.shape != spec.shape or tensor.dtype != flat.dtype:
+            raise ConfigError(f"the weights have no fp32 {_saved(spec.name)} {list(spec.shape)}; get the folder again")
+        spec.of(flat).copy_(tensor)
     return flat
 
 
 def whole_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """All parameters in fp32, with the adapters merged in. ConfigError where the base is needed and not here."""
+    """Yield all parameters in fp32, with the adapters merged in. Raises ConfigError if the base is missing."""
     for name, _ in skeleton(model).named_parameters():
         if name.endswith(".base_layer.weight"):
             down, up = (trained[_saved(name.replace("base_layer", part))] for part in ("lora_A", "lora_B"))
@@ -58,8 +62,10 @@ def whole_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> Iterato
 
 
 def _merged(model: ModelSection, weight: Tensor, down: Tensor, up: Tensor) -> Tensor:
-    """The same bits on every machine, so that it can be verified: the products are exact in fp64, and they are added
-    in a fixed order. A matrix product has no fixed order."""
+    """Return a weight plus its adapter, with the same bits on every machine, so that it can be verified.
+
+    The products are exact in fp64, and they are added in a fixed order. A matrix product has no fixed order.
+    """
     change = torch.zeros(len(up), down.shape[1], dtype=torch.float64)
     for column, row in zip(up.double().T, down.double(), strict=True):
         change.addr_(column, row)
@@ -68,7 +74,7 @@ def _merged(model: ModelSection, weight: Tensor, down: Tensor, up: Tensor) -> Te
 
 
 def adapter_config(model: ModelSection) -> dict[str, Any]:
-    """The settings that decide what the adapter computes. All others have the defaults of ``peft``."""
+    """Return the settings that decide what the adapter computes. All others have the defaults of `peft`."""
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -77,12 +83,12 @@ def adapter_config(model: ModelSection) -> dict[str, Any]:
         "r": model.lora_rank,
         "lora_alpha": model.lora_alpha,
         "fan_in_fan_out": lora_config(model).fan_in_fan_out,
-        "target_modules": sorted({one.name.split(".")[-4] for one in layout(model, 0, 1)}),
+        "target_modules": sorted({spec.name.split(".")[-4] for spec in layout(model, 0, 1)}),
     }
 
 
 def whole_config(model: ModelSection) -> dict[str, Any]:
-    """Return the content of ``config.json``, for transformers 4.57 and 5."""
+    """Return the content of `config.json`, for transformers 4.57 and 5."""
     network = skeleton(model)
     return {
         **json.loads(model.architecture),
@@ -93,7 +99,7 @@ def whole_config(model: ModelSection) -> dict[str, Any]:
 
 
 def _legacy_rope_settings(rope: Mapping[str, Any] | None) -> dict[str, Any]:
-    """transformers 4 ignores ``rope_parameters``. Without these settings it silently takes its defaults."""
+    """transformers 4 ignores `rope_parameters`. Without these settings it silently takes its defaults."""
     if not rope:
         return {}
     if "full_attention" in rope:
@@ -103,14 +109,15 @@ def _legacy_rope_settings(rope: Mapping[str, Any] | None) -> dict[str, Any]:
     return {"rope_theta": rope["rope_theta"], "rope_scaling": None if rope["rope_type"] == "default" else scaling}
 
 
-def write_adapter(folder: Path, model: ModelSection, trained: dict[str, Tensor]) -> None:
+def write_adapter(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
+    """Write an adapter as `peft` does."""
     folder.mkdir(exist_ok=True)
-    _save(folder / ADAPTER, trained)
+    _save(folder / ADAPTER, dict(trained))
     write_json(folder / ADAPTER_CONFIG, adapter_config(model))
 
 
 def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Tensor]) -> None:
-    """One file, or several with an index."""
+    """Write all weights into one file, or into several with an index."""
     places: dict[str, str] = {}
     shard: dict[str, Tensor] = {}
 
@@ -121,7 +128,7 @@ def write_full_model(folder: Path, model: ModelSection, trained: Mapping[str, Te
         shard.clear()
 
     for name, tensor in whole_tensors(model, trained):
-        if sum(one.nbytes for one in shard.values()) >= SHARD_BYTES:
+        if sum(part.nbytes for part in shard.values()) >= SHARD_BYTES:
             save_shard()
         shard[name] = tensor
     if places:
@@ -140,18 +147,19 @@ def _save(path: Path, tensors: dict[str, Tensor]) -> None:
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    """Write a file of settings."""
     path.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
 
 
 def read_tensors(folder: Path, pattern: str) -> dict[str, Tensor]:
-    """Of all files that match ``ADAPTER`` or ``WHOLE``. Raises ConfigError."""
+    """Return the tensors of all files that match `ADAPTER` or `WHOLE`. Raises ConfigError."""
     tensors: dict[str, Tensor] = {}
     for path in sorted(folder.glob(pattern)):
         try:
-            found = load_file(path)
+            loaded = load_file(path)
         except SafetensorError as error:
             raise ConfigError(f"{path} is damaged ({error}); get the folder again") from None
-        if found.keys() & tensors.keys():
+        if loaded.keys() & tensors.keys():
             raise ConfigError(f"{path} repeats tensors of another file; get the folder again")
-        tensors |= found
+        tensors |= loaded
     return tensors

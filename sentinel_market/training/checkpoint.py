@@ -11,14 +11,15 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from sentinel_market.errors import MalformedError
 from sentinel_market.models.optimizer import step_
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.quantization import QuantizedGradient
 from sentinel_market.training.tensors import (
-    MalformedError,
     NonFiniteError,
     digest_tensors,
+    file_limit,
     is_finite,
     load_tensors,
     require_tensor,
@@ -76,6 +77,11 @@ class Checkpoint:
 
     def _tensors(self) -> dict[str, Tensor]:
         return {name: getattr(self, name) for name in _VECTORS} | {"step": torch.tensor(self.step)}
+
+
+def max_checkpoint_bytes(size: int) -> int:
+    """Return the size limit of the file of a stage whose flat vectors have `size` elements."""
+    return file_limit(4, 12 * size + 8)
 
 
 def apply_gradient(
@@ -141,8 +147,8 @@ def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpo
     the last bit, so everybody must pass them in the same order.
     """
     working = [replica for replica in replicas if replica.step > start.step]
-    if not working:
-        return start
+    if len(working) <= 1:
+        return working[0] if working else start
     total_steps = sum(replica.step - start.step for replica in working)
     means = {}
     for name in _VECTORS:

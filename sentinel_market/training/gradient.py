@@ -9,7 +9,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from sentinel_market.models.packing import IGNORED
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.config import Precision, TrainingConfig
 from sentinel_market.training.model import StageModel
@@ -80,7 +79,7 @@ def run_microbatch(
         if model.is_last:
             result = OBJECTIVES[config.objective](model, inputs)
         else:
-            result = model(inputs.tokens, inputs.activation, inputs.targets != IGNORED)
+            result = model(inputs.tokens, inputs.activation)
     if runs_backward and num_targets is not None:
         result_gradient = torch.full_like(result, 1 / num_targets) if model.is_last else inputs.output_gradient
         torch.autograd.backward(result, result_gradient)

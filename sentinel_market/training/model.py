@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -10,13 +11,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
+from sentinel_market.heap import release_free_memory
 from sentinel_market.models.architecture import layers_of, skeleton
 from sentinel_market.models.base import base_weight
 from sentinel_market.models.init import init_flat
-from sentinel_market.models.layout import ParamSpec, held_parameters, layout, stage_layers
+from sentinel_market.models.layout import flat_size, held_parameters, layout, stage_layers
 from sentinel_market.models.packing import positions, token_ids
-from sentinel_market.training.quantization import BLOCK_SIZE
 
 
 class StageModel(nn.Module):
@@ -54,7 +55,8 @@ class StageModel(nn.Module):
         self.device = torch.device(device)
         self.is_first = stage == 0
         self.is_last = stage == num_stages - 1
-        self.specs, self.size = _align_to_blocks(layout(section, stage, num_stages))
+        self.specs = layout(section, stage, num_stages)
+        self.size = flat_size(section, stage, num_stages)
         self.transformer = self._build_transformer()
         self.to(self.device)
         self.eval()
@@ -63,7 +65,7 @@ class StageModel(nn.Module):
         self.padding_mask = self._flatten([torch.tensor(1.0)] * len(self.specs)) == 0
         if checkpoint_activations:
             for layer in layers_of(self.transformer):
-                layer.forward = partial(checkpoint, layer.forward, use_reentrant=False)
+                layer.forward = partial(checkpoint, _run_layer, layer.forward, use_reentrant=False)
 
     def _build_transformer(self) -> Any:
         """Copy the model's skeleton, with real parameters and without the parts of other stages."""
@@ -91,27 +93,28 @@ class StageModel(nn.Module):
             replacements[id(final_norm)] = _Skipped()
         return copy.deepcopy(template, replacements)
 
-    def forward(self, tokens: Tensor, activation: Tensor | None, logit_mask: Tensor) -> Tensor:
-        """Return the activation [B, T, D], or in the last stage the logits [n, vocabulary].
+    def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:
+        """Return the activation [B, T, D]. In the last stage that is the input of `compute_logits`.
 
         Args:
             tokens: int64, shape [B, T], with the marks of `models.packing`. Every stage needs the document borders.
             activation: The previous stage's output, or None in the first stage.
-            logit_mask: bool, shape [B, T]. It is true at the n positions whose logits are needed.
         """
         if activation is None:
             activation = self.transformer.get_input_embeddings()(token_ids(tokens))
         arguments = {"inputs_embeds": activation, "position_ids": positions(tokens < 0), "use_cache": False}
-        if self.is_last:
-            output: Tensor = self.transformer(**arguments, logits_to_keep=logit_mask).logits
-        else:
-            output = self.transformer.base_model(**arguments).last_hidden_state
+        output: Tensor = self.transformer.base_model(**arguments).last_hidden_state
         return output
+
+    def compute_logits(self, activation: Tensor) -> Tensor:
+        """Return the logits [n, vocabulary] of n positions of the last stage's activation [n, D]."""
+        logits: Tensor = self.transformer.get_output_embeddings()(activation)
+        soft_cap = getattr(self.transformer.config, "final_logit_softcapping", None)
+        return logits if soft_cap is None else torch.tanh(logits / soft_cap) * soft_cap
 
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights [N] before the first step. They have the same bits on every machine."""
-        weights = init_flat(self.section, self.stage, self.num_stages, seed)
-        return self._flatten([spec.of(weights) for spec in layout(self.section, self.stage, self.num_stages)])
+        return init_flat(self.section, self.stage, self.num_stages, seed)
 
     @torch.no_grad()
     def load_weights(self, weights: Tensor) -> None:
@@ -132,18 +135,13 @@ class StageModel(nn.Module):
         return flat
 
 
+def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) -> Tensor:
+    release_free_memory()
+    return forward(*args, **kwargs)
+
+
 class _Skipped(nn.Module):
     """This module stands in for a part of another stage, and returns its input."""
 
     def forward(self, hidden_states: Tensor, *_args: object, **_kwargs: object) -> Tensor:
         return hidden_states
-
-
-def _align_to_blocks(specs: tuple[ParamSpec, ...]) -> tuple[tuple[ParamSpec, ...], int]:
-    """Move each parameter to the start of a block, so that no two share a scale. Also return the total length."""
-    aligned = []
-    offset = 0
-    for spec in specs:
-        aligned.append(spec._replace(offset=offset))
-        offset += spec.size + -spec.size % BLOCK_SIZE
-    return tuple(aligned), offset

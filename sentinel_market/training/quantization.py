@@ -12,14 +12,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from sentinel_market.training.tensors import (
-    MalformedError,
-    NonFiniteError,
-    is_finite,
-    load_tensors,
-    require_tensor,
-    save_tensors,
-)
+from sentinel_market.errors import MalformedError
+from sentinel_market.training.tensors import NonFiniteError, is_finite, load_tensors, require_tensor, save_tensors
 
 BLOCK_SIZE = 256
 SUPPORTED_BITS = (32, 8, 4, 2)

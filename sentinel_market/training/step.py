@@ -45,6 +45,36 @@ def train_step(
     return next_checkpoint, Update(outputs, quantized)
 
 
+def train_pipeline_step(
+    stages: Sequence[StageModel],
+    checkpoints: Sequence[Checkpoint],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    position: int,
+) -> list[Checkpoint]:
+    """Return the state of all stages after one step that is computed in this process. Raises NonFiniteError."""
+    inputs = [batch.microbatches]
+    for model in stages[:-1]:
+        model.load_weights(checkpoints[model.stage].weights)
+        forwarded = (run_microbatch(model, microbatch, config, num_targets=None) for microbatch in inputs[-1])
+        pairs = zip(batch.microbatches, forwarded, strict=True)
+        inputs.append(tuple(replace(microbatch, activation=output.activation) for microbatch, output in pairs))
+
+    results: list[Checkpoint] = []
+    outputs = (MicrobatchOutput(),) * len(batch.microbatches)
+    for model in reversed(stages):
+        microbatches = tuple(
+            replace(microbatch, output_gradient=output.input_gradient)
+            for microbatch, output in zip(inputs[model.stage], outputs, strict=True)
+        )
+        stage_batch = replace(batch, microbatches=microbatches)
+        result, update = train_step(model, checkpoints[model.stage], stage_batch, config=config, position=position)
+        results.insert(0, result)
+        outputs = update.outputs
+    return results
+
+
 def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
     """Return the mean loss in nats over all targets in the outputs of a last stage."""
     losses = [output.losses for output in outputs if output.losses is not None]

@@ -11,16 +11,9 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from sentinel_market.errors import ProtocolError, SentinelError
+from sentinel_market.errors import MalformedError, SentinelError
 
 _HEADER_BYTES_PER_TENSOR = 256
-
-
-class MalformedError(ProtocolError):
-    """Bytes or tensors from another party do not have the form that the job demands."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__("malformed", message)
 
 
 class NonFiniteError(SentinelError):
@@ -42,6 +35,11 @@ def save_tensors(tensors: Mapping[str, Tensor]) -> bytes:
     # The library refuses tensors that share memory, such as two slices of one batch.
     copies = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in tensors.items()}
     return bytes(safetensors.torch.save(copies))
+
+
+def file_limit(max_tensors: int, max_payload_bytes: int) -> int:
+    """Return the size of the largest file that `load_tensors` reads under these limits."""
+    return 8 + max_tensors * _HEADER_BYTES_PER_TENSOR + max_payload_bytes
 
 
 def load_tensors(data: bytes, *, max_tensors: int, max_payload_bytes: int) -> dict[str, Tensor]:

@@ -10,6 +10,7 @@ import blake3
 import torch
 from torch import Tensor
 
+from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput, present_tensors
@@ -28,25 +29,6 @@ class Claim:
     weights: Tensor
     batch: Batch
     update: Update
-
-
-@dataclass(frozen=True, kw_only=True)
-class ClaimDigests:
-    """What a worker signs, as 64 hex digits each. Together they fix all that an audit reads.
-
-    Attributes:
-        setup: The version, the model, the stage and the training settings.
-        received: The activations and their gradients that came from other stages.
-        sent: Those that went to other stages.
-    """
-
-    setup: str
-    weights: str
-    batch: str
-    received: str
-    losses: str
-    sent: str
-    gradient: str
 
 
 def claim_tensors(claim: Claim) -> dict[str, dict[str, Tensor]]:

@@ -7,21 +7,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal
 
 import torch
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.messages import Cause, ClaimDigests
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.quantization import QuantizedGradient
 from sentinel_market.training.step import Update
-from sentinel_market.training.tensors import MalformedError, load_tensors, require_tensor, save_tensors
+from sentinel_market.training.tensors import load_tensors, require_tensor, save_tensors
 from sentinel_market.verification.audit import Outcome, audit_claim
-from sentinel_market.verification.claims import Claim, ClaimDigests, claim_tensors
+from sentinel_market.verification.claims import Claim, claim_tensors
 from sentinel_market.verification.rules import require_signed_claim, require_valid_claim
 
 _MAX_NOTE_BYTES = 4096
@@ -37,7 +38,7 @@ class Note(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
-    cause: Literal["screen", "rule", "random audit"]
+    cause: Cause
     details: str = Field(default="", max_length=1000, pattern=r"^[ -~]*$")
 
 

@@ -60,22 +60,27 @@ def run_perturbed(
     def note_size(tensor: Tensor, limit: float = _NEAR_OVERFLOW) -> None:
         excesses.append(not tensor.detach().abs().max() <= limit)
 
-    def disturb_gradient(noise: Tensor, gradient: Tensor) -> Tensor:
+    def make_noise(noise_seed: int, like: Tensor) -> Tensor:
+        generator = torch.Generator(like.device).manual_seed(noise_seed)
+        return like.new_empty(like.shape).normal_(generator=generator).mul_(amplitude)
+
+    def disturb_gradient(noise_seed: int, gradient: Tensor) -> Tensor:
+        # The noise is drawn again. A hook that kept it would undo the savings of activation checkpointing.
         note_size(gradient)
-        return gradient.add(noise, alpha=_NEAR_UNDERFLOW)
+        return gradient.add(make_noise(noise_seed, gradient), alpha=_NEAR_UNDERFLOW)
 
     def add_noise(index: int, module: nn.Module, inputs: tuple[Tensor, ...], output: object) -> object:
         if not isinstance(output, Tensor):
             return output
         note_size(output, _TANH_SATURATION * soft_cap if soft_cap and module is head else _NEAR_OVERFLOW)
         # Each module has its own seed, so that activation checkpointing repeats the noise.
-        generator = torch.Generator(output.device).manual_seed(microbatch_seed + index)
-        noise = torch.empty_like(output).normal_(generator=generator).mul_(amplitude)
+        noise_seed = microbatch_seed + index
+        noise = make_noise(noise_seed, output)
         # A module without parameters, such as GELU, may cancel inside. So its error follows the size of its input.
         has_parameters = next(module.parameters(), None) is not None
         size = output if has_parameters else inputs[0]
         if output.requires_grad:
-            output.register_hook(partial(disturb_gradient, noise))  # type: ignore[no-untyped-call]
+            output.register_hook(partial(disturb_gradient, noise_seed))  # type: ignore[no-untyped-call]
         return output + noise * (size + _NEAR_UNDERFLOW)
 
     with ExitStack() as hooks:

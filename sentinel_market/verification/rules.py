@@ -7,13 +7,15 @@ from dataclasses import asdict
 import torch
 from torch import Tensor
 
+from sentinel_market.errors import MalformedError
 from sentinel_market.models.packing import IGNORED, token_ids
+from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.training.batches import Batch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import gradient_norm
 from sentinel_market.training.model import StageModel
-from sentinel_market.training.tensors import MalformedError, require_tensor
-from sentinel_market.verification.claims import Claim, ClaimDigests, digest_claim
+from sentinel_market.training.tensors import require_tensor
+from sentinel_market.verification.claims import Claim, digest_claim
 
 MAX_NORM_FACTOR = 2.0
 """Quantization never doubles an element, so no honest gradient is longer than this times the clipping bound."""

@@ -28,6 +28,7 @@ _THRESHOLD_RANGES = 4.0
 # A short window can be tighter than the next honest value. So no interquartile range counts as smaller than these.
 _MIN_RANGES = {"sign_flips": 0.02, "l2": 0.04, "peak": 0.3}
 _MIN_LOG_RANGE = 0.1
+_LINEAR_METRICS = ("sign_flips", "l2")
 _FORWARD_DECAY = 0.9
 _BACKWARD_DECAY = 0.8
 # A token is an outlier if it is this many times as long as the shortest tenth of its tensor.
@@ -67,8 +68,9 @@ class Flag:
     upper: float
 
     def __str__(self) -> str:
+        metric = self.metric if self.metric in _LINEAR_METRICS else f"log {self.metric}"
         return (
-            f"{self.metric} of the {self.stream.kind} of stage {self.stream.stage} is {self.value:.3g}, "
+            f"{metric} of the {self.stream.kind} of stage {self.stream.stage} is {self.value:.3g}, "
             f"outside {self.lower:.3g} to {self.upper:.3g}"
         )
 
@@ -98,11 +100,15 @@ class Screening:
     withheld: tuple[Observation, ...]
 
 
-def screen_step(baselines: Mapping[Stream, Baseline], updates: Sequence[Update]) -> Screening:
+def screen_step(baselines: Mapping[Stream, Baseline], updates: Sequence[Update], *, offset: int = 0) -> Screening:
     """Screen the well-formed updates of one step of one replica, in the order of its stages.
 
     A flag taints all that was computed from the flagged tensor: the rest of its microbatch, and the step's gradients.
     Tainted tensors raise no flag. Start with an empty mapping of baselines, which the replicas of a job may share.
+
+    Args:
+        offset: Of a large tensor only every n-th row is read, from row `offset % n` on. A verifier draws a large
+            number in secret, and keeps it as long as its baselines: they hold averages of these very rows.
     """
     flags = []
     clean = []
@@ -110,7 +116,7 @@ def screen_step(baselines: Mapping[Stream, Baseline], updates: Sequence[Update])
     tainted: set[int] = set()
     for stream, microbatch, tensor in _tensors_in_causal_order(updates):
         baseline = baselines.get(stream)
-        observation = _observe(stream, tensor, baseline)
+        observation = _observe(stream, tensor, baseline, offset=offset)
         if microbatch in tainted or (microbatch is None and tainted):
             withheld.append(observation)
         elif baseline is not None and (flag := _find_flag(observation, baseline, microbatch)):
@@ -151,7 +157,7 @@ def _tensors_in_causal_order(updates: Sequence[Update]) -> Iterator[tuple[Stream
             yield Stream(stage, "gradient"), None, update.gradient.dequantize().view(-1, BLOCK_SIZE)
 
 
-def _observe(stream: Stream, tensor: Tensor, baseline: Baseline | None) -> Observation:
+def _observe(stream: Stream, tensor: Tensor, baseline: Baseline | None, *, offset: int) -> Observation:
     """Measure a tensor. The four distances to the moving averages are the paper's; the sizes are ours."""
     if stream.kind == "losses":
         losses = tensor.double()
@@ -163,7 +169,8 @@ def _observe(stream: Stream, tensor: Tensor, baseline: Baseline | None) -> Obser
 
     rows = tensor.flatten(end_dim=-2)
     peak = rows.abs().max()
-    rows = rows[:: math.ceil(len(rows) / _MAX_ROWS)].double()
+    stride = math.ceil(len(rows) / _MAX_ROWS)
+    rows = rows[offset % stride :: stride].double()
     if stream.kind == "gradient":
         mean = rows.flatten()
     else:

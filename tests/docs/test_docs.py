@@ -7,25 +7,23 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import fields
 from pathlib import Path
+from typing import get_args
 
 import click
 import pytest
 from click.testing import CliRunner
-from fastapi import FastAPI
 
-from lab.attacks import get_attack
 from lab.cli.main import cli as lab
 from sentinel_market.cli.main import cli
 from sentinel_market.cli.reference import commands
-from sentinel_market.config import SETTINGS
-from sentinel_market.coordinator import CoordinatorSettings, create_app
-from sentinel_market.domain import messages
-from sentinel_market.domain.job_spec import parse_job, template
-from tests.coordinator.conftest import CHAIN_ID, CONTRACTS, FakeChain
+from sentinel_market.client.options import Options
+from sentinel_market.config.settings import SETTINGS
+from sentinel_market.protocol.messages import Message
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([ROOT / "README.md", ROOT / "CHANGELOG.md", *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted([ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "lab" / "README.md", *(ROOT / "docs").rglob("*.md")])
 PROGRAMS = {"sentinel": cli, "sentinel-lab": lab}
 REFERENCES = {"cli.md": cli, "lab.md": lab}
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
@@ -91,7 +89,7 @@ def test_the_page_about_the_code_names_files_that_exist() -> None:
     found = re.findall(r"`((?:contracts|lab|sentinel_market|verifier|worker)/[\w./]*)`", text)
     assert [path for path in found if not (ROOT / path).exists()] == []
     way = re.findall(r"`([\w/]+\.(?:py|sol))`", "\n".join(re.findall(r"^\d+\. .*", text, re.MULTILINE)))
-    assert 0 < len(way) == len(set(way)) <= 20, "one microbatch, from job file to slash"
+    assert 0 < len(way) == len(set(way)) <= 20, "one step, from the job to a slash"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
@@ -150,63 +148,9 @@ def test_no_page_names_a_setting_that_does_not_exist() -> None:
         assert named <= known, name_of(page)
 
 
-def test_every_route_is_documented_and_every_documented_one_exists(coordinator: FastAPI) -> None:
-    paths = coordinator.openapi()["paths"]
-    existing = {f"{method.upper()} {path}" for path, operations in paths.items() for method in operations}
-    documented = set(
-        re.findall(
-            r"^\| `((?:GET|POST|PUT|DELETE|PATCH) [^`]+)` \|", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE
-        )
-    )
-    assert documented == existing
-
-
-def test_every_job_setting_is_documented() -> None:
-    page = (ROOT / "docs" / "job-file.md").read_text(encoding="utf-8")
-    for name in re.findall(r"^(\w+) = ", template(), re.MULTILINE):
-        assert f"| `{name}` |" in page
-
-
-def test_the_walk_through_edits_the_job_file_as_it_says() -> None:
-    """The `sed` line of the walk-through meets the template, and what comes out can be run."""
-    (line,) = [
-        line
-        for line in (ROOT / "docs" / "by-hand.md").read_text(encoding="utf-8").splitlines()
-        if line.startswith("sed ")
-    ]
-    text = template()
-    edits = re.findall(r"s/([^/]*)/([^/]*)/", line)
-    assert len(edits) == 5
-    for old, new in edits:
-        text, count = re.subn(old, new, text, flags=re.MULTILINE)
-        assert count == 1, old
-    spec = parse_job(text)
-    assert (spec.training.steps, spec.parallelism.stages, spec.parallelism.replicas) == (20, 2, 2)
-    assert spec.market.planned_seconds == 120
-
-
-def test_every_signed_message_is_in_the_protocol() -> None:
-    page = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
-    typed = [
-        name
-        for name, value in vars(messages).items()
-        if isinstance(value, type) and issubclass(value, messages.Typed) and value is not messages.Typed
-    ]
-    assert len(typed) >= 13
-    for name in typed:
-        assert f"| `{name}` |" in page
-
-
 @pytest.mark.parametrize(("page", "most"), [("README.md", 130), ("docs/train.md", 80)])
 def test_the_first_pages_are_short(page: str, most: int) -> None:
     assert len((ROOT / page).read_text(encoding="utf-8").splitlines()) <= most
-
-
-def test_the_glossary_is_sorted() -> None:
-    page = (ROOT / "docs" / "glossary.md").read_text(encoding="utf-8")
-    terms = [line.split("|")[1].strip().lower() for line in page.splitlines() if line.startswith("| ")][1:]
-    assert terms == sorted(terms)
-    assert len(terms) == len(set(terms))
 
 
 def test_the_readme_reaches_every_page() -> None:
@@ -254,21 +198,18 @@ def test_the_reference_is_what_the_module_prints(page: str, module: str) -> None
     assert done.stdout == (ROOT / "docs" / page).read_text(encoding="utf-8")
 
 
-@pytest.fixture
-def coordinator(tmp_path: Path) -> FastAPI:
-    """The application, never started: it is only asked for its routes."""
-    return create_app(
-        CoordinatorSettings(
-            database=tmp_path / "coordinator.db",
-            blob_dir=tmp_path / "blobs",
-            chain_id=CHAIN_ID,
-            contracts=CONTRACTS,
-            events=FakeChain(),
-        )
-    )
+def test_every_option_is_documented() -> None:
+    page = (ROOT / "docs" / "options.md").read_text(encoding="utf-8")
+    first_cells = " ".join(re.findall(r"^\| (`[^|]*) \|", page, re.MULTILINE))
+    assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted(field.name for field in fields(Options))
 
 
-def test_the_cheat_of_the_walk_through_acts_where_it_gets_its_place() -> None:
-    """The last worker gets a slot of the last stage."""
-    [spec] = re.findall(r"worker start w4 --attack (\S+)", (ROOT / "docs" / "by-hand.md").read_text(encoding="utf-8"))
-    assert 1 in get_attack(spec, seed=0, onset=0).stages(2)
+def test_every_signed_message_is_in_the_protocol() -> None:
+    page = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\| `(\w+Message)` \|", page, re.MULTILINE) == [kind.__name__ for kind in get_args(Message)]
+
+
+def test_the_limits_name_tests_that_exist() -> None:
+    paths = re.findall(r"`((?:tests|contracts)/[\w./]*)`", (ROOT / "docs" / "limits.md").read_text(encoding="utf-8"))
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []

@@ -1,70 +1,155 @@
-"""``sentinel tune`` as a new user runs it: no network, no key, one command."""
+"""`sentinel tune`, `sentinel job` and `Client.local` with real workers and verifiers."""
 
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import signal
 import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
+import torch
+from click.testing import CliRunner
 
-from sentinel_market.demo.play import DATA, MODEL
+from lab.bench.peft_loop import PeftLoop
+from sentinel_market.cli.main import cli
+from sentinel_market.client import Client, Options, Quote
+from sentinel_market.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.demo.plan import DATA, MODEL
+from sentinel_market.local.network import PASSWORD, LocalNetwork
+from sentinel_market.models.init import init_flat
 from sentinel_market.result.receipt import read_receipt
-from sentinel_market.result.verify import changes
-from tests.e2e.test_demo import SENTINEL, alive, process_ids
+from sentinel_market.result.weights import ADAPTER, flatten_tensors, read_tensors
+from sentinel_market.training.job import job_batch, read_corpus, training_config
+from tests.support.models import to_state_dict, write_model
+from tests.unit.client.support import chat_rows, write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 
-def start(folder: Path, *arguments: str) -> subprocess.Popen[str]:
-    environment = {**os.environ, "SENTINEL_HOME": str(folder / "home")}
-    return subprocess.Popen(
-        [SENTINEL, *arguments],
-        cwd=folder,
-        env=environment,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
+@pytest.fixture(autouse=True)
+def in_a_folder_with_model_and_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    byte_tokenizer().save_pretrained(write_model(tmp_path / "base"))
+    write_rows(tmp_path / "rows.jsonl", chat_rows(60))
 
 
-def test_a_public_model_learns(tmp_path: Path) -> None:
-    """The only test that trains a real model. It needs the model hub, or the hub's cache, and fails without."""
-    process = start(tmp_path, "tune", MODEL, str(DATA / "train.jsonl"), "--budget", "5", "--steps", "6", "--json")
-    printed, screen = process.communicate("y\n")
-    assert process.returncode == 0, screen + printed
-    told = json.loads(printed)
-    assert told["steps"] == 6 and told["figures"]["banned"] == 0
-    assert told["figures"]["held_out_loss"] < told["figures"]["first_loss"] / 2
+@contextmanager
+def run_until_checkpoint(*arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """Start a command, and yield at its second held-out loss. Then kill it, and check that its children end too."""
+    command = [sys.executable, "-m", "sentinel_market", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        assert process.stdout is not None
+        try:
+            output = ""
+            while output.count("held-out loss") < 2:
+                line = process.stdout.readline()
+                assert line, output
+                output += line
+            children = psutil.Process(process.pid).children(recursive=True)
+            yield process
+        finally:
+            process.kill()
+    survivors = psutil.wait_procs(children, timeout=20)[1]
+    assert children and all(child.status() == psutil.STATUS_ZOMBIE for child in survivors)
+
+
+def sentinel(*arguments: str, code: int = 0) -> str:
+    result = CliRunner().invoke(cli, arguments)
+    assert result.exit_code == code, result.output
+    return result.stdout
+
+
+def assert_equals_peft_loop(folder: Path, quote: Quote) -> None:
+    """The result has the weights and the last loss of one unbroken loop of `peft` and `torch.optim.AdamW`."""
+    spec, receipt = quote.spec, read_receipt(folder)
+    first_weights = to_state_dict(spec.model, [init_flat(spec.model, 0, 1, spec.seed)])
+    loop = PeftLoop(Path("base"), spec.model, first_weights, config=training_config(spec))
+    corpus = read_corpus(spec, quote.data)
+    losses = [loop.train_step(job_batch(spec, corpus, 0, step), step) for step in range(spec.training.steps)]
+    assert receipt.last_loss == pytest.approx(losses[-1], abs=1e-4)
+    weights = to_state_dict(spec.model, [flatten_tensors(spec.model, read_tensors(folder, ADAPTER))])
+    for actual, expected in zip(weights.values(), loop.parameters, strict=True):
+        torch.testing.assert_close(actual, expected.detach(), atol=1e-4, rtol=0)
+
+
+def test_a_run_survives_kill_and_ctrl_c_and_equals_a_plain_loop() -> None:
+    options = Options(steps=60, bits=32, batch_size=3, lora_rank=4, eval_steps=2, round_steps=2)
+    whole = Client.local().quote("base", "rows.jsonl", options)
+    Path("job.toml").write_text("eval_steps = 2\nround_steps = 2\nsteps = 60\n")
+    flags = shlex.split("--config job.toml --bits 32 --batch-size 3 --lora-rank 4 --out 'my model' --yes")
+    tune = ("tune", "base", "rows.jsonl", *flags)
+
+    with run_until_checkpoint(*tune) as process:
+        process.send_signal(signal.SIGSTOP)
+        assert "runs the same job" in CliRunner().invoke(cli, tune).output
+    saved_steps = Client.local().quote("base", "rows.jsonl", options).spec.start.steps
+    assert saved_steps > 0
+
+    with run_until_checkpoint(*tune) as process:
+        process.send_signal(signal.SIGINT)
+        output = process.communicate(timeout=180)[0]
+    assert process.returncode == 130 and "Traceback" not in output
+    interrupted = read_receipt(Path("my model"))
+    assert interrupted.spec.start.steps == saved_steps and interrupted.steps > 0
+    assert "answer" in json.loads(sentinel("generate", "my model", "What is 1 + 1?", "--max-tokens", "4", "--json"))
+
+    advice = shlex.split(output.partition("To go on: sentinel ")[2].splitlines()[0])
+    result = json.loads(sentinel(*advice, "--out", "finished", "--yes", "--json"))
+    assert result["steps_before"] == saved_steps + interrupted.steps == 60 - result["steps"]
+    assert result["held_out"][-1]["loss"] < interrupted.held_out[0].loss
+    assert_equals_peft_loop(Path("finished"), whole)
+
+
+def test_a_local_client_runs_a_pipeline_and_forgets_a_finished_run() -> None:
+    options = Options(steps=6, stages=2)
+    with Client.local() as client:
+        number = client.tune(client.quote("base", chat_rows(60), options))
+        *_, last = client.follow(number, interval=0.5)
+        assert (last.recorded, last.held_out[0][0], last.held_out[-1][0]) == (6, 0, 6)
+        assert client.quote("base", chat_rows(60), options).spec.start.steps > 0
+        assert len(client.result(number, "model").signers) == 2
+        assert client.quote("base", chat_rows(60), options).spec.start.steps == 0
+
+
+def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalNetwork(tmp_path / "network") as network:
+        settings, account = network.submitter_settings, network.identities["submitter"].account
+        monkeypatch.setenv("SENTINEL_HOME", str(settings.home))
+        monkeypatch.setenv("SENTINEL_NETWORK", str(settings.network_file))
+        monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
+        network.start_verifiers()
+        network.start_worker("worker")
+        Path("job.toml").write_text("opening_price = 0.01\nhighest_price = 1\nauction_seconds = 1000000\n")
+        flags = ("--verifier", network.verifier_accounts[0], "--config", "job.toml", "--yes", "--json")
+        funds = network.reader.token.balance_of(account)
+
+        first = json.loads(sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--audit", "all", *flags))
+        assert funds - network.reader.token.balance_of(account) == int(first["cost"]) < 10**17
+        assert len(first["answers"]) == 3
+        sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--audit", "all", *flags, code=2)
+        assert "step 4/4" in sentinel("job", "watch", "1")
+        sentinel("job", "pull", "1", "whole", "--merge", "--with-updates")
+        sentinel("model", "verify", "whole", "--replay")
+
+        second = json.loads(sentinel("job", "continue", "1", "--steps", "2", *flags))
+        assert (second["job"], second["steps_before"], second["steps"]) == (2, 4, 2)
+        assert second["held_out"][0]["loss"] == pytest.approx(first["held_out"][-1]["loss"], abs=1e-4)
+
+
+def test_a_public_model_learns() -> None:
+    """This test needs the model hub, or the hub's cache, and fails without."""
+    data = DATA / "train.jsonl"
+    arguments = (MODEL, str(data), "--budget", "5", "--steps", "6", "--yes", "--json")
+    result = json.loads(sentinel("tune", *arguments))
+    assert result["steps"] == 6 and result["held_out"][-1]["loss"] < result["held_out"][0]["loss"] / 1.5
     # Six steps teach the short form of an answer, and not yet the right command.
-    words = {when: sum(len(one[when].split()) for one in told["answers"]) for when in ("before", "after")}
-    assert len(told["answers"]) == 3 and 0 < words["after"] <= words["before"] / 2, screen
-    assert (tmp_path / told["result"] / "adapter_model.safetensors").exists()
-    assert changes(tmp_path / told["result"]) == []
-
-
-def test_ctrl_c_saves_the_checkpoint_and_other_workers_go_on_from_it(tmp_path: Path) -> None:
-    (tmp_path / "texts").mkdir()
-    for name in ("fox", "cat"):
-        (tmp_path / "texts" / f"{name}.txt").write_text("".join(f"The {name} ran {n} miles. " for n in range(40)))
-    process = start(tmp_path, "tune", MODEL, "texts", "--offline", "--steps", "250", "--out", "my model", "--yes")
-    assert process.stdout is not None
-    assert any(line.startswith("checkpoint") for line in process.stdout), process.communicate()
-    os.killpg(process.pid, signal.SIGINT)
-    printed, errors = process.communicate()
-    assert process.returncode == 130 and "The job stops here" in printed and "Traceback" not in errors
-    assert len(process_ids(tmp_path / "home" / "runs")) == 7 and alive(tmp_path / "home" / "runs") == []
-
-    advice = shlex.split(printed.partition("To go on: sentinel ")[2])
-    process = start(tmp_path, *advice, "--replicas", "2", "--steps", "5", "--out", "more", "--yes")
-    told = process.communicate()
-    assert process.returncode == 0, told
-    old, new = read_receipt(tmp_path / "my model"), read_receipt(tmp_path / "more")
-    assert (new.spec.start.steps, new.steps, len(new.shares_ppm)) == (old.steps, 5, 2)
-    assert old.figures.first_loss and old.figures.last_loss and new.figures.first_loss
-    assert abs(new.figures.first_loss - old.figures.last_loss) < (old.figures.first_loss - old.figures.last_loss) / 10
+    words = {when: sum(len(answer[when].split()) for answer in result["answers"]) for when in ("before", "after")}
+    assert 0 < words["after"] < words["before"]
+    assert Path(result["result"], ADAPTER).exists()

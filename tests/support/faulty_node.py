@@ -25,70 +25,76 @@ class FaultyNode:
     def __init__(self, upstream: str | None, port: int) -> None:
         self.upstream, self.port = upstream, port
         self.fault: Fault | None = None
-        self.asked: list[str] = []
+        self.requests: list[str] = []
 
     @property
     def url(self) -> str:
         """With a key in every part that may hold one."""
         return f"http://user:{KEY}@127.0.0.1:{self.port}/v2/{KEY}?token={KEY}"
 
-    def ask(self, method: str, *params: Any) -> Any:
+    def forward(self, method: str, *params: Any) -> Any:
         """What the real node says."""
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
         assert self.upstream is not None
         return json.loads(Connection(self.upstream).post(json.dumps(body).encode(), 30)[1])
 
     def answer(self, request: Request) -> Any:
-        self.asked.append(request["method"])
-        found = fault(request) if (fault := self.fault) else None
-        return self.ask(request["method"], *request["params"]) if found is None else found
+        self.requests.append(request["method"])
+        answer = fault(request) if (fault := self.fault) else None
+        return self.forward(request["method"], *request["params"]) if answer is None else answer
 
     def behind(self, blocks: int, methods: tuple[str, ...] | None = None) -> Fault:
         """The node as it was some blocks ago, for all methods or for these."""
-        head = max(0, int(self.ask("eth_blockNumber")["result"], 16) - blocks)
+        head = max(0, int(self.forward("eth_blockNumber")["result"], 16) - blocks)
 
         def fault(request: Request) -> Any:
             method, params = request["method"], request["params"]
             if methods is not None and method not in methods:
                 return None
-            if method == "eth_blockNumber":
-                return result(hex(head))
+            if method == "eth_getBlockByNumber" and params[0] == "latest":
+                return self.forward(method, hex(head), False)
             if method == "eth_getLogs" and "blockHash" in params[0]:
-                block = self.ask("eth_getBlockByHash", params[0]["blockHash"], False)["result"]
+                block = self.forward("eth_getBlockByHash", params[0]["blockHash"], False)["result"]
                 return error(-32000, "unknown block") if int(block["number"], 16) > head else None
             if method == "eth_getLogs":
-                asked = params[0]
-                if int(asked["fromBlock"], 16) > head:
+                log_filter = params[0]
+                if int(log_filter["fromBlock"], 16) > head:
                     return result([])
-                end = hex(min(head, int(asked["toBlock"], 16)))
-                return self.ask(method, {**asked, "toBlock": end})
-            if method == "eth_getBlockByNumber" and params[0] != "latest" and int(params[0], 16) > head:
+                end = hex(min(head, int(log_filter["toBlock"], 16)))
+                return self.forward(method, {**log_filter, "toBlock": end})
+            if method == "eth_getBlockByNumber" and int(params[0], 16) > head:
                 return result(None)
             if method in ("eth_getTransactionReceipt", "eth_getTransactionByHash"):
-                found = self.ask(method, *params)["result"]
-                return result(found if found and int(found["blockNumber"] or "0", 16) <= head else None)
+                answer = self.forward(method, *params)["result"]
+                return result(answer if answer and int(answer["blockNumber"] or "0", 16) <= head else None)
             if method in ("eth_call", "eth_estimateGas", "eth_getTransactionCount", "eth_getBalance"):
                 if not str(params[-1]).startswith("0x"):
-                    return self.ask(method, params[0], hex(head))
-                return error(-32000, "header not found") if int(params[-1], 16) > head else None
+                    return self.forward(method, params[0], hex(head))
+                return error(-32000, "header not answer") if int(params[-1], 16) > head else None
             return None
 
         return fault
 
     def passes_on(self, answer: Any) -> Fault:
         """Transactions reach the real node, but their sender gets this answer."""
-        return lambda asked: self.ask(SEND, *asked["params"]) and answer if asked["method"] == SEND else None
+        return lambda request: self.forward(SEND, *request["params"]) and answer if request["method"] == SEND else None
 
 
 def always(answer: Any, *methods: str) -> Fault:
     """One answer to all methods, or to these."""
-    return lambda asked: answer if not methods or asked["method"] in methods else None
+    return lambda request: answer if not methods or request["method"] in methods else None
 
 
-def short_ranges(asked: Request) -> Any:
-    blocks = asked["params"][0] if asked["method"] == "eth_getLogs" else {}
+def short_ranges(request: Request) -> Any:
+    blocks = request["params"][0] if request["method"] == "eth_getLogs" else {}
     if "toBlock" in blocks and int(blocks["toBlock"], 16) - int(blocks["fromBlock"], 16) >= 10:
         return error(-32000, "block range too large, maximum allowed is 10 blocks")
+    return None
+
+
+def invented_height(request: Request) -> Any:
+    if request["method"] == "eth_getBlockByNumber" and request["params"][0] == "latest":
+        return result({"number": "0xffffff", "hash": "0x" + "66" * 32, "timestamp": "0x1"})
     return None
 
 
@@ -107,7 +113,7 @@ MODES: dict[str, Callable[[FaultyNode], Fault]] = {
     "error after sending": lambda node: node.passes_on(error(-32603, "internal error")),
     "empty views": lambda _: always(result("0x"), "eth_call"),
     "refuses transactions": lambda _: always(error(-32005, "limit exceeded"), SEND),
-    "invents a height": lambda _: always(result("0xffffff"), "eth_blockNumber"),
+    "invents a height": lambda _: invented_height,
     "no receipts": lambda _: always(result(None), "eth_getTransactionReceipt"),
 }
 """Every way to misbehave that all programs have to survive."""

@@ -1,19 +1,23 @@
-"""Tiny models of each family, and job files that are complete without a hub."""
+"""Tiny models of each family, and small data."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, replace
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from lab.corpus import small_llama, standard_library
+from lab.corpus import standard_library
+from sentinel_market.config.job import (
+    DataSection,
+    JobSpec,
+    ModelSection,
+    ParallelismSection,
+    RoundsSection,
+    TrainingSection,
+)
 from sentinel_market.data.corpus import Corpus, Sequences
-from sentinel_market.domain.job_settings import ModelSection
-from sentinel_market.domain.job_spec import template
 from sentinel_market.models.base import look_up, with_weights
 from sentinel_market.models.layout import layout
 from sentinel_market.models.packing import IGNORED
@@ -77,20 +81,16 @@ def to_state_dict(model: ModelSection, flats: list[torch.Tensor]) -> dict[str, t
     return {spec.name: spec.of(flat) for stage, flat in enumerate(flats) for spec in layout(model, stage, len(flats))}
 
 
-@cache
-def corpus_for(model: ModelSection) -> Corpus:
-    """The data that ``job_file`` names."""
-    return standard_library().corpus(model.seq_len)
-
-
-def job_file(model: ModelSection | None = None, corpus: Corpus | None = None, **overrides: Any) -> str:
-    """``template`` with everything that posting would add. By default a small Llama in 4 stages, on source code."""
-    model = model or small_llama(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=192, seq_len=128)
-    corpus = corpus or corpus_for(model)
-    given = {f"model__{name}": value for name, value in asdict(replace(model, seq_len=corpus.seq_len)).items()}
-    given |= {"data__digest": corpus.digest, "data__packed": corpus.packed, "parallelism__stages": 4}
-    given |= {"training__steps": 600, "training__microbatch_size": 4, "training__learning_rate": "0.003"}
-    return template(**{**given, **overrides})
+def spec_for(model: ModelSection, *, stages: int = 1, replicas: int = 1, **training: Any) -> JobSpec:
+    """A job of 600 steps whose data does not exist."""
+    return JobSpec(
+        name="test",
+        model=model,
+        data=DataSection(digest="da" * 32, size=1000),
+        training=TrainingSection(**({"steps": 600, "learning_rate": 0.003} | training)),
+        rounds=RoundsSection(steps=50),
+        parallelism=ParallelismSection(stages=stages, replicas=replicas),
+    )
 
 
 def chats() -> Corpus:

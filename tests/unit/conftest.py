@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
 from tests.support.models import model_of
 
 

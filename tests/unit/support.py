@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from lab.bench.replica import Lie, apply_claims, build_stages, compute_claims
-from lab.bench.workloads import cosine_schedule
-from sentinel_market.domain.job_settings import ModelSection
+from lab.replica import Lie, apply_claims, build_stages, compute_claims
+from lab.workloads import cosine_schedule
+from sentinel_market.config.job import ModelSection
 from sentinel_market.training.batches import Batch, load_batch
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.config import TrainingConfig
@@ -36,7 +36,9 @@ class Job:
         return load_batch(corpus().train, self.checkpoints[0].step, self.config)
 
     def claims(self, lie: Lie | None = None) -> list[Claim]:
-        return compute_claims(self.stages, self.checkpoints, self.batch(), config=self.config, lie=lie)
+        return compute_claims(
+            self.stages, self.checkpoints, self.batch(), config=self.config, lies=[lie] if lie else []
+        )
 
     def advance(self) -> list[Claim]:
         claims = self.claims()

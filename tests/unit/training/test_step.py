@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from lab.bench.peft_loop import PeftLoop
-from sentinel_market.domain.job_settings import ModelSection
+from sentinel_market.config.job import ModelSection
 from sentinel_market.errors import ConfigError
 from sentinel_market.models.base import base_weight
 from sentinel_market.training.batches import batch_index, load_batch, make_batch
@@ -69,7 +69,7 @@ def test_a_tiny_loss_keeps_its_digits(full: ModelSection) -> None:
     weights = job.checkpoints[0].weights
     model.specs[-1].of(weights).mul_(60)
     model.load_weights(weights)
-    logits = model(microbatch.tokens, None, microbatch.targets >= 0).detach().double()
+    logits = model.compute_logits(model(microbatch.tokens)[microbatch.targets >= 0]).detach().double()
     learned = replace(microbatch, targets=microbatch.targets.masked_scatter(microbatch.targets >= 0, logits.argmax(1)))
     (output,), _ = compute_gradient(model, weights, replace(job.batch(), microbatches=(learned,)), config=job.config)
     expected = -logits.log_softmax(dim=1).amax(dim=1)

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from lab.attacks.updates import ATTACKS
-from lab.bench.replica import ARITHMETICS, Lie, other_arithmetic
-from sentinel_market.domain.job_settings import ModelSection
+from lab.replica import ARITHMETICS, Lie, other_arithmetic
+from sentinel_market.config.job import ModelSection
 from sentinel_market.training.gradient import compute_gradient
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.quantization import SUPPORTED_BITS, quantize_gradient

@@ -9,9 +9,10 @@ import pytest
 import safetensors.torch
 import torch
 
-from lab.bench.replica import Lie
-from sentinel_market.domain.job_settings import ModelSection
-from sentinel_market.training.tensors import MalformedError, save_tensors
+from lab.replica import Lie
+from sentinel_market.config.job import ModelSection
+from sentinel_market.errors import MalformedError
+from sentinel_market.training.tensors import save_tensors
 from sentinel_market.verification.claims import digest_claim
 from sentinel_market.verification.evidence import Note, decode_evidence, encode_evidence, judge_evidence
 from tests.unit.support import Job

@@ -9,10 +9,11 @@ import pytest
 import torch
 
 from lab.bench.caught import Scenario, run_job
-from lab.bench.replica import Lie
-from lab.bench.workloads import tiny_workload
-from sentinel_market.domain.job_settings import ModelSection
+from lab.replica import Lie
+from lab.workloads import tiny_workload
+from sentinel_market.config.job import ModelSection
 from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.training.quantization import BLOCK_SIZE, quantize_gradient
 from sentinel_market.training.step import Update
 from sentinel_market.verification.sampling import (
     CLEAN_STEPS_TO_FORGIVE,
@@ -93,6 +94,23 @@ def test_outlier_tokens_do_not_hide_a_sign_flip_of_the_others() -> None:
     assert not screen_step(baselines, activation_step(outlier=1e4)).flags
     (flag,) = screen_step(baselines, activation_step(-1.0, outlier=1e4)).flags
     assert flag.metric == "l1"
+
+
+@pytest.mark.parametrize("offset", [0, 1, 2, 2**62 + 1])
+def test_a_lie_between_the_rows_of_one_offset_is_flagged_with_the_others(offset: int) -> None:
+    def gradient_step(blocks: torch.Tensor) -> list[Update]:
+        return [Update((), quantize_gradient(blocks.view(-1), 8))]
+
+    # Every third block is read. The offsets differ in how many blocks that makes.
+    shape = (2050, BLOCK_SIZE)
+    baselines: Baselines = {}
+    for _ in range(WARMUP_VALUES + 2):
+        screening = screen_step(baselines, gradient_step(torch.randn(shape)), offset=offset)
+        assert not screening.flags
+        baselines = update_baselines(baselines, screening.clean)
+    lie = torch.zeros(shape)
+    lie[::3] = torch.randn(shape)[::3]
+    assert bool(screen_step(baselines, gradient_step(lie), offset=offset).flags) == (offset != 0)
 
 
 def test_strikes_raise_the_audit_rate_and_clean_steps_forgive_them() -> None:

@@ -1,0 +1,82 @@
+"""A TCP proxy that counts bytes, and can make a link as slow as a home connection."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+_CHUNK_BYTES = 64 << 10
+_CHUNKS_IN_FLIGHT = 64
+
+
+@dataclass
+class Direction:
+    """One direction of a link. All connections share its rate, in bits a second."""
+
+    rate: float = math.inf
+    total_bytes: int = 0
+    _busy_until: float = 0.0
+
+    def schedule(self, num_bytes: int) -> float:
+        """Count these bytes, and return the time at which the last of them is on the wire."""
+        self.total_bytes += num_bytes
+        self._busy_until = max(self._busy_until, time.monotonic()) + 8 * num_bytes / self.rate
+        return self._busy_until
+
+
+class Link:
+    """The connection of one machine. Rates are in Mbit/s, and `round_trip` is in seconds."""
+
+    def __init__(self, *, up: float = math.inf, down: float = math.inf, round_trip: float = 0.0) -> None:
+        self.up = Direction(up * 1e6)
+        self.down = Direction(down * 1e6)
+        self._delay = round_trip / 2
+        self._loop = asyncio.new_event_loop()
+        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+
+    def forward(self, url: str) -> str:
+        """Return a URL that leads to the same server over this link."""
+        target = urlsplit(url)
+
+        async def connect(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
+            with suppress(OSError):
+                await asyncio.sleep(2 * self._delay)  # This is TCP's handshake.
+                server_reader, server_writer = await asyncio.open_connection(target.hostname, target.port)
+                await asyncio.gather(
+                    self._carry(client_reader, server_writer, self.up),
+                    self._carry(server_reader, client_writer, self.down),
+                )
+            client_writer.close()
+
+        start = asyncio.start_server(connect, "127.0.0.1", 0)
+        server = asyncio.run_coroutine_threadsafe(start, self._loop).result()
+        return f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_CHUNKS_IN_FLIGHT)
+
+        async def deliver() -> None:
+            while True:
+                arrival, chunk = await in_flight.get()
+                await asyncio.sleep(arrival - time.monotonic())
+                if not chunk:
+                    writer.close()
+                    return
+                with suppress(OSError):
+                    writer.write(chunk)
+                    await writer.drain()
+
+        delivery = asyncio.create_task(deliver())
+        with suppress(OSError):
+            while chunk := await reader.read(_CHUNK_BYTES):
+                sent_at = direction.schedule(len(chunk))
+                await in_flight.put((sent_at + self._delay, chunk))
+                # A sender's queue is short, so the other connections of the link get their turn.
+                await asyncio.sleep(sent_at - time.monotonic() - 0.02)
+        await in_flight.put((time.monotonic() + self._delay, b""))
+        await delivery

@@ -1,0 +1,156 @@
+"""One job of the real programs on a small base with a large adapter. `pace` and `scaling` measure it."""
+
+from __future__ import annotations
+
+import secrets
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import psutil
+import torch
+
+from lab.bench.link import Link
+from lab.bench.paced import STEP_MARK
+from lab.corpus import standard_library
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.config.job import (
+    DataSection,
+    JobSpec,
+    ModelSection,
+    ParallelismSection,
+    RoundsSection,
+    TrainingSection,
+    VerificationSection,
+)
+from sentinel_market.keys.keystore import Keystore
+from sentinel_market.local.network import PASSWORD, SUBMITTER, LocalNetwork
+from sentinel_market.models.base import look_up, with_weights
+from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.transport.client import CoordinatorClient
+
+VERIFIER = "verifier-1"
+_WIDTH = 256
+_ADAPTER_PARAMETERS_PER_RANK = 20 * _WIDTH
+_MAX_RANK = 1024
+_SEQ_LEN = 8
+
+
+@dataclass(frozen=True)
+class RunningJob:
+    """A posted job whose programs run. `links` has the link of each worker and of the verifier."""
+
+    network: LocalNetwork
+    job_id: str
+    links: Mapping[str, Link]
+
+    @property
+    def workers(self) -> list[str]:
+        """The names of the workers."""
+        return [name for name in self.links if name != VERIFIER]
+
+    def wait_until(self, condition: Callable[[Job], object]) -> Job:
+        """Return the job once the condition holds for it."""
+        while not condition(job := self.network.reader.market.get_job(self.job_id)):
+            self.network.require_alive()
+            time.sleep(0.5)
+        return job
+
+    def step_times(self, worker: str) -> list[float]:
+        """Return the time at which each step of a worker began."""
+        lines = self.network.log_of(worker).read_text().splitlines()
+        return [float(line.removeprefix(STEP_MARK)) for line in lines if line.startswith(STEP_MARK)]
+
+
+def cpu_seconds(pids: Mapping[str, int]) -> dict[str, float]:
+    """Return the CPU time that each of these processes has used, with all its threads."""
+    return {name: sum(psutil.Process(pid).cpu_times()[:2]) for name, pid in pids.items()}
+
+
+def make_model(trained: int) -> ModelSection:
+    """Return a Llama of width 256 whose adapter has about so many parameters. Its base enters this machine's store."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    num_layers = -(-trained // (_MAX_RANK * _ADAPTER_PARAMETERS_PER_RANK))
+    rank = round(trained / (num_layers * _ADAPTER_PARAMETERS_PER_RANK))
+    config = AutoConfig.for_model(
+        "llama",
+        hidden_size=_WIDTH,
+        intermediate_size=3 * _WIDTH,
+        num_hidden_layers=num_layers,
+        num_attention_heads=4,
+        vocab_size=256,
+    )
+    torch.manual_seed(0)
+    with tempfile.TemporaryDirectory() as directory:
+        AutoModelForCausalLM.from_config(config).save_pretrained(directory)  # type: ignore[no-untyped-call]
+        section = look_up(ModelSection(name=directory, lora_rank=rank, lora_alpha=rank, seq_len=_SEQ_LEN))[0]
+        return replace(with_weights(section), name="benchmark")
+
+
+@contextmanager
+def run_job(
+    model: ModelSection,
+    *,
+    steps: int,
+    replicas: int,
+    round_steps: int,
+    num_audits: int,
+    pace: float = 0.0,
+    worker_link: Callable[[], Link] = Link,
+) -> Iterator[RunningJob]:
+    """Start a job with updates of 2 bits and one verifier. All workers are in its first round."""
+    data = standard_library().corpus(_SEQ_LEN)
+    spec = JobSpec(
+        name="benchmark",
+        model=model,
+        data=DataSection(digest=data.digest, size=len(data.to_bytes())),
+        training=TrainingSection(
+            steps=steps, batch_size=1, bits=2, learning_rate=1e-5, eval_steps=steps, eval_sequences=1
+        ),
+        parallelism=ParallelismSection(replicas=replicas),
+        verification=VerificationSection(num_audits=num_audits),
+        rounds=RoundsSection(steps=round_steps),
+    ).checked()
+    with tempfile.TemporaryDirectory() as directory, LocalNetwork(Path(directory)) as network:
+        links = {f"worker-{slot}": worker_link() for slot in range(replicas)} | {VERIFIER: Link()}
+        running = RunningJob(network, post_job(network, spec, data.to_bytes()), links)
+
+        def start(role: str, name: str) -> None:
+            urls = [links[name].forward(url) for url in (network.url, network.network.rpc[0])]
+            network.start_program(name, ["lab.bench.paced", role, name, str(pace), *urls], num_peers=len(links))
+
+        for name in running.workers:
+            network.add_staked_party(name)
+            start("worker", name)
+        running.wait_until(lambda job: len(job.holders) == replicas)
+        start("verifier", VERIFIER)
+        yield running
+
+
+def post_job(network: LocalNetwork, spec: JobSpec, data: bytes) -> str:
+    """Post a job that names all verifiers of the network, at one base unit for each step. Return its id."""
+    key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
+    with closing(ChainClient.connect(network.network, key=key)) as chain:
+        terms = Terms(
+            job_file=spec.digest(),
+            stages=spec.parallelism.stages,
+            replicas=spec.parallelism.replicas,
+            steps=spec.training.steps,
+            threshold=len(network.verifier_names) // 2 + 1,
+            deadline=chain.head_time() + 86_400,
+            auction_period=0,
+            verifier_price=1,
+            opening_price=1,
+            highest_price=1,
+            stake=chain.deployment.min_stake,
+            verifiers=network.verifier_accounts,
+        )
+        job_id = chain.market.post_job(terms, secrets.token_bytes(32))
+        with CoordinatorClient(network.url, chain.domain, key) as coordinator:
+            coordinator.put_blob(job_id, data)
+            coordinator.put_job_file(job_id, spec.to_bytes())
+    return job_id

@@ -1,1 +1,0 @@
-"""What verification costs: the fused pass by itself, and the live path with real processes (``sentinel-lab bench``)."""

@@ -1,1 +1,0 @@
-"""Scenarios: what they are, and how one is played."""

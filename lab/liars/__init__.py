@@ -1,1 +1,0 @@
-"""Workers and verifiers that lie, as programs of their own. For local test chains."""

@@ -1,0 +1,71 @@
+"""Amounts of money. In the code they are integers of base units, and people read them with the currency's symbol."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Final
+
+
+@dataclass(frozen=True)
+class Currency:
+    """The ERC-20 in which a network stakes and pays."""
+
+    symbol: str
+    decimals: int
+
+
+TEST_CURRENCY: Final = Currency("TEST", 18)
+_in_use = TEST_CURRENCY
+
+
+def use_currency(currency: Currency) -> None:
+    """Read and show all amounts in this currency from now on. A process serves one network, so it has one currency."""
+    global _in_use  # noqa: PLW0603
+    _in_use = currency
+
+
+def currency_symbol() -> str:
+    """Return the symbol of the currency in use."""
+    return _in_use.symbol
+
+
+def parse_amount(text: str, decimals: int | None = None) -> int:
+    """Convert text such as `12.5` to base units.
+
+    Raises:
+        ValueError: The text is no plain decimal number, or it is finer than one base unit.
+    """
+    decimals = _in_use.decimals if decimals is None else decimals
+    match = re.fullmatch(r"(\d{1,39})(?:\.(\d{1,39}))?", text, re.ASCII)
+    if match is None:
+        raise ValueError(f"{text!r} is not an amount such as 12.5")
+    whole, fraction = match[1], (match[2] or "").rstrip("0")
+    if len(fraction) > decimals:
+        raise ValueError(f"{text} is too fine for a currency with {decimals} decimals")
+    return int(whole + fraction.ljust(decimals, "0"))
+
+
+def format_amount(amount: int, decimals: int | None = None) -> str:
+    """Convert base units to an exact decimal number without trailing zeros. `parse_amount` reads it back."""
+    decimals = _in_use.decimals if decimals is None else decimals
+    sign = "-" if amount < 0 else ""
+    whole, fraction = divmod(abs(amount), 10**decimals)
+    digits = f"{fraction:0{decimals}d}".rstrip("0")
+    return f"{sign}{whole}.{digits}" if digits else f"{sign}{whole}"
+
+
+def exact_amount(amount: int) -> str:
+    """Return an amount with all its digits and the symbol, such as `0.125 TEST`."""
+    return f"{format_amount(amount)} {_in_use.symbol}"
+
+
+def show_amount(amount: int, *, unit: bool = True) -> str:
+    """Return an amount as people read it: `12.50 TEST`, or `12.50` under a heading that names the currency.
+
+    It is rounded to two decimals. Below 0.01 it has two significant digits, so that only zero looks like zero.
+    """
+    number = Decimal(format_amount(amount))
+    places = 1 - number.adjusted() if number.adjusted() < -2 else 2
+    return f"{number:.{places}f} {_in_use.symbol}" if unit else f"{number:.{places}f}"

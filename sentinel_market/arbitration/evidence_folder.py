@@ -1,0 +1,114 @@
+"""The evidence of a case as a folder. Anybody who has the base can judge it, without a chain or a coordinator.
+
+| file | content |
+|---|---|
+| case.json | the report, and the key of the accused worker, from the chain |
+| job.json | the job file |
+| index.json | the worker's signed message, and the digest of the tensors |
+| claim.safetensors | the weights, inputs and outputs of the step |
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Final
+
+from pydantic import Field
+
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.config.job import Digest, JobSpec
+from sentinel_market.errors import ConfigError, CoordinatorUnavailable, MalformedError
+from sentinel_market.machine import free_memory, write_whole
+from sentinel_market.protocol.market import Case, GenerationId
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, JsonModel, digest_of
+from sentinel_market.transport.client import CoordinatorClient
+
+CASE_FILE: Final = "case.json"
+JOB_FILE: Final = "job.json"
+INDEX_FILE: Final = "index.json"
+TENSORS_FILE: Final = "claim.safetensors"
+
+Address = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]
+
+
+class CaseFile(JsonModel):
+    """What the chain says of a case. `key` signs for the accused generation, and `worker` is its account."""
+
+    case: Digest
+    job: Digest
+    job_file: Digest
+    accused: GenerationId
+    worker: Address
+    key: Address
+    violation: Digest
+    evidence: Digest
+
+
+def read_file(path: Path, max_bytes: int, digest: str | None = None) -> bytes:
+    """Return a file of a folder of evidence. Raises ConfigError if it is missing, too large or damaged."""
+    if not path.is_file() or path.stat().st_size > max_bytes:
+        raise ConfigError(f"{path} is missing or too large; pull the evidence again")
+    data = path.read_bytes()
+    if digest is not None and digest_of(data) != digest:
+        raise ConfigError(f"{path} is not the file that the case names; pull the evidence again")
+    return data
+
+
+def read_case_file(folder: Path) -> CaseFile:
+    """Return what a folder of evidence says of its case. Raises ConfigError."""
+    try:
+        return CaseFile.from_bytes(read_file(folder / CASE_FILE, MAX_INDEX_BYTES))
+    except MalformedError:
+        raise ConfigError(f"{folder / CASE_FILE} does not describe a case; pull the evidence again") from None
+
+
+def max_tensors_bytes(spec: JobSpec) -> int:
+    """Return a bound on the size of honest evidence, without building the model."""
+    tokens = spec.training.batch_size * spec.model.seq_len
+    return 12 * spec.model.trained_in_stage(spec.parallelism.stages) + 16 * tokens * (spec.model.dim + 1) + (256 << 20)
+
+
+def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, case: Case, folder: Path) -> None:
+    """Download the evidence of a case into a folder. Evidence that is malformed is written as far as it can be read.
+
+    Raises:
+        Recoverable: A part is missing or too large, or a server does not answer. That proves nothing about the report.
+        JobSpecError: The job file is not one of this version.
+    """
+    report = case.report
+    job = chain.market.get_job(report.job)
+    if (spec := coordinator.get_job_file(job)) is None:
+        raise CoordinatorUnavailable(f"the coordinator lacks the file of job {job.number}")
+    index = _download(coordinator, report.job, report.evidence, max_bytes=MAX_INDEX_BYTES)
+    try:
+        tensors_digest = EvidenceIndex.from_bytes(index).tensors
+    except MalformedError:
+        pass  # The judge finds that too, and dismisses the report.
+    else:
+        limit = min(max_tensors_bytes(spec), (free_memory() or 2**62) // 2)
+        write_whole(folder / TENSORS_FILE, _download(coordinator, report.job, tensors_digest, max_bytes=limit))
+
+    case_file = CaseFile(
+        case=case.id,
+        job=report.job,
+        job_file=job.terms.job_file,
+        accused=report.accused,
+        worker=case.worker,
+        key=chain.market.get_generation(report.job, report.accused).key,
+        violation=report.violation,
+        evidence=report.evidence,
+    )
+    write_whole(folder / JOB_FILE, spec.to_bytes())
+    write_whole(folder / INDEX_FILE, index)
+    write_whole(folder / CASE_FILE, case_file.to_bytes())
+
+
+def _download(coordinator: CoordinatorClient, job_id: str, digest: str, *, max_bytes: int) -> bytes:
+    try:
+        blob = coordinator.get_blob(job_id, digest, max_bytes=max_bytes)
+    except MalformedError as error:
+        # Its digest is unchecked, so the coordinator may have made it up. It must not cost the reporter's bond.
+        raise CoordinatorUnavailable(str(error)) from None
+    if blob is None:
+        raise CoordinatorUnavailable(f"the coordinator lacks the evidence {digest[:16]}")
+    return blob

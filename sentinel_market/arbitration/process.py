@@ -1,0 +1,66 @@
+"""Judge a folder of evidence in a child process, so that hostile evidence can neither block nor crash its judge."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Literal
+
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.messages import JsonModel, Sentence
+
+
+class Verdict(JsonModel):
+    """What the child says. `undecided` means that this machine cannot judge the evidence, and is no ruling."""
+
+    outcome: Literal["upheld", "dismissed", "undecided"]
+    reason: Sentence
+
+
+class JudgeProcess:
+    """A running judge. It ends with this process, and gets none of its secrets. It limits its own memory and disk."""
+
+    def __init__(self, folder: Path, *, timeout: float, device: str = "cpu") -> None:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_")}
+        self._timeout = timeout
+        self._deadline = time.monotonic() + timeout
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "sentinel_market.arbitration.judge", str(folder), device],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=environment,
+            start_new_session=True,
+        )
+
+    def poll(self) -> Verdict | None:
+        """Return the verdict, or None while the child is at work. Do not call it again after a verdict."""
+        if self._process.poll() is None:
+            if time.monotonic() < self._deadline:
+                return None
+            self.stop()
+            return Verdict(outcome="undecided", reason=f"judging takes longer than {self._timeout:.0f} s")
+        output, _ = self._process.communicate()
+        try:
+            return Verdict.from_bytes(output)
+        except MalformedError:
+            return Verdict(outcome="undecided", reason=f"the judge ended with the code {self._process.returncode}")
+
+    def stop(self) -> None:
+        """End the child at once."""
+        if self._process.poll() is None:
+            self._process.kill()
+            self._process.communicate()
+
+
+def judge_in_child(folder: Path, *, timeout: float, device: str = "cpu") -> Verdict:
+    """Return the verdict on a folder of evidence, after at most `timeout` seconds."""
+    judge = JudgeProcess(folder, timeout=timeout, device=device)
+    try:
+        while (verdict := judge.poll()) is None:
+            time.sleep(0.1)
+        return verdict
+    finally:
+        judge.stop()

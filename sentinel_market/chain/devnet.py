@@ -1,0 +1,166 @@
+"""The local network of `sentinel network up`: a chain, the contracts, a coordinator and the network file."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from sentinel_market.chain.joining import coordinator_answers, require_replaceable
+from sentinel_market.chain.local import HOST, READY_SECONDS, Child, LocalChain, start_node, when_ready
+from sentinel_market.chain.network import Network
+from sentinel_market.config.settings import Settings, child_environment
+from sentinel_market.errors import ConfigError, Fatal
+from sentinel_market.machine import require_free_port
+
+READY_TEXT: Final = "The network is up"
+_STOP_SECONDS: Final = 60
+
+
+@dataclass(frozen=True)
+class Devnet:
+    """A local network that this process has started."""
+
+    network: Network
+    children: Mapping[str, Child]
+
+    def require_alive(self) -> None:
+        """Raise Fatal, with the end of its output, if a part has stopped."""
+        for name, child in self.children.items():
+            if not child.alive():
+                raise Fatal(f"{name} has stopped: {child.tail()}")
+
+
+@contextmanager
+def run_devnet(
+    settings: Settings, arbitrators: Mapping[str, str | None], *, rpc_port: int, port: int | None
+) -> Iterator[Devnet]:
+    """Start everything and write the network file. At the end, stop everything and go back to the earlier network.
+
+    Args:
+        arbitrators: Their accounts, each with its hot key if that is known. Those get gas and are registered.
+        port: The coordinator's port. None starts no coordinator.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(_lock_home(settings.home))
+        require_replaceable(settings.network_file)
+        if port is not None:
+            require_free_port(HOST, port, name="the coordinator", option="--port")
+        children = {"the local chain": stack.enter_context(start_node(rpc_port, settings.home / "logs" / "chain.log"))}
+        chain = LocalChain([f"http://{HOST}:{rpc_port}"])
+        url = None if port is None else f"http://{HOST}:{port}"
+        network = chain.deploy(arbitrators=list(arbitrators), coordinator=url)
+        for account, hot_key in arbitrators.items():
+            if hot_key is not None:
+                chain.fund(network, gas=[account, hot_key])
+                chain.register_hot_key(network, account, hot_key)
+        stack.enter_context(_temporary_network_file(network, settings.network_file))
+        if port is not None:
+            storage = stack.enter_context(TemporaryDirectory(prefix="local-coordinator-", dir=settings.home))
+            children["the coordinator"] = stack.enter_context(_start_coordinator(settings, port, storage))
+        yield Devnet(network, children)
+
+
+def start_detached(settings: Settings, options: Sequence[str]) -> int:
+    """Run `sentinel network up` in the background, wait until the network is up, and return the process id."""
+    log_file = settings.home / "logs" / "network.log"
+    log_file.parent.mkdir(parents=True, exist_ok=True)
+    with log_file.open("ab") as output:
+        start = output.tell()
+        process = subprocess.Popen(
+            [sys.executable, "-m", "sentinel_market", "network", "up", *options],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            env=child_environment(),
+            start_new_session=True,
+        )
+    deadline = time.monotonic() + 2 * READY_SECONDS
+    while True:
+        has_ended = process.poll() is not None
+        text = log_file.read_bytes()[start:].decode(errors="replace").strip()
+        if has_ended:
+            raise ConfigError(text.removeprefix("Error: ") or f"the network did not start; see {log_file}")
+        if READY_TEXT in text:
+            return process.pid
+        if time.monotonic() > deadline:
+            process.terminate()
+            raise ConfigError(f"the network was not up in {2 * READY_SECONDS:.0f} s; see {log_file}")
+        time.sleep(0.1)
+
+
+def stop_devnet(home: Path) -> int:
+    """Stop a home's local network, wait until it is gone, and return the id of its process."""
+    pid = running_pid(home)
+    if pid is None:
+        raise ConfigError(f"no local network of {home} is running")
+    os.kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + _STOP_SECONDS
+    while running_pid(home) is not None:
+        if time.monotonic() > deadline:
+            raise ConfigError(f"process {pid} does not stop; end it with `kill -9 {pid}`")
+        time.sleep(0.05)
+    return pid
+
+
+def running_pid(home: Path) -> int | None:
+    """Return the process that runs a home's local network, or None. A file without its lock does not count."""
+    path = home / "network.lock"
+    if not path.exists():
+        return None
+    with path.open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            text = file.read(32).strip()
+            return int(text) if text.isdigit() else None
+    return None
+
+
+@contextmanager
+def _lock_home(home: Path) -> Iterator[None]:
+    home.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with (home / "network.lock").open("ab", buffering=0) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(
+                f"a local network of {home} is running already (pid {running_pid(home) or 'unknown'}); use it, stop "
+                "it with `sentinel network down`, or choose another SENTINEL_HOME"
+            ) from None
+        file.truncate(0)
+        file.write(f"{os.getpid()}\n".encode())
+        yield
+
+
+@contextmanager
+def _temporary_network_file(network: Network, path: Path) -> Iterator[None]:
+    earlier = path.readlink() if path.is_symlink() else None
+    network.save(path)
+    try:
+        yield
+    finally:
+        path.unlink(missing_ok=True)
+        if earlier is not None:
+            path.symlink_to(earlier)
+
+
+def _start_coordinator(settings: Settings, port: int, storage: str) -> Child:
+    options = ["--host", HOST, "--port", str(port), "--dir", storage]
+    environment = {name: value for name, value in child_environment().items() if not name.startswith("SENTINEL_")}
+    environment |= {"SENTINEL_HOME": str(settings.home), "SENTINEL_NETWORK": str(settings.network_file)}
+    child = Child(
+        [sys.executable, "-u", "-m", "sentinel_market", "coordinator", "start", *options],
+        log_file=settings.home / "logs" / "coordinator.log",
+        env=environment,
+    )
+    return when_ready(child, lambda: coordinator_answers(f"http://{HOST}:{port}"), f"the coordinator on port {port}")

@@ -1,0 +1,136 @@
+"""What the owner of an account does with its stake and pay. Each function may take several transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Literal
+
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.vault import Account
+from sentinel_market.errors import ConfigError, Rejected
+
+
+@dataclass(frozen=True, kw_only=True)
+class Lock:
+    """A part of an account's locked stake.
+
+    Attributes:
+        kind: A slot locks the job's stake, and a report locks a bond.
+        job: The job's number.
+        free_at: From this time on it can be released. It comes earlier if the claim or a case ends earlier.
+        open_cases: The cases that hold it.
+    """
+
+    kind: Literal["slot", "bond"]
+    job: int
+    slot: int
+    amount: int
+    free_at: int
+    open_cases: tuple[str, ...]
+
+
+def choose_hot_key_limit(account: Account, amount: int) -> int:
+    """Return the limit after a deposit. It follows the stake, unless the owner has chosen a lower one."""
+    stake = account.free_stake + account.locked_stake
+    if account.hot_key is not None and account.hot_key_limit < stake:
+        return account.hot_key_limit
+    return max(account.hot_key_limit, stake + amount)
+
+
+def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int | None = None) -> None:
+    """Register the sender's hot key with a limit, and deposit an amount, which may be zero.
+
+    Raises:
+        ConfigError: Another hot key is registered. Ours may have been replaced because it was stolen.
+    """
+    account = chain.vault.get_account(chain.address)
+    if account.hot_key not in (None, hot_key):
+        raise ConfigError(
+            f"the account's hot key is {account.hot_key}, and this machine has {hot_key}; import the present key "
+            "with `sentinel key import`, or make another with `sentinel key rotate`"
+        )
+    was_sent = amount > 0 and chain.vault.approve_deposit(amount)
+    if limit is None:
+        limit = choose_hot_key_limit(account, 0 if was_sent else amount)
+    if (account.hot_key, account.hot_key_limit) != (hot_key, limit):
+        chain.vault.set_hot_key(hot_key, limit)
+    if amount > 0:
+        chain.vault.send_deposit(amount)
+
+
+def list_locks(chain: ChainClient, account: str, *, block: int) -> list[Lock]:
+    """Return all that locks an account's stake. What becomes free first comes first."""
+    cases = chain.court.list_open_cases(block=block)
+    locks = []
+    for generation in chain.market.list_locked_generations(account, block=block):
+        job = chain.market.get_job(generation.job, block=block)
+        against = [case for case in cases if (case.report.job, case.report.accused) == (job.id, generation.id)]
+        slashable_until = generation.ends_at + chain.deployment.slashable_period
+        locks.append(
+            Lock(
+                kind="slot",
+                job=job.number,
+                slot=generation.id.slot,
+                amount=job.terms.stake,
+                free_at=max([slashable_until, *(case.deadline for case in against)]),
+                open_cases=tuple(case.id for case in against),
+            )
+        )
+    locks += [
+        Lock(
+            kind="bond",
+            job=chain.market.get_job(case.report.job, block=block).number,
+            slot=case.report.accused.slot,
+            amount=chain.deployment.bond,
+            free_at=case.deadline,
+            open_cases=(case.id,),
+        )
+        for case in cases
+        if case.report.reporter == account
+    ]
+    return sorted(locks, key=lambda lock: lock.free_at)
+
+
+def release_due_stake(chain: ChainClient, account: str) -> None:
+    """Expire the account's overdue cases, and release the claims whose slashable period is over."""
+    block = chain.block_number()
+    now = chain.reader.block_time(block)
+    still_accused = set()
+    for case in chain.court.list_open_cases(block=block):
+        if now < case.deadline:
+            still_accused.add((case.report.job, case.report.accused))
+        elif account in (case.worker, case.report.reporter):
+            with _unless_done("CaseNotOpen"):
+                chain.court.expire_case(case.id)
+    for generation in chain.market.list_locked_generations(account, block=block):
+        is_due = now >= generation.ends_at + chain.deployment.slashable_period
+        if is_due and (generation.job, generation.id) not in still_accused:
+            with _unless_done("StakeNotLocked"):
+                chain.market.release_stake(generation.job, generation.id)
+
+
+def withdraw_all_due(chain: ChainClient, account: str) -> int:
+    """Release due stake, refund the account's ended jobs, and withdraw its balance. Return the amount withdrawn."""
+    release_due_stake(chain, account)
+    block = chain.block_number()
+    jobs = [chain.market.get_job(job_id, block=block) for job_id in chain.market.list_jobs(block=block)]
+    ended = [job for job in jobs if job.submitter == account and (job.has_ended if job.claimed else job.is_closed)]
+    for job in ended:
+        with _unless_done("AlreadyRefunded"):
+            chain.market.refund_job(job.id)
+    if ended or chain.vault.get_account(account).balance:
+        with _unless_done("NothingToWithdraw"):
+            return int(chain.vault.withdraw(account).event("Withdrawn").args["amount"])
+    return 0
+
+
+@contextmanager
+def _unless_done(error_name: str) -> Iterator[None]:
+    """Ignore the error which says that a running program of the account was quicker."""
+    try:
+        yield
+    except Rejected as error:
+        if error.name != error_name:
+            raise

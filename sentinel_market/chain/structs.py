@@ -1,0 +1,171 @@
+"""Converts between the structs of the contracts and the types of the protocol."""
+
+from __future__ import annotations
+
+import enum
+from typing import Any, TypeVar
+
+from sentinel_market.errors import ChainUnavailable
+from sentinel_market.protocol.market import (
+    Case,
+    CaseStatus,
+    Generation,
+    GenerationId,
+    Job,
+    Report,
+    RoundRecord,
+    Slot,
+    StakeStatus,
+    Terms,
+    Work,
+)
+
+Struct = dict[str, Any]
+_Status = TypeVar("_Status", bound=enum.IntEnum)
+
+
+def encode_terms(terms: Terms) -> Struct:
+    """Return the struct `Terms`."""
+    return {
+        "jobFile": terms.job_file,
+        "stages": terms.stages,
+        "replicas": terms.replicas,
+        "steps": terms.steps,
+        "threshold": terms.threshold,
+        "deadline": terms.deadline,
+        "auctionPeriod": terms.auction_period,
+        "verifierPrice": terms.verifier_price,
+        "openingPrice": terms.opening_price,
+        "highestPrice": terms.highest_price,
+        "stake": terms.stake,
+        "verifiers": terms.verifiers,
+        "allowedWorkers": terms.allowed_workers,
+    }
+
+
+def decode_terms(struct: Struct) -> Terms:
+    """Read the struct `Terms`."""
+    return Terms(
+        job_file=struct["jobFile"].hex(),
+        stages=struct["stages"],
+        replicas=struct["replicas"],
+        steps=struct["steps"],
+        threshold=struct["threshold"],
+        deadline=struct["deadline"],
+        auction_period=struct["auctionPeriod"],
+        verifier_price=struct["verifierPrice"],
+        opening_price=struct["openingPrice"],
+        highest_price=struct["highestPrice"],
+        stake=struct["stake"],
+        verifiers=tuple(struct["verifiers"]),
+        allowed_workers=tuple(struct["allowedWorkers"]),
+    )
+
+
+def encode_record(record: RoundRecord) -> Struct:
+    """Return the struct `RoundRecord`."""
+    return vars(record) | {
+        "work": [vars(work) | {"newestUpdate": work.newest_update} for work in record.work],
+        "roster": [vars(member) for member in record.roster],
+        "dropped": [vars(member) for member in record.dropped],
+    }
+
+
+def decode_record(struct: Struct) -> RoundRecord:
+    """Read the struct `RoundRecord`."""
+    return RoundRecord(
+        job=struct["job"].hex(),
+        parent=struct["parent"].hex(),
+        work=tuple(_decode_work(work) for work in struct["work"]),
+        checkpoint=struct["checkpoint"].hex(),
+        roster=tuple(GenerationId(**member) for member in struct["roster"]),
+        cursors=tuple(struct["cursors"]),
+        dropped=tuple(GenerationId(**member) for member in struct["dropped"]),
+        last=struct["last"],
+    )
+
+
+def decode_generation(struct: Struct) -> Generation:
+    """Read the struct `Market.Generation`."""
+    return Generation(
+        job=struct["job"].hex(),
+        id=GenerationId(**struct["id"]),
+        worker=struct["worker"],
+        key=struct["key"],
+        price=struct["price"],
+        ends_at=struct["endsAt"],
+        open_cases=struct["openCases"],
+        stake_status=_decode_status(StakeStatus, struct["stakeStatus"]),
+    )
+
+
+def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
+    """Read the result of `Market.getJob`."""
+    struct, terms = result["job"], decode_terms(result["terms"])
+    if not 0 < len(result["slots"]) == terms.stages * terms.replicas:
+        raise ChainUnavailable("the RPC node describes a job whose slots do not fit its terms")
+    return Job(
+        id=job_id,
+        number=struct["number"],
+        submitter=struct["submitter"],
+        terms=terms,
+        slots=tuple(_decode_slot(slot) for slot in result["slots"]),
+        posted_at=struct["postedAt"],
+        closes_at=struct["closesAt"],
+        ends_at=struct["endsAt"],
+        claimed=struct["claimed"],
+        refunded=struct["refunded"],
+        budget=struct["budget"],
+        paid=struct["paid"],
+        recorded_steps=struct["recordedSteps"],
+        rounds=struct["rounds"],
+        newest_record=struct["newestRecord"].hex(),
+        newest_record_block=struct["newestRecordBlock"],
+        block=block,
+        time=time,
+    )
+
+
+def encode_report(report: Report) -> Struct:
+    """Return the struct `Court.Report`."""
+    return vars(report) | {"accused": vars(report.accused)}
+
+
+def decode_case(struct: Struct, case_id: str) -> Case:
+    """Read the struct `Court.Case`."""
+    report = struct["report"]
+    return Case(
+        id=case_id,
+        report=Report(
+            job=report["job"].hex(),
+            accused=GenerationId(**report["accused"]),
+            reporter=report["reporter"],
+            violation=report["violation"].hex(),
+            evidence=report["evidence"].hex(),
+        ),
+        worker=struct["worker"],
+        deadline=struct["deadline"],
+        status=_decode_status(CaseStatus, struct["status"]),
+    )
+
+
+def _decode_work(struct: Struct) -> Work:
+    return Work(
+        slot=struct["slot"],
+        generation=struct["generation"],
+        steps=struct["steps"],
+        newest_update=struct["newestUpdate"].hex(),
+    )
+
+
+def _decode_slot(struct: Struct) -> Slot:
+    was_claimed = struct["newest"]["id"]["generation"] > 0
+    newest = decode_generation(struct["newest"]) if was_claimed else None
+    return Slot(vacant=struct["vacant"], price=struct["price"], newest=newest)
+
+
+def _decode_status(kind: type[_Status], number: int) -> _Status:
+    try:
+        return kind(number)
+    except ValueError:
+        raise ChainUnavailable(f"the RPC node answers with the unknown {kind.__name__} {number}") from None

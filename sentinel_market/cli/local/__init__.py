@@ -1,1 +1,0 @@
-"""A whole network on this machine for one command: chain, coordinator, workers and verifiers."""

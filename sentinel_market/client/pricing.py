@@ -1,0 +1,183 @@
+"""The terms of a job: its prices, stake, verifiers and deadline. All functions are pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from sentinel_market.amounts import TEST_CURRENCY, format_amount, parse_amount, show_amount
+from sentinel_market.chain.deployer import MAX_JOB_SLOTS
+from sentinel_market.chain.deployment import Bounds, Deployment
+from sentinel_market.client.options import SELF, Options
+from sentinel_market.client.planning import Workload, given_or, training_seconds
+from sentinel_market.config.job import JobSpec
+from sentinel_market.errors import ConfigError
+from sentinel_market.protocol.market import Terms
+from sentinel_market.protocol.signing import parse_address
+
+_FLOPS_PER_CURRENCY_UNIT: Final = 10**14
+_MIN_STEP_FLOPS: Final = 10**11
+"""However small the model is, each step has to be signed, sent and recorded."""
+_MAX_VERIFIERS: Final = 7
+_BPS: Final = 10_000
+_HOUR: Final = 3600
+_AUCTION_SECONDS: Final = 600
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetworkRules:
+    """The constants of a deployment that a quote needs, and whether all parties run on this machine."""
+
+    local: bool
+    min_stake: int
+    fee_bps: int
+    ruling_period: int
+    bounds: Bounds
+
+    @classmethod
+    def from_deployment(cls, deployment: Deployment, *, local: bool) -> NetworkRules:
+        """Return the rules of a network that runs."""
+        return cls(
+            local=local,
+            min_stake=deployment.min_stake,
+            fee_bps=deployment.coordinator_fee_bps,
+            ruling_period=deployment.ruling_period,
+            bounds=deployment.bounds,
+        )
+
+
+LOCAL_RULES: Final = NetworkRules(
+    local=True,
+    min_stake=10**TEST_CURRENCY.decimals,
+    fee_bps=200,
+    ruling_period=1800,
+    bounds=Bounds(
+        max_stages=128,
+        max_slots=MAX_JOB_SLOTS,
+        max_steps=100_000_000,
+        max_duration=365 * 24 * _HOUR,
+        max_allowed_workers=256,
+        max_price=10 ** (9 + TEST_CURRENCY.decimals),
+        max_stake=10 ** (9 + TEST_CURRENCY.decimals),
+    ),
+)
+"""The rules that `chain.local` deploys. A local run is quoted before its chain exists."""
+
+
+def plan_terms(workload: Workload, spec: JobSpec, options: Options, *, rules: NetworkRules) -> Terms:
+    """Return the terms for `terms_to_post`. Their deadline counts from the posting, and a verifier may be "self".
+
+    Raises:
+        ConfigError: An option is malformed, or outside the bounds of the network.
+    """
+    stages, steps, local = spec.parallelism.stages, spec.training.steps, rules.local
+    verifiers = _accounts("verifiers", options.verifiers or [SELF])
+    threshold = given_or(options.threshold, len(verifiers) // 2 + 1)
+
+    step_flops = max(_MIN_STEP_FLOPS, spec.training.batch_size * workload.sequence_flops)
+    usual_price = -(-step_flops * parse_amount("1") // (_FLOPS_PER_CURRENCY_UNIT * stages))
+    given_highest = _amount(options, "highest_price")
+    opening_price = given_or(_amount(options, "opening_price"), min(usual_price, given_or(given_highest, usual_price)))
+    highest_price = given_or(given_highest, max(1, opening_price, usual_price * (1 if local else 2)))
+    # A verifier gets a worker's usual price for each audit, and a quarter of it for every step that it screens.
+    usual_verifier_price = usual_price * stages * (4 * spec.verification.num_audits + steps) // (4 * steps)
+
+    bounds = rules.bounds
+    usual_stake = 0 if local else usual_price * steps // spec.parallelism.replicas
+    usual_duration = min(bounds.max_duration, max(24 * _HOUR, 10 * training_seconds(workload, spec)))
+    duration = usual_duration if options.deadline_hours is None else options.deadline_hours * _HOUR
+    terms = Terms(
+        job_file="",
+        stages=stages,
+        replicas=spec.parallelism.replicas,
+        steps=steps,
+        threshold=threshold,
+        deadline=math.ceil(duration),
+        auction_period=given_or(options.auction_seconds, 0 if local else min(_AUCTION_SECONDS, bounds.max_duration)),
+        verifier_price=given_or(_amount(options, "verifier_price"), usual_verifier_price),
+        opening_price=opening_price,
+        highest_price=highest_price,
+        stake=given_or(_amount(options, "stake"), max(rules.min_stake, min(bounds.max_stake, usual_stake))),
+        verifiers=verifiers,
+        allowed_workers=_accounts("allowed_workers", options.allowed_workers),
+    )
+    _require_within_bounds(terms, rules)
+    return _within_budget(terms, options, rules.fee_bps)
+
+
+def terms_to_post(terms: Terms, *, job_file: str, submitter: str, now: int) -> Terms:
+    """Return planned terms as the contract takes them. Raises ConfigError if they name the submitter twice."""
+    if SELF in terms.verifiers and submitter in terms.verifiers:
+        raise ConfigError(f"the verifier {submitter} is your own account, which self names already; name it once")
+    verifiers, allowed_workers = (
+        tuple(sorted((submitter if account == SELF else account for account in accounts), key=str.lower))
+        for accounts in (terms.verifiers, terms.allowed_workers)
+    )
+    return replace(
+        terms, job_file=job_file, deadline=now + terms.deadline, verifiers=verifiers, allowed_workers=allowed_workers
+    )
+
+
+def total_cost(terms: Terms, worker_price: int, fee_bps: int) -> int:
+    """Return what all steps cost at a price, with verifiers and fee. At the highest price this is the budget."""
+    pay = (worker_price * terms.stages + terms.verifier_price * len(terms.verifiers)) * terms.steps
+    return pay + pay * fee_bps // _BPS
+
+
+def _within_budget(terms: Terms, options: Options, fee_bps: int) -> Terms:
+    """Lower the highest price until the budget covers it. It never falls below the opening price."""
+    budget = _amount(options, "budget")
+    if budget is None or total_cost(terms, terms.highest_price, fee_bps) <= budget:
+        return terms
+    lowest_price = max(1, terms.opening_price) if options.highest_price is None else terms.highest_price
+    step_pay = budget * _BPS // (_BPS + fee_bps) // terms.steps
+    price = (step_pay - terms.verifier_price * len(terms.verifiers)) // terms.stages
+    if price >= lowest_price:
+        return replace(terms, highest_price=price)
+    needed = total_cost(terms, lowest_price, fee_bps)
+    rounding = 10 ** max(0, len(str(needed)) - 2)
+    raise ConfigError(
+        f"a budget of {show_amount(budget)} is too small for the {terms.steps:,} steps of this job; "
+        f"use --budget {format_amount((needed // rounding + 1) * rounding)}, or fewer --steps"
+    )
+
+
+def _require_within_bounds(terms: Terms, rules: NetworkRules) -> None:
+    bounds, num_verifiers = rules.bounds, len(terms.verifiers)
+    numbers = {
+        "stages": (terms.stages, 1, bounds.max_stages),
+        "replicas": (terms.replicas, 1, bounds.max_slots // terms.stages),
+        "steps": (terms.steps, 1, bounds.max_steps),
+        "the number of verifiers": (num_verifiers, 1, _MAX_VERIFIERS),
+        "threshold": (terms.threshold, num_verifiers // 2 + 1, num_verifiers),
+        "the number of allowed workers": (len(terms.allowed_workers), 0, bounds.max_allowed_workers),
+        "the deadline in seconds": (terms.deadline, 1, bounds.max_duration),
+        "auction_seconds": (terms.auction_period, 0, bounds.max_duration),
+    }
+    amounts = {
+        "highest_price": (terms.highest_price, 1, bounds.max_price),
+        "opening_price": (terms.opening_price, 0, terms.highest_price),
+        "verifier_price": (terms.verifier_price, 0, bounds.max_price),
+        "stake": (terms.stake, rules.min_stake, bounds.max_stake),
+    }
+    for name, (value, lowest, highest) in (numbers | amounts).items():
+        if not lowest <= value <= highest:
+            show = format_amount if name in amounts else str
+            raise ConfigError(f"{name} is {show(value)}; this network takes {show(lowest)} to {show(highest)}")
+
+
+def _amount(options: Options, name: str) -> int | None:
+    text = getattr(options, name)
+    try:
+        return None if text is None else parse_amount(text)
+    except ValueError as error:
+        raise ConfigError(f"{name}: {error}") from None
+
+
+def _accounts(name: str, texts: Sequence[str]) -> tuple[str, ...]:
+    accounts = tuple(text if text == SELF else parse_address(text) for text in texts)
+    if len(set(accounts)) < len(accounts):
+        raise ConfigError(f"{name} names an account twice; name each once")
+    return accounts

@@ -1,0 +1,49 @@
+"""What a model answers to held-out prompts, before and after its training."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.client.quote import Quote
+from sentinel_market.data.prepare import Sample
+from sentinel_market.models.architecture import max_seq_len
+from sentinel_market.models.base import look_up
+from sentinel_market.result.answers import TextGenerator, load_tokenizer
+from sentinel_market.result.receipt import read_receipt
+
+_MAX_ANSWER_TOKENS: Final = 64
+
+
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """A held-out prompt with its true answer, and the answers of the base and of the trained model."""
+
+    prompt: str
+    expected: str
+    before: str
+    after: str
+
+
+def compare_answers(quote: Quote, folder: Path, count: int) -> list[Comparison]:
+    """Ask the base and the result in `folder` up to `count` held-out prompts. A continued job has none."""
+    held_out = quote.prepared.held_out if quote.prepared else []
+    samples = [sample for sample in held_out if len(sample.prompt_tokens) < max_seq_len(quote.spec.model)][:count]
+    if not samples:
+        return []
+    receipt = read_receipt(folder)
+    tokenizer, device = load_tokenizer(look_up(receipt.model)[1]), quote.options.device
+    before = _answer(TextGenerator.of_base(receipt.spec, tokenizer, receipt.source, device=device), samples)
+    after = _answer(TextGenerator.of_result(folder, device=device), samples)
+    return [
+        Comparison(prompt=sample.prompt, expected=sample.answer, before=base_answer, after=trained_answer)
+        for sample, base_answer, trained_answer in zip(samples, before, after, strict=True)
+    ]
+
+
+def _answer(generator: TextGenerator, samples: Sequence[Sample]) -> list[str]:
+    """Leave room for the true answers and their end. An untrained model would go on and on."""
+    longest = max(len(generator.tokenizer.encode(sample.answer)) for sample in samples)
+    return generator.answers([sample.prompt_tokens for sample in samples], min(_MAX_ANSWER_TOKENS, longest + 4))

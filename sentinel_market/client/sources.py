@@ -1,0 +1,87 @@
+"""Reads the model and the data that a person named. No weights are downloaded."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from sentinel_market.client.planning import DataShape
+from sentinel_market.config.job import JobSpec, ModelSection
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.data.prepare import Prepared, prepare
+from sentinel_market.data.sources import Data, name_of
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.architecture import max_seq_len
+from sentinel_market.models.base import look_up
+from sentinel_market.models.packing import IGNORED
+from sentinel_market.result.answers import load_tokenizer
+from sentinel_market.result.receipt import Source
+from sentinel_market.text import escape_controls
+
+
+def prepare_data(model: ModelSection, folder: Path, data: Data, *, held_out: Data, mapping: str, seed: int) -> Prepared:
+    """Turn data into the sequences of a model. A `seq_len` of 0 is chosen from the data.
+
+    Args:
+        folder: It holds the model's tokenizer.
+
+    Raises:
+        ConfigError: The data or the tokenizer cannot be used.
+    """
+    tokenizer = load_tokenizer(folder)
+    prepared = prepare(
+        data,
+        tokenizer,
+        mapping=mapping,
+        seq_len=model.seq_len,
+        max_seq_len=max_seq_len(model),
+        held_out=held_out,
+        seed=seed,
+    )
+    num_tokens = max(tokenizer.get_vocab().values()) + 1
+    if num_tokens > model.vocab_size:
+        # Some tokenizers have more tokens than their model and never use them. So the data decides.
+        try:
+            Corpus.from_bytes(prepared.corpus.to_bytes(), seq_len=prepared.corpus.seq_len, vocab_size=model.vocab_size)
+        except ConfigError:
+            raise ConfigError(
+                f"the tokenizer of {model.name} has {num_tokens} tokens, and the model only {model.vocab_size}; "
+                "use the model's own tokenizer"
+            ) from None
+    return prepared
+
+
+def prepare_again(spec: JobSpec, source: Source) -> bytes:
+    """Return the file of tokens of an earlier job from its sources. Raises ConfigError if they have changed."""
+    model, folder = look_up(spec.model if spec.model.revision else replace(spec.model, name=source.model))
+    try:
+        prepared = prepare_data(
+            model, folder, source.data, held_out=source.held_out, mapping=source.map, seed=spec.seed
+        )
+        problem = "" if prepared.corpus.digest == spec.data.digest else f"{source.data} has changed"
+    except ConfigError as error:
+        problem = str(error)
+    if problem:
+        raise ConfigError(
+            f"the data of the earlier job is not on this machine ({escape_controls(problem)}); "
+            "put it back, or continue where the job was posted"
+        )
+    return prepared.corpus.to_bytes()
+
+
+def shape_of(corpus: Corpus) -> DataShape:
+    """Count the sequences and the examples. A sequence is as long as training reads it: up to its last target."""
+    train = corpus.train
+    padding = (train.targets != IGNORED).flip(1).byte().argmax(dim=1)
+    return DataShape(
+        sequences=len(train),
+        examples=len(train) + int((train.tokens < 0).sum()),
+        usual_length=corpus.seq_len - int(padding.sum()) // len(train),
+        held_out_sequences=len(corpus.validation),
+    )
+
+
+def lasting_name(data: Data) -> str:
+    """Return a name by which the data can be found from any folder, if it is a file or a folder."""
+    name = name_of(data)
+    return str(Path(name).resolve()) if name and Path(name).exists() else name

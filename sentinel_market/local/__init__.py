@@ -1,0 +1,1 @@
+"""A whole network on this machine: chain, coordinator, workers, verifiers and arbitrators."""

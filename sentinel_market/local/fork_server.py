@@ -1,0 +1,125 @@
+"""The program that imports torch once, and then forks the processes of a local network.
+
+Its children start at once, and share the memory of their libraries. `processes.ForkServer` runs it and sends one JSON
+request a line. The fork server of `multiprocessing` does not fit: it runs the user's script again in each child.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import logging
+import os
+import runpy
+import signal
+import sys
+import threading
+import time
+from importlib import import_module
+from typing import Any, Final
+
+STOP_SECONDS: Final = 10.0
+"""At the end, a child has this long between SIGTERM and SIGKILL."""
+
+_PRELOADED: Final = (
+    "torch",
+    "torch.fx.experimental.symbolic_shapes",  # Each child would import this in its first backward pass.
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "eth_account",
+    "sentinel_market.cli.main",
+    "worker.service",
+    "verifier.service",
+)
+
+
+def main() -> None:
+    """Serve requests until the owner closes them. The arguments are the descriptors of three pipes."""
+    requests, replies, lifeline = map(int, sys.argv[1:])
+    gc.disable()
+    for name in _PRELOADED:
+        import_module(name)
+    gc.freeze()  # Otherwise the collector of each child would copy the shared pages.
+    gc.enable()
+    request = _serve(requests, replies)
+    if request is None:
+        os._exit(0)  # An orderly exit of torch takes a second, and this process has nothing to save.
+    _run_child(request, lifeline)
+
+
+def _serve(requests_fd: int, replies_fd: int) -> dict[str, Any] | None:
+    """Answer requests. A new child returns with its request, and the server returns None when all children are gone."""
+    exit_codes: dict[int, int | None] = {}
+    with (
+        contextlib.suppress(BrokenPipeError),
+        os.fdopen(requests_fd, "rb") as requests,
+        os.fdopen(replies_fd, "wb", buffering=0) as replies,
+    ):
+        replies.write(b"{}\n")
+        for line in requests:
+            request: dict[str, Any] = json.loads(line)
+            _reap(exit_codes)
+            pid = request.get("pid")
+            if pid is None:
+                pid = os.fork()
+                if pid == 0:
+                    return request
+                exit_codes[pid] = None
+            elif request["signal"] and exit_codes[pid] is None:
+                os.kill(pid, request["signal"])
+            replies.write(json.dumps({"id": request["id"], "pid": pid, "exit_code": exit_codes[pid]}).encode() + b"\n")
+    _stop_children(exit_codes)
+    return None
+
+
+def _reap(exit_codes: dict[int, int | None]) -> list[int]:
+    """Note the exit codes of the children that have ended, and end what they started. Return those that still run."""
+    for pid in [pid for pid, exit_code in exit_codes.items() if exit_code is None]:
+        ended, status = os.waitpid(pid, os.WNOHANG)
+        if ended:
+            exit_codes[pid] = os.waitstatus_to_exitcode(status)
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(pid, signal.SIGKILL)
+    return [pid for pid, exit_code in exit_codes.items() if exit_code is None]
+
+
+def _stop_children(exit_codes: dict[int, int | None]) -> None:
+    for stop_signal in (signal.SIGTERM, signal.SIGKILL):
+        for pid in _reap(exit_codes):
+            os.kill(pid, stop_signal)
+        deadline = time.monotonic() + STOP_SECONDS
+        while _reap(exit_codes) and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+
+def _run_child(request: dict[str, Any], lifeline: int) -> None:
+    """Do as `python -m` does, in a process group of its own and with all output in a log."""
+    import torch
+
+    os.setsid()
+    log = os.open(request["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    os.close(log)
+    os.set_inheritable(lifeline, False)
+    threading.Thread(target=_end_with_owner, args=(lifeline,), daemon=True).start()
+
+    num_threads = max(1, torch.get_num_threads() // request["num_peers"])
+    torch.set_num_threads(num_threads)
+    os.environ.update(request["environment"], OMP_NUM_THREADS=str(num_threads))
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s", force=True)
+    logging.getLogger("httpx").setLevel(logging.WARNING)
+    sys.argv = request["command"]
+    os.write(1, f"pid {os.getpid()}: {' '.join(sys.argv)}\n".encode())
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+def _end_with_owner(lifeline: int) -> None:
+    """Kill this process and its children when the owner is gone. Only the owner has the other end of the pipe."""
+    os.read(lifeline, 1)
+    os.killpg(0, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    main()

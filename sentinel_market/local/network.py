@@ -1,0 +1,235 @@
+"""A chain, a coordinator and funded parties on this machine. Each party is a process with its own key and folder."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+import httpx
+
+from sentinel_market.amounts import TEST_CURRENCY
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.local import HOST, LocalChain, free_port, start_node
+from sentinel_market.config.settings import PasswordSource, Settings
+from sentinel_market.errors import Fatal
+from sentinel_market.keys.keystore import Identity, Keystore
+from sentinel_market.local.processes import ForkServer, Program, describe_log
+
+SUBMITTER: Final = "submitter"
+COORDINATOR: Final = "coordinator"
+PASSWORD: Final = "local"
+"""This is no secret. The keys of a local network hold only test money."""
+DEFAULT_FUNDS: Final = 1_000_000 * 10**TEST_CURRENCY.decimals
+"""The submitter's money, and the stake of each other party. It is enough for any local job."""
+_START_SECONDS: Final = 120.0
+
+
+@dataclass(frozen=True)
+class _Child:
+    program: Program
+    pid: int
+    was_stopped: bool = False
+
+
+class LocalNetwork:
+    """A context manager that starts the chain and the coordinator, and stops all processes at its end.
+
+    Parties have names: `submitter`, `verifier-1`, `arbitrator-1` and so on, and those given to `start_worker`. Their
+    logs are in `directory/logs`. A majority of the arbitrators rules.
+
+    Args:
+        directory: A folder that no earlier network has used.
+        arbitrators: With 0, the deployment names one arbitrator that does not run.
+        workers: How many workers will compute at the same time. They share the cores, and so do the verifiers.
+        funds: The submitter's money and the stake of each verifier and worker, in base units.
+
+    Attributes:
+        network: The addresses of the chain and the contracts.
+        chain: The node's own controls, such as its clock.
+        reader: A client that reads the chain.
+        url: The coordinator's address. It also serves the web page.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        verifiers: int = 1,
+        arbitrators: int = 0,
+        workers: int = 1,
+        funds: int = DEFAULT_FUNDS,
+    ) -> None:
+        self.directory = directory.absolute()
+        self.verifier_names = tuple(f"verifier-{number + 1}" for number in range(verifiers))
+        self.arbitrator_names = tuple(f"arbitrator-{number + 1}" for number in range(arbitrators))
+        self.identities: dict[str, Identity] = {}
+        self._num_workers = workers
+        self.funds = funds
+        self._children: dict[str, _Child] = {}
+        self._cleanup = ExitStack()
+
+    def __enter__(self) -> Self:
+        try:
+            self._start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop all processes, and wait until they are gone. The folder stays."""
+        self._cleanup.close()
+
+    @property
+    def submitter_settings(self) -> Settings:
+        """The settings of a home with one funded identity, and its password."""
+        return self.settings_of(SUBMITTER)
+
+    @property
+    def verifier_accounts(self) -> tuple[str, ...]:
+        """The verifiers' accounts in ascending order, as the terms of a job list them."""
+        return tuple(sorted((self.identities[name].account for name in self.verifier_names), key=str.lower))
+
+    def settings_of(self, name: str) -> Settings:
+        """Return the settings with which a party runs."""
+        return Settings(
+            home=self.directory / "homes" / name,
+            network_file=self.directory / "network.json",
+            password=PasswordSource(value=PASSWORD),
+        )
+
+    def log_of(self, name: str) -> Path:
+        """Return the file with all output of a party's processes."""
+        return self.directory / "logs" / f"{name}.log"
+
+    def start_verifiers(self, *, device: str = "cpu") -> None:
+        """Start all verifiers. They serve each job that names them."""
+        for name in self.verifier_names:
+            command = ["sentinel_market", "verifier", "start", name, "--device", device]
+            self.start_program(name, command, num_peers=len(self.verifier_names))
+
+    def start_arbitrators(self) -> None:
+        """Start all arbitrators."""
+        for name in self.arbitrator_names:
+            command = ["sentinel_market", "arbitrator", "start", name]
+            self.start_program(name, command, num_peers=len(self.arbitrator_names))
+
+    def start_worker(
+        self, name: str, *, device: str = "cpu", options: Sequence[str] = (), module: str = "sentinel_market"
+    ) -> None:
+        """Give a worker keys and stake if it has none, and run `python -m MODULE worker start NAME OPTIONS`."""
+        if name not in self.identities:
+            self.add_staked_party(name)
+        command = [module, "worker", "start", name, "--device", device, *options]
+        self.start_program(name, command, num_peers=self._num_workers)
+
+    def add_staked_party(self, name: str) -> None:
+        """Make an identity with gas, stake and a registered hot key."""
+        self._create_identity(name)
+        self._fund(name, stake=self.funds)
+
+    def start_program(self, name: str, command: Sequence[str], *, num_peers: int = 1) -> None:
+        """Run `python -m COMMAND` with a party's settings. `num_peers` processes share the cores."""
+        settings = self.settings_of(name)
+        environment = {
+            "SENTINEL_HOME": str(settings.home),
+            "SENTINEL_NETWORK": str(settings.network_file),
+            "SENTINEL_PASSWORD": PASSWORD,
+        }
+        program = Program(command=command, environment=environment, log=self.log_of(name), num_peers=num_peers)
+        self._children[name] = _Child(program, self._fork_server.start(program))
+
+    def kill(self, name: str) -> None:
+        """End a party's process as a crash does, and wait until it is gone. `coordinator` is a name too."""
+        self._end(name, signal.SIGKILL)
+
+    def stop(self, name: str) -> None:
+        """End a party's process as Ctrl-C does, and wait until it is gone."""
+        self._end(name, signal.SIGTERM)
+
+    def restart(self, name: str) -> None:
+        """Give a party that was killed or stopped the same command again."""
+        program = self._children[name].program
+        self._children[name] = _Child(program, self._fork_server.start(program))
+
+    def pids(self) -> dict[str, int]:
+        """Return the process id of the chain, and of each party's newest process."""
+        return {"chain": self._node.pid} | {name: child.pid for name, child in self._children.items()}
+
+    def exit_code(self, name: str) -> int | None:
+        """Return None while a party's process runs. A signal gives its negative number."""
+        return self._fork_server.exit_code(self._children[name].pid)
+
+    def require_alive(self, *, except_for: Collection[str] = ()) -> None:
+        """Raise Fatal, with the end of its log, if a process has failed that nobody killed or stopped."""
+        if not self._node.alive():
+            raise Fatal(f"the local chain has stopped. {describe_log(self.log_of('chain'))}")
+        for name, child in list(self._children.items()):
+            if not child.was_stopped and name not in except_for and (exit_code := self.exit_code(name)):
+                raise Fatal(f"{name} has stopped with exit code {exit_code}. {describe_log(child.program.log)}")
+
+    def _start(self) -> None:
+        self._fork_server = self._cleanup.enter_context(closing(ForkServer(self.log_of("fork-server"))))
+        rpc_port = free_port()
+        self._node = self._cleanup.enter_context(start_node(rpc_port, self.log_of("chain")))
+        self._cleanup.callback(self._fork_server.close)  # The parties must stop before their chain does.
+
+        for name in (SUBMITTER, *self.arbitrator_names):
+            self._create_identity(name)
+        port = free_port()
+        self.url = f"http://{HOST}:{port}"
+        self.chain = LocalChain([f"http://{HOST}:{rpc_port}"])
+        arbitrators = [self.identities[name].account for name in self.arbitrator_names]
+        self.network = self.chain.deploy(coordinator=self.url, arbitrators=arbitrators)
+        self.network.save(self.submitter_settings.network_file)
+        self.reader = self._cleanup.enter_context(closing(ChainClient.connect(self.network)))
+
+        self._fund(SUBMITTER, money=self.funds)
+        for name in self.arbitrator_names:
+            self._fund(name)
+        for name in self.verifier_names:
+            self.add_staked_party(name)
+
+        storage = self.settings_of(COORDINATOR).home / "storage"
+        options = ["--host", HOST, "--port", str(port), "--dir", str(storage)]
+        self.start_program(COORDINATOR, ["sentinel_market", "coordinator", "start", *options])
+        self._wait_for_coordinator()
+
+    def _create_identity(self, name: str) -> None:
+        self.identities[name] = Keystore(self.settings_of(name).keys_dir).create(name, PASSWORD, light=True)
+
+    def _fund(self, name: str, *, money: int = 0, stake: int = 0) -> None:
+        identity = self.identities[name]
+        settings = self.settings_of(name)
+        self.chain.fund(self.network, gas=[identity.account, identity.hot], amounts={identity.account: money + stake})
+        cold_key = Keystore(settings.keys_dir).open_cold(name, PASSWORD)
+        with closing(ChainClient.connect(self.network, key=cold_key, journal_dir=settings.journal_dir)) as client:
+            if stake:
+                client.vault.deposit(stake)
+            client.vault.set_hot_key(identity.hot, stake)
+
+    def _wait_for_coordinator(self) -> None:
+        deadline = time.monotonic() + _START_SECONDS
+        with httpx.Client(trust_env=False) as http:
+            while time.monotonic() < deadline:
+                self.require_alive()
+                try:
+                    if http.get(f"{self.url}/healthz").is_success:
+                        return
+                except httpx.TransportError:
+                    pass
+                time.sleep(0.1)
+        raise Fatal(f"the local coordinator did not start. {describe_log(self.log_of(COORDINATOR))}")
+
+    def _end(self, name: str, stop_signal: signal.Signals) -> None:
+        child = self._children[name]
+        self._children[name] = _Child(child.program, child.pid, was_stopped=True)
+        self._fork_server.stop(child.pid, stop_signal)

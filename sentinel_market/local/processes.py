@@ -1,0 +1,158 @@
+"""The child processes of a local network. They end with this process, also when it is killed."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.errors import Fatal, UserError
+from sentinel_market.local import fork_server
+from sentinel_market.text import escape_controls
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """What a child runs.
+
+    Attributes:
+        command: The words after `python -m`.
+        environment: Its variables besides those of this process. It inherits none that begins with `SENTINEL_`.
+        num_peers: The processes that share the cores with it, itself included. It gets its share of torch's threads.
+    """
+
+    command: Sequence[str]
+    environment: Mapping[str, str]
+    log: Path
+    num_peers: int = 1
+
+
+class ForkServer:
+    """Starts children that have torch loaded already. It loads in the background from the moment it is made."""
+
+    def __init__(self, log: Path) -> None:
+        self._log = log
+        self._lock = threading.Lock()
+        self._is_loaded = False
+        self._num_requests = 0
+        server_requests, requests = os.pipe()
+        replies, server_replies = os.pipe()
+        server_lifeline, lifeline = os.pipe()
+        self._requests = os.fdopen(requests, "wb", buffering=0)
+        self._replies = os.fdopen(replies, "rb")
+        self._lifeline = os.fdopen(lifeline, "wb", buffering=0)
+        descriptors = (server_requests, server_replies, server_lifeline)
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_")}
+        environment.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
+        log.parent.mkdir(parents=True, exist_ok=True)
+        with log.open("ab") as output:
+            # With -P, a file of the user's such as worker.py in the current folder does not hide our packages.
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-u", "-m", fork_server.__name__, *map(str, descriptors)],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=environment,
+                pass_fds=descriptors,
+                start_new_session=True,  # Ctrl-C reaches only the owner, which then stops everything in order.
+            )
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+    def start(self, program: Program) -> int:
+        """Start a child, and return its process id."""
+        program.log.parent.mkdir(parents=True, exist_ok=True)
+        program.log.touch(0o600)
+        return int(self._ask(asdict(program) | {"log": str(program.log)})["pid"])
+
+    def exit_code(self, pid: int) -> int | None:
+        """Return None while the child runs. A signal gives its negative number."""
+        exit_code: int | None = self._ask({"pid": pid, "signal": 0})["exit_code"]
+        return exit_code
+
+    def stop(self, pid: int, stop_signal: signal.Signals) -> None:
+        """Send a signal, and wait until the child is gone. A child that does not stop in time is killed."""
+        self._ask({"pid": pid, "signal": stop_signal})
+        deadline = time.monotonic() + fork_server.STOP_SECONDS
+        while self.exit_code(pid) is None:
+            time.sleep(0.05)
+            if time.monotonic() > deadline:
+                self._ask({"pid": pid, "signal": signal.SIGKILL})
+
+    def close(self) -> None:
+        """Stop all children, and wait until they are gone."""
+        try:
+            self._requests.close()
+            if not self._is_loaded:
+                self._process.kill()
+            self._process.wait()
+        finally:  # After a second Ctrl-C, this ends the children at once.
+            self._lifeline.close()
+            self._replies.close()
+
+    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
+        with self._lock:
+            if not self._is_loaded:
+                self._read_reply()
+                self._is_loaded = True
+            self._num_requests += 1
+            with contextlib.suppress(BrokenPipeError):  # Reading the reply then fails with a message.
+                self._requests.write(json.dumps(request | {"id": self._num_requests}).encode() + b"\n")
+            while True:  # A request that Ctrl-C interrupted may have left its reply in the pipe.
+                reply = self._read_reply()
+                if reply["id"] == self._num_requests:
+                    return reply
+
+    def _read_reply(self) -> dict[str, Any]:
+        line = self._replies.readline()
+        if not line:
+            raise Fatal(f"the local network's fork server has stopped. {describe_log(self._log)}")
+        reply: dict[str, Any] = json.loads(line)
+        return reply
+
+
+def describe_log(log: Path, num_lines: int = 6) -> str:
+    """Return a sentence that names a log and quotes its end."""
+    text = log.read_text(encoding="utf-8", errors="replace") if log.exists() else ""
+    return "\n  ".join([f"Its log {log} ends:", *map(escape_controls, text.splitlines()[-num_lines:])])
+
+
+@contextlib.contextmanager
+def run_folder(parent: Path) -> Iterator[Path]:
+    """Make a folder for one run of a command. Until the block ends, SIGTERM and a closed terminal act as Ctrl-C."""
+    folder = parent / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
+    try:
+        folder.mkdir(parents=True, mode=0o700)
+    except OSError as error:
+        raise UserError(f"cannot write to {folder}: {error.strerror}; choose another folder") from None
+    with interruptible():
+        yield folder
+
+
+@contextlib.contextmanager
+def interruptible() -> Iterator[None]:
+    """Until the block ends, SIGTERM and a closed terminal act as Ctrl-C. Only the main thread may use this."""
+    on_terminate = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    on_hangup = signal.getsignal(signal.SIGHUP)
+    if on_hangup != signal.SIG_IGN:  # Under nohup the run goes on.
+        signal.signal(signal.SIGHUP, _interrupt_once)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, on_terminate)
+        signal.signal(signal.SIGHUP, on_hangup)
+
+
+def _interrupt_once(*_: object) -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The signal comes twice, from the shell and from the system.
+    raise KeyboardInterrupt

@@ -1,0 +1,1 @@
+"""What the parties of a job sign, and the plan of a round. Nothing here uses a network, a disk, a clock or torch."""

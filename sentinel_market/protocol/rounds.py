@@ -1,0 +1,193 @@
+"""The plan of a round, which follows from the job and the parent record alone, and the record that ends the round."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.config.job import JobSpec
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.market import GAP, GenerationId, RoundRecord, Work
+from sentinel_market.protocol.messages import digest_of
+
+MAX_UNRECORDED_SECONDS: Final = 15 * 60
+"""A worker stops when it has computed this long without a record."""
+
+
+def max_unrecorded_steps(spec: JobSpec) -> int:
+    """Return how many steps a worker does without a record: a fifth of the job, and at least one."""
+    return max(1, spec.training.steps // 5)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaPlan:
+    """What one replica does in a round.
+
+    Attributes:
+        run: This names an unbroken series of steps by the same workers. With several replicas, each round is a new run,
+            because it starts from the merged checkpoint. A single replica runs on until one of its workers changes.
+        members: The worker of each stage.
+        previous: For each stage, the digest that its first update of this round must name.
+        cursor: The batches that this replica has read before the round.
+        steps: The most steps that the round's record pays.
+    """
+
+    replica: int
+    run: str
+    members: tuple[GenerationId, ...]
+    previous: tuple[str, ...]
+    cursor: int
+    steps: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundPlan:
+    """Who works in a round, and from where.
+
+    Attributes:
+        parent: The digest of the parent record, or the job's id before the first record.
+        checkpoint: The parent's checkpoint. It is None before the first record, when nobody works.
+        replicas: Those that have a worker for each stage, and steps to do.
+        paid_steps: The steps that the parent record has added.
+    """
+
+    job: str
+    parent: str
+    checkpoint: str | None
+    cursors: tuple[int, ...]
+    replicas: tuple[ReplicaPlan, ...]
+    paid_steps: int = 0
+
+    @property
+    def recorded_steps(self) -> int:
+        """The steps that all replicas have done before this round."""
+        return sum(self.cursors)
+
+    def position(self, replica: ReplicaPlan, cursor: int) -> int:
+        """Return the place in the learning rate schedule of a replica's step."""
+        return self.recorded_steps + (cursor - replica.cursor) * len(self.replicas)
+
+    def replica_of(self, worker: GenerationId) -> ReplicaPlan | None:
+        """Return the replica in which a generation works, or None if it has to wait."""
+        return next((replica for replica in self.replicas if worker in replica.members), None)
+
+
+def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_digest: str) -> RoundPlan:
+    """Return the plan of the round after a record. Before the first record, pass None and the job's id.
+
+    Raises:
+        MalformedError: The record does not fit the job, so a threshold of its verifiers is faulty.
+    """
+    num_stages, num_replicas = spec.parallelism.stages, spec.parallelism.replicas
+    if record is None:
+        return RoundPlan(job=job_id, parent=job_id, checkpoint=None, cursors=(0,) * num_replicas, replicas=())
+    _require_fits(spec, record)
+
+    teams = [record.roster[start : start + num_stages] for start in range(0, len(record.roster), num_stages)]
+    working = [] if record.last else [replica for replica, team in enumerate(teams) if GAP not in team]
+    remaining = spec.training.steps - sum(record.cursors)
+    replicas = []
+    for rank, replica in enumerate(working):
+        share = remaining // len(working) + (1 if rank < remaining % len(working) else 0)
+        if share == 0:
+            continue
+        members = teams[replica]
+        runs_on = num_replicas == 1 and tuple(work.worker for work in record.work) == members
+        previous = tuple(work.newest_update for work in record.work) if runs_on else (record_digest,) * num_stages
+        run = [job_id, record_digest if num_replicas > 1 else "", [vars(member) for member in members]]
+        replicas.append(
+            ReplicaPlan(
+                replica=replica,
+                run=digest_of(json.dumps(run).encode()),
+                members=members,
+                previous=previous,
+                cursor=record.cursors[replica],
+                steps=min(share, spec.rounds.steps, max_unrecorded_steps(spec)),
+            )
+        )
+    return RoundPlan(
+        job=job_id,
+        parent=record_digest,
+        checkpoint=record.checkpoint,
+        cursors=record.cursors,
+        replicas=tuple(replicas),
+        paid_steps=sum(work.steps for work in record.work) // num_stages,
+    )
+
+
+def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
+    stages, replicas = spec.parallelism.stages, spec.parallelism.replicas
+    members = [member for member in record.roster if member != GAP]
+    if (
+        len(record.roster) != stages * replicas
+        or len(record.cursors) != replicas
+        or sum(record.cursors) > spec.training.steps
+        or len(set(members)) != len(members)
+        or any(member != GAP and member.slot % stages != index % stages for index, member in enumerate(record.roster))
+    ):
+        raise MalformedError("the roster or the cursors of the newest record do not fit the job")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaResult:
+    """The steps of a replica that a verifier has accepted, and the digest of each stage's newest update among them."""
+
+    plan: ReplicaPlan
+    steps: int
+    newest_updates: tuple[str, ...]
+
+
+def wire_roster(
+    spec: JobSpec, workers: Collection[GenerationId], compute_ms: Mapping[GenerationId, int]
+) -> tuple[GenerationId, ...]:
+    """Return a roster in which workers of like speed share a pipeline. Workers without a known speed come last."""
+    num_stages = spec.parallelism.stages
+
+    def slowness(worker: GenerationId) -> int:
+        # Powers of two keep small differences from changing the roster.
+        return compute_ms.get(worker, 2**32).bit_length() if num_stages > 1 else 0
+
+    roster = [GAP] * (num_stages * spec.parallelism.replicas)
+    for stage in range(num_stages):
+        candidates = sorted(worker for worker in workers if worker.slot % num_stages == stage)
+        for replica, worker in enumerate(sorted(candidates, key=slowness)):
+            roster[replica * num_stages + stage] = worker
+    return tuple(roster)
+
+
+def count_working(spec: JobSpec, roster: Sequence[GenerationId]) -> int:
+    """Return how many replicas of a roster have a worker for each stage."""
+    num_stages = spec.parallelism.stages
+    return sum(GAP not in roster[start : start + num_stages] for start in range(0, len(roster), num_stages))
+
+
+def build_record(
+    plan: RoundPlan,
+    results: Sequence[ReplicaResult],
+    *,
+    checkpoint: str,
+    roster: tuple[GenerationId, ...],
+    dropped: Collection[GenerationId],
+    last: bool,
+) -> RoundRecord:
+    """Return the record that pays these results. Verifiers that have accepted the same steps build the same record."""
+    cursors = list(plan.cursors)
+    work = []
+    for result in results:
+        if result.steps == 0:
+            continue
+        cursors[result.plan.replica] += result.steps
+        for member, newest in zip(result.plan.members, result.newest_updates, strict=True):
+            work.append(Work(slot=member.slot, generation=member.generation, steps=result.steps, newest_update=newest))
+    return RoundRecord(
+        job=plan.job,
+        parent=plan.parent,
+        work=tuple(work),
+        checkpoint=checkpoint,
+        roster=(GAP,) * len(roster) if last else roster,
+        cursors=tuple(cursors),
+        dropped=tuple(sorted(dropped)),
+        last=last,
+    )

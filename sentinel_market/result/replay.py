@@ -1,0 +1,131 @@
+"""The submitter's own check of a job: rebuild the weights from the signed updates, and compute some steps again."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from sentinel_market.errors import ConfigError, MalformedError
+from sentinel_market.models.base import require_base
+from sentinel_market.protocol.messages import CheckpointManifest, digest_of
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.result.checkpoint import read_blob, read_checkpoints
+from sentinel_market.result.receipt import Receipt, read_receipt
+from sentinel_market.result.records import Round, Step, describe_steps
+from sentinel_market.result.updates import UPDATES, index_updates, read_update_file, recorded_updates
+from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
+from sentinel_market.training.job import job_batch, read_corpus, training_config
+from sentinel_market.training.memory import needs_activation_checkpointing
+from sentinel_market.training.model import StageModel
+from sentinel_market.training.payloads import decode_update, max_update_bytes
+from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.verification.audit import Outcome, audit_claim
+from sentinel_market.verification.claims import Claim
+from sentinel_market.verification.rules import require_signed_claim
+
+
+@dataclass(frozen=True)
+class ReplayResult:
+    """The steps that were computed again, and one sentence for each thing that is wrong."""
+
+    audited: tuple[Step, ...]
+    problems: tuple[str, ...]
+
+
+def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> ReplayResult:
+    """Rebuild every recorded checkpoint of a result to the bit. `verify.changes` ties the last to the model's files.
+
+    Args:
+        num_audits: So many random steps are also computed again. An optimizer step alone needs no forward pass.
+
+    Raises:
+        ConfigError: The folder has no updates, a file or the base is missing, or a pipeline is to be audited.
+    """
+    receipt = read_receipt(folder)
+    if not receipt.with_updates:
+        raise ConfigError(
+            f"{folder} has no updates; get them with `sentinel job pull {receipt.job_number} FOLDER --with-updates`"
+        )
+    if num_audits and receipt.spec.parallelism.stages > 1:
+        raise ConfigError(
+            f"job {receipt.job_number} cannot be audited afterwards, because the activations between its "
+            f"{receipt.spec.parallelism.stages} stages were deleted after each round; use --replay without --audit"
+        )
+    require_base(receipt.model)
+    try:
+        replay = _Replay(folder, receipt, device=device)
+        drawn = _draw_steps(replay.rounds, num_audits)
+        replay.rebuild_checkpoints(drawn)
+    except (MalformedError, NonFiniteError) as error:
+        return ReplayResult(audited=(), problems=(str(error),))
+    return ReplayResult(audited=tuple(sorted(drawn)), problems=tuple(replay.failed_audits))
+
+
+def _draw_steps(rounds: Sequence[Round], count: int) -> set[Step]:
+    cursors = rounds[-1].record.cursors
+    steps = [(replica, cursor) for replica, end in enumerate(cursors) for cursor in range(end)]
+    return set(secrets.SystemRandom().sample(steps, min(count, len(steps))))
+
+
+class _Replay:
+    """The inputs of a replay. Its methods raise MalformedError if the weights do not follow from them."""
+
+    def __init__(self, folder: Path, receipt: Receipt, *, device: str) -> None:
+        self.folder = folder
+        self.spec = spec = receipt.spec
+        self.config = training_config(spec)
+        self.rounds = receipt.rounds()
+        self.failed_audits: list[str] = []
+        self.corpus = read_corpus(spec, read_blob(folder, spec.data.digest, max_bytes=spec.data.size))
+        keys = {signer.worker: signer.key for signer in receipt.signers}
+        self.updates = index_updates(read_update_file(folder / UPDATES), self.rounds, keys)
+        self.models = [
+            StageModel(
+                spec.model,
+                stage,
+                spec.parallelism.stages,
+                device=device,
+                checkpoint_activations=needs_activation_checkpointing(spec, stage),
+            )
+            for stage in range(spec.parallelism.stages)
+        ]
+
+    def rebuild_checkpoints(self, drawn: Collection[Step]) -> None:
+        """Go through all rounds, and compare the state after each with its record."""
+        if self.spec.start.checkpoint:
+            checkpoints = read_checkpoints(self.folder, self.spec, self.spec.start.checkpoint)
+        else:
+            checkpoints = [Checkpoint.initial(model, self.spec.seed) for model in self.models]
+        for round_ in self.rounds:
+            for model, start in zip(self.models, list(checkpoints), strict=True):
+                replicas = [
+                    self._replay_replica(model, start, round_, replica=replica, drawn=drawn)
+                    for replica in round_.plan.replicas
+                ]
+                checkpoints[model.stage] = merge_replicas(start, replicas)
+            manifest = CheckpointManifest(stages=tuple(digest_of(checkpoint.to_bytes()) for checkpoint in checkpoints))
+            if digest_of(manifest.to_bytes()) != round_.record.checkpoint:
+                raise MalformedError(f"the checkpoint of record {round_.number} does not follow from the updates")
+
+    def _replay_replica(
+        self, model: StageModel, checkpoint: Checkpoint, round_: Round, *, replica: ReplicaPlan, drawn: Collection[Step]
+    ) -> Checkpoint:
+        for signed in recorded_updates(self.updates, round_, replica, stage=model.stage):
+            message = signed.message
+            step = (replica.replica, message.cursor)
+            batch = job_batch(self.spec, self.corpus, *step)
+            blob = read_blob(self.folder, message.blob, max_bytes=max_update_bytes(model, self.config))
+            update = decode_update(blob, model, batch, config=self.config)
+            if step in drawn:
+                claim = Claim(checkpoint.weights, batch, update)
+                require_signed_claim(model, claim, message.claim, config=self.config)
+                audit = audit_claim(model, claim, self.config)
+                if audit.outcome is not Outcome.ACCEPTED:
+                    name = describe_steps([step], self.spec.parallelism.replicas)
+                    self.failed_audits.append(f"{name} fails its audit: {audit.reason}")
+            assert update.gradient is not None
+            position = round_.plan.position(replica, message.cursor)
+            checkpoint = apply_gradient(model, checkpoint, update.gradient, config=self.config, position=position)
+        return checkpoint

@@ -1,0 +1,75 @@
+"""The signed updates that a job's records name, and the file in which a result keeps them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.messages import Envelope, Message, Signed, UpdateMessage, open_envelope
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.result.records import Round
+
+UPDATES: Final = "updates.jsonl"
+# A worker may sign a step again, as after a restart. The first counts, but a coordinator can lose that order.
+_MAX_BRANCHES: Final = 4
+_MAX_LINE_BYTES: Final = 8192
+
+UpdateIndex = Mapping[str, Signed[UpdateMessage]]
+"""Updates by their digests."""
+
+
+def index_updates(
+    messages: Iterable[Signed[Message]], rounds: Sequence[Round], keys: Mapping[GenerationId, str]
+) -> UpdateIndex:
+    """Return the updates of recorded steps that the right key has signed. Junk takes no memory."""
+    recorded = {
+        (round_.record.job, replica.run, replica.replica, cursor, worker)
+        for round_ in rounds
+        for replica in round_.plan.replicas
+        for cursor in round_.cursors(replica)
+        for worker in replica.members
+    }
+    branches: Counter[object] = Counter()
+    updates = {}
+    for signed in messages:
+        update = signed.message
+        if not isinstance(update, UpdateMessage) or signed.signer != keys.get(update.worker):
+            continue
+        step = (update.job, update.run, update.replica, update.cursor, update.worker)
+        if step in recorded and signed.digest not in updates and branches[step] < _MAX_BRANCHES:
+            branches[step] += 1
+            updates[signed.digest] = Signed(update, signed.digest, signed.signer, signed.envelope)
+    return updates
+
+
+def recorded_updates(
+    updates: UpdateIndex, round_: Round, replica: ReplicaPlan, *, stage: int
+) -> list[Signed[UpdateMessage]]:
+    """Return a worker's updates of a round, oldest first. They are found from the newest one, which the record names.
+
+    Raises:
+        MalformedError: An update is missing, or they do not lead back to where the round began.
+    """
+    worker, cursors = replica.members[stage], round_.cursors(replica)
+    digest = next((work.newest_update for work in round_.record.work if work.worker == worker), replica.previous[stage])
+    chain = []
+    for cursor in reversed(cursors):
+        signed = updates.get(digest)
+        if signed is None or (signed.message.worker, signed.message.cursor) != (worker, cursor):
+            raise MalformedError(f"the signed update of {worker} for step {cursor + 1} is missing")
+        chain.append(signed)
+        digest = signed.message.previous
+    if digest != replica.previous[stage]:
+        raise MalformedError(f"the updates of {worker} in record {round_.number} do not follow the record before")
+    return chain[::-1]
+
+
+def read_update_file(path: Path) -> Iterator[Signed[Message]]:
+    """Read one envelope from each line, and recover its signer. Raises MalformedError."""
+    with path.open("rb") as file:
+        while line := file.readline(_MAX_LINE_BYTES):
+            yield open_envelope(Envelope.from_bytes(line))

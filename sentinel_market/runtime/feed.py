@@ -1,0 +1,123 @@
+"""A job's feed, indexed by what its readers look for. Of two messages that say the same thing, the first one counts."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Hashable, Sequence
+from typing import Final, Generic, TypeVar, cast
+
+from sentinel_market.errors import CoordinatorUnavailable
+from sentinel_market.protocol.market import Generation
+from sentinel_market.protocol.messages import Message, Signed, StepMessage, TensorMessage, VoteMessage
+from sentinel_market.transport.client import CoordinatorClient
+
+M = TypeVar("M", bound=Message)
+K = TypeVar("K", bound=Hashable)
+
+# An honest coordinator limits each signer. This limit is for one that does not.
+_MAX_INDEX_BYTES: Final = 64 << 20
+
+
+class Feed:
+    """The messages of a job that may still matter. Several threads may use it.
+
+    It checks no roles. A reader asks for the messages of a key, or checks the signers itself.
+
+    Attributes:
+        id: It changes when the coordinator has lost the feed. All messages are forgotten then.
+        is_current: Whether the last poll succeeded.
+    """
+
+    def __init__(self, coordinator: CoordinatorClient, job_id: str) -> None:
+        self.id: str | None = None
+        self.is_current = False
+        self._coordinator = coordinator
+        self._job_id = job_id
+        self._lock = threading.Lock()
+        self._position = 0
+        self._cursors: Sequence[int] = ()
+        self._steps: _Index[tuple[object, ...]] = _Index()
+        self._others: _Index[str] = _Index()
+
+    def poll(self, wait: float = 0.0) -> None:
+        """Read to the end of the feed. If nothing is new, wait up to `wait` seconds. Raises CoordinatorUnavailable."""
+        while True:
+            feed_id, after = self.id, self._position
+            try:
+                page = self._coordinator.read_feed(self._job_id, after=after, wait=wait)
+            except CoordinatorUnavailable:
+                self.is_current = False
+                raise
+            with self._lock:
+                if self.id != feed_id or self._position < after:
+                    continue  # Another thread has begun the feed anew.
+                if page.feed_id != self.id:
+                    self.id, self._position, self._steps, self._others = page.feed_id, 0, _Index(), _Index()
+                    if after > 0:
+                        continue
+                for signed in page.messages:
+                    self._add(signed)
+                self._position = max(self._position, page.position)
+            if not page.more:
+                self.is_current = True
+                return
+
+    def step_message(
+        self, kind: type[M], worker: Generation, run: str, *, cursor: int, part: tuple[str, int] | None = None
+    ) -> Signed[M] | None:
+        """Return a worker's message about a step. `part` is the direction and the microbatch of a tensor message."""
+        with self._lock:
+            signed = self._steps.messages.get((kind, worker.key, worker.id, run, cursor, part))
+        return cast("Signed[M] | None", signed)
+
+    def messages(self, kind: type[M]) -> list[Signed[M]]:
+        """Return the votes, findings, held-out losses or rulings, in the order of the feed."""
+        with self._lock:
+            matches = [signed for signed in self._others.messages.values() if isinstance(signed.message, kind)]
+        return cast("list[Signed[M]]", matches)
+
+    def forget_recorded(self, cursors: Sequence[int]) -> None:
+        """Forget the steps before a record's cursors, and the votes for them."""
+        with self._lock:
+            if sum(cursors) < sum(self._cursors):
+                self._position = 0  # The chain has undone a record, so its messages are needed again.
+            self._cursors = cursors
+            for index in (self._steps, self._others):
+                for key, signed in list(index.messages.items()):
+                    if self._is_recorded(signed.message):
+                        index.remove(key)  # type: ignore[arg-type]
+
+    def _add(self, signed: Signed[Message]) -> None:
+        message = signed.message
+        if message.job != self._job_id or self._is_recorded(message):
+            return
+        if isinstance(message, StepMessage):
+            part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
+            self._steps.add((type(message), signed.signer, message.worker, message.run, message.cursor, part), signed)
+        else:
+            self._others.add(signed.signer + signed.digest, signed)
+
+    def _is_recorded(self, message: Message) -> bool:
+        if isinstance(message, VoteMessage):
+            return sum(message.record.cursors) < sum(self._cursors)
+        if isinstance(message, StepMessage) and message.replica < len(self._cursors):
+            return message.cursor < self._cursors[message.replica]
+        return False
+
+
+class _Index(Generic[K]):
+    """Messages by key, in the order of their arrival. The oldest go when it is full."""
+
+    def __init__(self) -> None:
+        self.messages: dict[K, Signed[Message]] = {}
+        self._size = 0
+
+    def add(self, key: K, signed: Signed[Message]) -> None:
+        if key not in self.messages:
+            self.messages[key] = signed
+            self._size += len(signed.envelope.text)
+        while self._size > _MAX_INDEX_BYTES:
+            self.remove(next(iter(self.messages)))
+
+    def remove(self, key: K) -> None:
+        self._size -= len(self.messages.pop(key).envelope.text)

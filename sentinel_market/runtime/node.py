@@ -1,0 +1,165 @@
+"""A long-running program's identity and connections, and the care of its money."""
+
+from __future__ import annotations
+
+import logging
+import math
+import shutil
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.amounts import show_amount
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.network import network_in_use
+from sentinel_market.config.settings import Settings
+from sentinel_market.errors import ConfigError, NotNow, Rejected
+from sentinel_market.keys import Keystore
+from sentinel_market.protocol.market import CaseStatus, Generation, Job
+from sentinel_market.protocol.signing import HotKey
+from sentinel_market.text import escape_controls
+from sentinel_market.transport.client import CoordinatorClient
+
+log = logging.getLogger(__name__)
+
+IDLE_POLLS_PER_CHORE: Final = 20
+"""An idle program collects its money once in so many polls."""
+_BLOCKS_PER_IDLE_POLL: Final = 4
+_SKIP_SECONDS: Final = 60
+
+
+@dataclass(frozen=True, kw_only=True)
+class Node:
+    """A worker, a verifier or an arbitrator.
+
+    Attributes:
+        key: The hot key. It signs messages and sends transactions for `account`.
+        directory: The program's files, in one folder for each job.
+        stopping: The program ends in good order when this is set.
+    """
+
+    chain: ChainClient
+    coordinator: CoordinatorClient
+    key: HotKey
+    account: str
+    directory: Path
+    device: str = "cpu"
+    stopping: threading.Event = field(default_factory=threading.Event)
+
+    @property
+    def idle_seconds(self) -> float:
+        """The time between two polls of a program that has no work."""
+        return _BLOCKS_PER_IDLE_POLL * self.chain.network.poll_seconds
+
+
+class WarningLog:
+    """This logs the errors of a loop that retries, without repeating the same one."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        self._logger = logger
+        self._previous = ""
+
+    def warn(self, error: Exception) -> None:
+        """Log the error, unless it is the same as the previous one."""
+        if str(error) != self._previous:
+            self._previous = str(error)
+            self._logger.warning("%s; trying again", error)
+
+
+class SkippedJobs:
+    """The jobs that a program passes over: for a minute if the obstacle may go away, and otherwise for good."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        self._logger = logger
+        self._until: dict[str, float] = {}
+
+    def contains(self, job_id: str) -> bool:
+        """Return whether the job is passed over now."""
+        return time.monotonic() < self._until.get(job_id, 0.0)
+
+    def add(self, job: Job, error: Exception) -> None:
+        """Pass over a job. The first time, log why."""
+        if job.id not in self._until:
+            self._logger.warning("Job %d is passed over: %s.", job.number, escape_controls(str(error)))
+        self._until[job.id] = time.monotonic() + _SKIP_SECONDS if isinstance(error, NotNow) else math.inf
+
+    def add_silently(self, job: Job) -> None:
+        """Pass over a job that is over, or that is none of this program's business."""
+        self._until[job.id] = math.inf
+
+
+@contextmanager
+def open_node(settings: Settings, name: str, password: str, *, device: str = "cpu") -> Iterator[Node]:
+    """Lock an identity's hot key and connect. Ctrl-C and SIGTERM set `stopping`, and a second one interrupts.
+
+    Raises:
+        UserError: The key, the password or the network is wrong, or the key is not registered on the chain.
+    """
+    keystore = Keystore(settings.keys_dir)
+    account = keystore.get(name).account
+    network = network_in_use(settings)
+    with ExitStack() as stack:
+        key = stack.enter_context(keystore.use_hot(name, password))
+        chain = stack.enter_context(closing(ChainClient.connect(network, key=key, journal_dir=settings.journal_dir)))
+        if chain.vault.get_account(account).hot_key != key.address:
+            raise ConfigError(f"the hot key of {name} is not registered; run `sentinel stake deposit {name} AMOUNT`")
+        coordinator = CoordinatorClient(network.require_coordinator(), chain.domain, key, account=account)
+        stack.enter_context(closing(coordinator))
+        directory = settings.home / "jobs" / chain.label / name
+        node = Node(chain=chain, coordinator=coordinator, key=key, account=account, directory=directory, device=device)
+        stack.enter_context(_stop_on_signals(node.stopping))
+        yield node
+
+
+@contextmanager
+def _stop_on_signals(stopping: threading.Event) -> Iterator[None]:
+    def request_stop(*_: object) -> None:
+        if stopping.is_set():
+            raise KeyboardInterrupt
+        stopping.set()
+
+    previous = {number: signal.signal(number, request_stop) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
+def collect_money(node: Node) -> None:
+    """Free the stake whose slashable period is over, and withdraw the balance. Raises ChainUnavailable."""
+    chain = node.chain
+    now = chain.head_time()
+    for generation in chain.market.list_locked_generations(node.account):
+        if now >= generation.ends_at + chain.deployment.slashable_period:
+            with suppress(Rejected):  # A case is open, or somebody else was faster.
+                _release_stake(chain, generation, now)
+    if balance := chain.vault.get_account(node.account).balance:
+        try:
+            chain.vault.withdraw(node.account)
+            log.info("Withdrew %s.", show_amount(balance))
+        except Rejected as error:
+            log.warning("The balance of %s stays in the vault: %s", show_amount(balance), error)
+
+
+def _release_stake(chain: ChainClient, generation: Generation, now: int) -> None:
+    if generation.open_cases:
+        for case in chain.court.list_cases_against(generation.job, generation.id):
+            if case.status is CaseStatus.OPEN and now >= case.deadline:
+                chain.court.expire_case(case.id)
+    chain.market.release_stake(generation.job, generation.id)
+    log.info("The stake of %s is free again.", generation.id)
+
+
+def remove_old_files(node: Node) -> None:
+    """Delete the folders of jobs that were refunded while this program did not run. Raises ChainUnavailable."""
+    folders = [folder for folder in node.directory.glob("*") if folder.is_dir()]
+    current_jobs = set(node.chain.market.list_jobs()) if folders else set()
+    for folder in folders:
+        if folder.name not in current_jobs:
+            shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,59 @@
+"""The model of a stranger's job on this machine."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Callable, Iterable
+
+from sentinel_market.config.job import JobSpec
+from sentinel_market.errors import NotNow
+from sentinel_market.machine import free_memory
+from sentinel_market.models.architecture import require_described
+from sentinel_market.models.base import missing_base_bytes, require_base, store_folder
+from sentinel_market.models.checks import require_trainable
+from sentinel_market.training.memory import PROGRAM_BYTES, needs_activation_checkpointing
+from sentinel_market.training.model import StageModel
+
+# transformers and peft change global state while they build a model.
+_BUILD_LOCK = threading.Lock()
+
+
+def require_room(spec: JobSpec, estimate_memory: Callable[[JobSpec], int]) -> None:
+    """Check that this running program has the memory for a job, and the disk for its base.
+
+    Raises:
+        NotNow: It has not.
+        ConfigError: The job's model cannot be built.
+    """
+    with _BUILD_LOCK:
+        require_described(spec.model)
+        needed, free = estimate_memory(spec) - PROGRAM_BYTES, free_memory()
+    if free is not None and needed > free:
+        raise NotNow(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")
+    if needed := missing_base_bytes(spec.model):
+        store_folder().mkdir(parents=True, exist_ok=True)
+        if needed > (free := shutil.disk_usage(store_folder()).free):
+            raise NotNow(f"its base needs {needed / 1e9:.1f} GB of disk, and {free / 1e9:.1f} GB are free")
+
+
+def build_stages(spec: JobSpec, stages: Iterable[int], device: str) -> list[StageModel]:
+    """Download the base if it is missing, check it against its digests, and return these stages.
+
+    Raises:
+        ConfigError: The model cannot be had or computed here.
+    """
+    num_stages = spec.parallelism.stages
+    with _BUILD_LOCK:
+        require_trainable(spec.model, num_stages)
+        require_base(spec.model)
+        return [
+            StageModel(
+                spec.model,
+                stage,
+                num_stages,
+                device=device,
+                checkpoint_activations=needs_activation_checkpointing(spec, stage),
+            )
+            for stage in stages
+        ]

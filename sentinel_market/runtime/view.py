@@ -1,0 +1,69 @@
+"""A job as the confirmed chain shows it. A program believes nothing else about money, slots or the plan."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.market import Generation, GenerationId, Job
+from sentinel_market.protocol.rounds import RoundPlan, plan_round
+
+_KEY_REFRESH_SECONDS: Final = 60
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobView:
+    """A job, and the plan of its present round.
+
+    Attributes:
+        generations: The newest claim of each slot, and all members of the plan.
+        verifier_keys: For each key that may sign for a verifier, that verifier's account.
+        keys_time: When those keys were read, by the chain's clock.
+    """
+
+    job: Job
+    plan: RoundPlan
+    generations: Mapping[GenerationId, Generation]
+    verifier_keys: Mapping[str, str]
+    keys_time: int
+
+
+def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobView | None) -> JobView:
+    """Read a job at the newest confirmed block. What cannot have changed is taken from the previous view.
+
+    Raises:
+        ChainUnavailable: The chain does not answer.
+        Rejected: The job is not in that block.
+        MalformedError: The newest record does not fit the job.
+    """
+    block = chain.confirmed_block()
+    if previous is not None and previous.job.block == block:
+        return previous
+    job = chain.market.get_job(job_id, block=block)
+
+    if previous is not None and previous.plan.parent == job.newest_record:
+        plan = previous.plan
+    else:
+        plan = plan_round(job_id, spec, chain.market.newest_record(job), job.newest_record)
+
+    generations = {slot.newest.id: slot.newest for slot in job.slots if slot.newest is not None}
+    for member in (member for replica in plan.replicas for member in replica.members if member not in generations):
+        known = None if previous is None else previous.generations.get(member)
+        if known is None or known.ends_at > job.time:
+            known = chain.market.get_generation(job_id, member, block=block)
+        generations[member] = known
+
+    if previous is not None and job.time - previous.keys_time < _KEY_REFRESH_SECONDS:
+        verifier_keys, keys_time = previous.verifier_keys, previous.keys_time
+    else:
+        verifier_keys, keys_time = signing_keys(chain, job.terms.verifiers), job.time
+    return JobView(job=job, plan=plan, generations=generations, verifier_keys=verifier_keys, keys_time=keys_time)
+
+
+def signing_keys(chain: ChainClient, accounts: Sequence[str]) -> dict[str, str]:
+    """Return, for each key that may sign for one of these accounts, that account."""
+    hot_keys = {chain.vault.get_account(account).hot_key: account for account in accounts}
+    return {key: account for key, account in hot_keys.items() if key} | {account: account for account in accounts}

@@ -1,0 +1,58 @@
+"""From a job file to what training needs: its settings, its data and its batches."""
+
+from __future__ import annotations
+
+from blake3 import blake3
+
+from sentinel_market.config.job import JobSpec
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.optimizer import AdamWConfig
+from sentinel_market.training.batches import Batch, batch_index, load_batch, make_batch
+from sentinel_market.training.config import TrainingConfig
+
+
+def training_config(spec: JobSpec) -> TrainingConfig:
+    """Return the settings of a job's steps. Positions in its schedule count from the start of this job."""
+    training = spec.training
+    optimizer = AdamWConfig(
+        learning_rate=training.learning_rate,
+        min_learning_rate=training.min_learning_rate,
+        warmup_steps=training.warmup_steps,
+        total_steps=spec.start.steps + training.steps,
+        steps_before=spec.start.steps,
+        beta1=training.beta1,
+        beta2=training.beta2,
+        eps=training.eps,
+        weight_decay=training.weight_decay,
+    )
+    return TrainingConfig(
+        optimizer=optimizer,
+        batch_size=training.batch_size,
+        microbatch_size=training.microbatch_size,
+        max_grad_norm=training.max_grad_norm,
+        bits=training.bits,
+        seed=spec.seed,
+        objective=training.objective,
+        precision=training.precision,
+    )
+
+
+def read_corpus(spec: JobSpec, data: bytes) -> Corpus:
+    """Return the job's data from the bytes of its file. Raises ConfigError if they are not what the job file says."""
+    if blake3(data).hexdigest() != spec.data.digest:
+        raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the job names")
+    return Corpus.from_bytes(data, seq_len=spec.model.seq_len, vocab_size=spec.model.vocab_size)
+
+
+def job_batch(spec: JobSpec, corpus: Corpus, replica: int, cursor: int) -> Batch:
+    """Return the batch that a replica reads after it has read `cursor` batches of this job."""
+    first_index = spec.start.sequences // spec.training.batch_size
+    index = first_index + batch_index(cursor, replica, spec.parallelism.replicas)
+    return load_batch(corpus.train, index, training_config(spec))
+
+
+def held_out_batch(spec: JobSpec, corpus: Corpus) -> Batch:
+    """Return the sequences on which the held-out loss is measured."""
+    rows = list(range(min(len(corpus.validation), spec.training.eval_sequences)))
+    return make_batch(corpus.validation, rows, spec.training.microbatch_size)

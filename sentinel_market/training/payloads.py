@@ -1,0 +1,72 @@
+"""The blobs of a step as safetensors files: an update, and what a pipeline stage hands on for one microbatch.
+
+The readers here bound the size and check the gradient. `verification.rules` checks the shapes of all other tensors.
+"""
+
+from __future__ import annotations
+
+from sentinel_market.errors import MalformedError
+from sentinel_market.training.batches import Batch, Microbatch
+from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.gradient import MicrobatchOutput, present_tensors
+from sentinel_market.training.model import StageModel
+from sentinel_market.training.quantization import BLOCK_SIZE, QuantizedGradient
+from sentinel_market.training.step import Update
+from sentinel_market.training.tensors import file_limit, load_tensors, save_tensors
+
+_OUTPUT_FIELDS = {"losses", "activation", "input_gradient"}
+
+
+def encode_update(update: Update) -> bytes:
+    """Return the blob of an update: its gradient, and in the last stage the losses of each microbatch."""
+    assert update.gradient is not None
+    losses = {f"losses.{index}": output.losses for index, output in enumerate(update.outputs)}
+    return save_tensors(
+        update.gradient.to_tensors() | {name: part for name, part in losses.items() if part is not None}
+    )
+
+
+def max_update_bytes(model: StageModel, config: TrainingConfig) -> int:
+    """Return the size limit of an update's blob."""
+    return file_limit(config.batch_size + 2, _update_payload_bytes(model, config))
+
+
+def decode_update(data: bytes, model: StageModel, batch: Batch, *, config: TrainingConfig) -> Update:
+    """Read a stranger's update. Its outputs hold only the losses, because activations travel in blobs of their own.
+
+    Raises:
+        MalformedError: It is not an update of this stage.
+    """
+    tensors = load_tensors(
+        data, max_tensors=config.batch_size + 2, max_payload_bytes=_update_payload_bytes(model, config)
+    )
+    indices = range(len(batch.microbatches))
+    outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
+    return Update(outputs, QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits))
+
+
+def encode_output(output: MicrobatchOutput) -> bytes:
+    """Return the blob of a tensor message."""
+    return save_tensors(present_tensors(output))
+
+
+def max_output_bytes(model: StageModel, microbatch: Microbatch) -> int:
+    """Return the size limit of a tensor message's blob."""
+    return file_limit(2, _output_payload_bytes(model, microbatch))
+
+
+def decode_output(data: bytes, model: StageModel, microbatch: Microbatch) -> MicrobatchOutput:
+    """Read the blob of a stranger's tensor message. Raises MalformedError."""
+    tensors = load_tensors(data, max_tensors=2, max_payload_bytes=_output_payload_bytes(model, microbatch))
+    if not tensors.keys() <= _OUTPUT_FIELDS:
+        raise MalformedError("the tensors are not the outputs of a microbatch")
+    return MicrobatchOutput(**tensors)
+
+
+def _update_payload_bytes(model: StageModel, config: TrainingConfig) -> int:
+    gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
+    return gradient_bytes + 4 * config.batch_size * model.section.seq_len
+
+
+def _output_payload_bytes(model: StageModel, microbatch: Microbatch) -> int:
+    return 4 * microbatch.tokens.numel() * (model.section.dim + 1)

@@ -1,0 +1,73 @@
+"""What the coordinator and its clients agree on: access tokens, the pages of a feed, and the pace of a transfer."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Annotated, Final
+
+from blake3 import blake3
+from pydantic import Field
+
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.market import Domain
+from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES, JsonModel
+from sentinel_market.protocol.signing import HotKey, checksum_address, recover
+
+TOKEN_SECONDS: Final = 15 * 60
+"""An access token is valid while the coordinator's clock is this near to the time at which it was signed."""
+MAX_WAIT_SECONDS: Final = 30.0
+"""A long poll is answered after this time at the latest."""
+KEEP_ALIVE_SECONDS: Final = 60
+MIN_BYTES_PER_SECOND: Final = 16 * 1024
+"""Both sides give up a transfer that is slower than this on average."""
+MAX_PAGE_MESSAGES: Final = 512
+MAX_PAGE_BYTES: Final = 2 * MAX_MESSAGE_BYTES + 4096
+"""The size limit of a `FeedResponse`. Quoting can double the text of a message."""
+
+_TOKEN = re.compile(r"0x([0-9a-fA-F]{40})\.([0-9]{1,12})\.([0-9a-f]{130})")
+
+
+@dataclass(frozen=True)
+class Caller:
+    """The key that signed an access token, and the account for which it claims to act."""
+
+    key: str
+    account: str
+
+
+def sign_token(key: HotKey, domain: Domain, account: str, *, now: float) -> str:
+    """Return an access token. It is valid only for this chain and this deployment."""
+    signed_at = int(now)
+    return f"{account}.{signed_at}.{key.sign(_token_digest(domain, account, signed_at)).hex()}"
+
+
+def open_token(token: str, domain: Domain, *, now: float) -> Caller:
+    """Read a stranger's access token. One for another deployment gives a key that nobody has.
+
+    Raises:
+        MalformedError: It is not a token, or it has expired.
+    """
+    match = _TOKEN.fullmatch(token)
+    if match is None:
+        raise MalformedError("the request has no valid access token")
+    account, signed_at = checksum_address(bytes.fromhex(match[1])), int(match[2])
+    if abs(now - signed_at) > TOKEN_SECONDS:
+        raise MalformedError(
+            f"the access token is {abs(now - signed_at):.0f} s off the coordinator's time; set your machine's clock"
+        )
+    return Caller(recover(_token_digest(domain, account, signed_at), bytes.fromhex(match[3])), account)
+
+
+def _token_digest(domain: Domain, account: str, signed_at: int) -> bytes:
+    text = f"{domain.chain_id} {domain.market} {account} {signed_at}".lower()
+    return blake3(text.encode(), derive_key_context="sentinel-market/access-token/v1").digest()
+
+
+class FeedResponse(JsonModel):
+    """A page of a feed as it travels. Each envelope is a pair of text and signature."""
+
+    feed_id: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
+    envelopes: Annotated[list[tuple[str, str]], Field(max_length=MAX_PAGE_MESSAGES, fail_fast=True)]
+    position: Annotated[int, Field(ge=0, lt=2**53)]
+    more: bool

@@ -1,0 +1,194 @@
+"""The coordinator as a job's parties see it. Nothing that it says is believed without a digest or a signature."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from dataclasses import dataclass
+from typing import Final, Self
+
+from pydantic import ValidationError
+
+from sentinel_market.config.job import MAX_JOB_FILE_BYTES, JobSpec
+from sentinel_market.errors import CoordinatorUnavailable, JobSpecError, MalformedError
+from sentinel_market.protocol.market import Domain, Job, Terms
+from sentinel_market.protocol.messages import Envelope, Message, Signed, digest_of, open_envelope
+from sentinel_market.protocol.signing import HotKey
+from sentinel_market.text import escape_controls
+from sentinel_market.transport.api import MAX_PAGE_BYTES, MAX_WAIT_SECONDS, FeedResponse, sign_token
+from sentinel_market.transport.http import HttpClient, Response
+
+_TOKEN_RENEWAL_SECONDS: Final = 60
+
+
+class Refused(CoordinatorUnavailable):
+    """The coordinator has refused a request.
+
+    Attributes:
+        status: 401 without a valid access token; 403 if the caller or the signer lacks the role; 404 for an unknown
+            job; 409 if a message names an absent blob; 410 if the job is no longer kept; 413 beyond a limit of size or
+            storage; 422 for a wrong body; 429 for too many requests at once.
+    """
+
+    def __init__(self, status: int, message: str) -> None:
+        self.status = status
+        super().__init__(message)
+
+
+@dataclass(frozen=True)
+class FeedPage:
+    """Some messages of a job's feed, oldest first. The reader must check that each signer may say what it says.
+
+    Attributes:
+        feed_id: It changes when the coordinator has lost the feed. Then read again from 0.
+        position: Pass this as `after` to get the next page.
+        more: Whether the next page is there already.
+    """
+
+    feed_id: str
+    messages: list[Signed[Message]]
+    position: int
+    more: bool
+
+
+def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
+    """Read the job file that these terms name. Raises JobSpecError, also if it contradicts them."""
+    spec = JobSpec.from_bytes(data)
+    pairs = {
+        "stages": (spec.parallelism.stages, terms.stages),
+        "replicas": (spec.parallelism.replicas, terms.replicas),
+        "steps": (spec.training.steps, terms.steps),
+    }
+    problems = [
+        f"{name} is {in_file} in the job file, but {on_chain} on the chain"
+        for name, (in_file, on_chain) in pairs.items()
+        if in_file != on_chain
+    ]
+    if problems:
+        raise JobSpecError(problems)
+    return spec
+
+
+class CoordinatorClient:
+    """A connection to the coordinator that threads may share. No method retries. Each raises CoordinatorUnavailable.
+
+    Args:
+        key: It signs the access tokens. Without it, only job files can be read.
+        account: The account for which the key acts, if that is not the key's own address.
+        timeout: The coordinator may be silent for this many seconds.
+    """
+
+    def __init__(
+        self, url: str, domain: Domain, key: HotKey | None = None, *, account: str | None = None, timeout: float = 60
+    ) -> None:
+        self._http = HttpClient(url, timeout=timeout)
+        self.url = self._http.url
+        self._domain = domain
+        self._key = key
+        self._account = account
+        self._token = (0.0, "")
+
+    def close(self) -> None:
+        """Close all connections. This also ends the long polls of other threads."""
+        self._http.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def put_blob(self, job_id: str, data: bytes) -> str:
+        """Upload a blob, and return its digest."""
+        digest = digest_of(data)
+        self._require_success(self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data))
+        return digest
+
+    def has_blob(self, job_id: str, digest: str) -> bool:
+        """Return whether the coordinator says that it has a blob."""
+        response = self._request("HEAD", f"/jobs/{job_id}/blobs/{digest}")
+        if response.status == 404:
+            return False
+        self._require_success(response)
+        return True
+
+    def get_blob(self, job_id: str, digest: str, *, max_bytes: int) -> bytes | None:
+        """Download a blob and check its digest. Return None if it is absent.
+
+        Raises:
+            MalformedError: The coordinator sends more than `max_bytes`.
+        """
+        response = self._request("GET", f"/jobs/{job_id}/blobs/{digest}", max_bytes=max_bytes)
+        if response.status == 404:
+            return None
+        self._require_success(response)
+        if response.body is None:
+            raise MalformedError(f"the blob {digest[:16]} is larger than {max_bytes:,} bytes")
+        if digest_of(response.body) != digest:
+            raise CoordinatorUnavailable(f"the coordinator at {self.url} sent wrong bytes for the blob {digest[:16]}")
+        return response.body
+
+    def put_job_file(self, job_id: str, data: bytes) -> None:
+        """Upload the job file that the job's terms name."""
+        self._require_success(self._request("PUT", f"/jobs/{job_id}/file", body=data))
+
+    def get_job_file(self, job: Job) -> JobSpec | None:
+        """Download a job's file, which is public. Return None if it is absent.
+
+        Raises:
+            JobSpecError: The file is not valid, or contradicts the job's terms.
+        """
+        response = self._request("GET", f"/jobs/{job.id}/file", max_bytes=MAX_JOB_FILE_BYTES)
+        if response.status == 404:
+            return None
+        self._require_success(response)
+        if response.body is None or digest_of(response.body) != job.terms.job_file:
+            raise CoordinatorUnavailable(f"the coordinator at {self.url} sent a wrong file for job {job.number}")
+        return parse_job_file(response.body, job.terms)
+
+    def post_message(self, job_id: str, envelope: Envelope) -> None:
+        """Append a message to the feed, unless it is there already. Upload its blobs first."""
+        self._require_success(self._request("POST", f"/jobs/{job_id}/feed", body=envelope.to_bytes()))
+
+    def read_feed(self, job_id: str, *, after: int = 0, wait: float = 0) -> FeedPage:
+        """Return the messages after a position. If there are none, wait up to `wait` seconds for one.
+
+        Envelopes that are not valid, or belong to another job, are left out.
+        """
+        wait = max(0, min(wait, MAX_WAIT_SECONDS))
+        path = f"/jobs/{job_id}/feed?after={after}&wait={wait:.3f}"
+        response = self._request("GET", path, max_bytes=MAX_PAGE_BYTES, wait=wait)
+        self._require_success(response)
+        try:
+            page = FeedResponse.from_bytes(response.body or b"")
+        except MalformedError:
+            raise CoordinatorUnavailable(f"the coordinator at {self.url} sent a feed that is not valid") from None
+        messages = []
+        for text, signature in page.envelopes:
+            with contextlib.suppress(MalformedError, ValidationError):
+                messages.append(open_envelope(Envelope(text=text, signature=signature)))
+        of_this_job = [signed for signed in messages if signed.message.job == job_id]
+        return FeedPage(page.feed_id, of_this_job, position=page.position, more=page.more)
+
+    def _request(
+        self, method: str, path: str, *, body: bytes | None = None, max_bytes: int = 0, wait: float = 0
+    ) -> Response:
+        return self._http.request(method, path, headers=self._headers(), body=body, max_bytes=max_bytes, wait=wait)
+
+    def _headers(self) -> dict[str, str]:
+        if self._key is None:
+            return {}
+        now = time.time()
+        signed_at, token = self._token
+        if abs(now - signed_at) > _TOKEN_RENEWAL_SECONDS:
+            token = sign_token(self._key, self._domain, self._account or self._key.address, now=now)
+            self._token = (now, token)
+        return {"Authorization": f"Bearer {token}"}
+
+    def _require_success(self, response: Response) -> None:
+        if response.status in (200, 204):
+            return
+        reason = escape_controls((response.body or b"").decode(errors="replace")[:300]) or "it gives no reason"
+        if 400 <= response.status < 500:
+            raise Refused(response.status, f"the coordinator at {self.url} refuses ({response.status}): {reason}")
+        raise CoordinatorUnavailable(f"the coordinator at {self.url} fails ({response.status}): {reason}")

@@ -1,0 +1,102 @@
+"""Each role is killed at random moments, and then all but the chain at once, while a worker cheats."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from lab.bench.programs import post_job
+from sentinel_market.config.job import RoundsSection
+from sentinel_market.keys.keystore import Keystore
+from sentinel_market.local.network import COORDINATOR, PASSWORD, SUBMITTER, LocalNetwork
+from sentinel_market.protocol.market import GenerationId, StakeStatus
+from sentinel_market.protocol.messages import CheckpointManifest
+from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.transport.client import CoordinatorClient
+from tests.integration.programs.checks import build_stages, train_honestly
+from tests.support.market import make_spec
+from tests.support.models import chats, model_of, write_model
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+
+SOAK = [(seed, 1 + seed % 2, 1 + seed // 2 % 2) for seed in range(1, 9)]
+
+
+@pytest.mark.parametrize(
+    ("seed", "stages", "replicas"), [(0, 2, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in SOAK)]
+)
+def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, stages: int, replicas: int
+) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    chance = random.Random(seed)
+    model = model_of(write_model(tmp_path / "model"))
+    spec = make_spec(model, steps=60, stages=stages, replicas=replicas, audit="all", rounds=RoundsSection(steps=4))
+
+    with LocalNetwork(tmp_path / "network", verifiers=3, arbitrators=1) as network:
+        market, court = network.reader.market, network.reader.court
+        job_id = post_job(network, spec, chats().to_bytes())
+
+        def wait_until(condition: Callable[[], object]) -> None:
+            while not condition():
+                network.require_alive(except_for=["cheat"])
+                time.sleep(0.1)
+
+        network.start_verifiers()
+        network.start_arbitrators()
+        network.start_worker(
+            "cheat", module="lab", options=["--attack", "flip-gradient", "--from-step", "6", "--slot", "0"]
+        )
+        wait_until(lambda: market.get_job(job_id).claimed)
+        workers = [f"worker-{slot}" for slot in range(stages * replicas)]
+        for slot, name in enumerate(workers):
+            network.start_worker(name, options=["--slot", str(slot)])
+
+        everybody = [*workers, *network.verifier_names, *network.arbitrator_names, COORDINATOR]
+        groups = [[name] for name in everybody] + [everybody]
+        chance.shuffle(groups)
+        for index, group in enumerate(groups):
+            due = index * spec.training.steps // (len(groups) + 2)
+            wait_until(lambda due=due: market.get_job(job_id).recorded_steps >= due)  # type: ignore[misc]
+            time.sleep(chance.uniform(0, 1))
+            for name in group:
+                network.kill(name)
+            for name in group:
+                network.restart(name)
+        wait_until(lambda: market.get_job(job_id).has_ended and not court.list_open_cases())
+
+        job = market.get_job(job_id)
+        records = market.list_records(job)
+        assert sum(records[-1].cursors) == 60
+        paid: Counter[int] = Counter()
+        for work in (work for record in records for work in record.work):
+            paid[work.slot % stages] += work.steps
+        assert (set(paid.values()), job.paid) == ({60}, 60 * (stages + 3))
+
+        cheat = GenerationId(0, 1)
+        assert {worker for record in records for worker in record.dropped} <= {cheat}
+        assert market.get_generation(job_id, cheat).stake_status is StakeStatus.SLASHED
+        for name in (*workers, *network.verifier_names):
+            account = network.reader.vault.get_account(network.identities[name].account)
+            assert account.free_stake + account.locked_stake == network.funds
+
+        key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
+        with CoordinatorClient(network.url, network.reader.domain, key) as coordinator:
+
+            def download(digest: str) -> bytes:
+                return coordinator.get_blob(job_id, digest, max_bytes=1 << 30) or b""
+
+            blobs = [
+                download(digest) for digest in CheckpointManifest.from_bytes(download(records[-1].checkpoint)).stages
+            ]
+
+    models = build_stages(spec)
+    recorded = [
+        Checkpoint.from_bytes(blob, size=stage.size).digest() for blob, stage in zip(blobs, models, strict=True)
+    ]
+    assert recorded == [state.digest() for state in train_honestly(spec, records, models)]

@@ -1,0 +1,190 @@
+"""Endpoints that answer, but oddly: another try, the next endpoint, and never their keys in a message."""
+
+from __future__ import annotations
+
+import gzip
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
+from typing import Any
+
+import pytest
+
+from sentinel_market.chain.reader import read_chain_id
+from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
+from sentinel_market.config.settings import host_of, load_settings
+from sentinel_market.errors import ChainMismatch, ChainUnavailable, ConfigError
+from tests.support.faulty_node import KEY, FaultyNode, error, faulty_node, result
+
+LOG = {
+    "address": "0x" + "11" * 20,
+    "topics": ["0x" + "22" * 32],
+    "data": "0x",
+    "blockNumber": "0x5",
+    "blockHash": "0x" + "33" * 32,
+    "transactionHash": "0x" + "44" * 32,
+    "logIndex": "0x0",
+}
+BLOCK = {"number": "0x5", "hash": "0x" + "33" * 32, "timestamp": "0x9"}
+FILTER = {"address": [LOG["address"]], "fromBlock": "0x1", "toBlock": "0x9"}
+
+
+@pytest.fixture
+def node() -> Iterator[FaultyNode]:
+    with faulty_node() as running:
+        yield running
+
+
+def provider(*nodes: FaultyNode) -> FallbackProvider:
+    return FallbackProvider([node.url for node in nodes], pauses=(0.0,), sleep=lambda _: None)
+
+
+@pytest.mark.parametrize(
+    ("method", "answer"),
+    [
+        ("eth_chainId", error("RATE_LIMITED", f"slow down, {KEY}")),
+        ("eth_chainId", {"error": "no such project"}),
+        ("eth_chainId", {"error": ["?"]}),
+        ("eth_chainId", (200, "<html>hello</html>")),
+        ("eth_chainId", (403, '{"message": "forbidden"}')),
+        ("eth_chainId", (429, "")),
+        ("eth_chainId", (503, "<html>nope</html>")),
+        ("eth_chainId", (200, "[" * 100_000)),
+        ("eth_chainId", (200, "[]")),
+        ("eth_chainId", result(None)),
+        ("eth_chainId", result("0xzz")),
+        ("eth_getBlockByNumber", result(None)),
+        ("eth_call", result("0x123")),
+        ("eth_getLogs", result(None)),
+        ("eth_getLogs", result([{**LOG, "blockNumber": None}])),
+        ("eth_getLogs", result([{**LOG, "topics": "0x"}])),
+        ("eth_getLogs", result([LOG, {**LOG, "blockNumber": "0xa"}])),
+        ("eth_getTransactionReceipt", result({"logs": []})),
+        ("eth_getBlockByNumber", result({**BLOCK, "baseFeePerGas": "0xzz"})),
+    ],
+)
+def test_an_odd_answer_is_none(node: FaultyNode, method: Any, answer: Any) -> None:
+    node.fault = lambda _: answer
+    with pytest.raises(ChainUnavailable) as caught:
+        provider(node).request(method, FILTER)
+    assert not isinstance(caught.value, RpcError)
+    assert len(node.requests) == 2  # it was tried again
+    assert f"127.0.0.1:{node.port}: " in str(caught.value) and KEY not in str(caught.value)
+    with faulty_node() as good:
+        good.fault = lambda _: result({"eth_getLogs": [LOG]}.get(method, "0x10"))
+        if method in ("eth_getLogs", "eth_chainId"):
+            assert provider(node, good).request(method, FILTER) in ("0x10", [LOG])
+
+
+def test_a_refusal_is_told_and_the_next_endpoint_is_asked_afterwards(node: FaultyNode) -> None:
+    node.fault = lambda _: error(-32005, f"the project {KEY} has used up its day")
+    with faulty_node() as other:
+        other.fault = lambda _: result("0x10")
+        both = provider(node, other)
+        with pytest.raises(RpcError, match="has used up its day") as caught:
+            both.request("eth_chainId")
+        assert KEY not in str(caught.value)
+        assert both.request("eth_chainId") == "0x10"
+
+
+@pytest.mark.parametrize(("data", "parsed"), [("0x0102", b"\x01\x02"), ("0x123", b""), ({"data": "0x05"}, b"\x05")])
+def test_reverts(node: FaultyNode, data: Any, parsed: bytes) -> None:
+    node.fault = lambda _: error(3, "execution reverted", data=data)
+    with pytest.raises(RevertError) as caught:
+        provider(node).request("eth_call", {})
+    assert caught.value.data == parsed
+
+
+def test_what_nobody_reads_may_be_odd(node: FaultyNode) -> None:
+    """Chains have other fields in blocks and receipts, or none in some of them."""
+    receipt = {"blockNumber": "0x5", "gasUsed": "0x1", "status": "0x1", "logs": [{**LOG, "removed": "?"}]}
+    receipt["blockHash"] = BLOCK["hash"]
+    more = {"miner": "", "logsBloom": None, "type": "0xzz", "transactionHash": None, "withdrawals": 1}
+    node.fault = lambda request: result({**(BLOCK if request["method"] == "eth_getBlockByNumber" else receipt), **more})
+    assert provider(node).header(5)["timestamp"] == "0x9"
+    parsed = provider(node).request("eth_getTransactionReceipt", "0x" + "44" * 32)
+    assert parsed["status"] == "0x1" and len(parsed["logs"]) == 1
+
+
+def test_an_endpoint_with_a_password_that_compresses_and_closes_idle_connections() -> None:
+    seen, content = [], gzip.compress(b'{"result": "0x1"}')
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            seen.append((self.path, self.headers["Authorization"]))
+            head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n" % len(content)
+            self.wfile.write(head + content)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        one_try = FallbackProvider([f"http://a:%40@127.0.0.1:{server.server_port}/v2?key=1"], pauses=())
+        for _ in range(2):
+            Thread(target=server.handle_request, daemon=True).start()
+            assert one_try.request("eth_chainId") == "0x1"
+    assert seen == [("/v2?key=1", "Basic YTpA")] * 2
+
+
+def test_what_runs_no_code_cannot_revert(node: FaultyNode) -> None:
+    """Nobody who reads a block is prepared for that."""
+    node.fault = lambda _: error(3, "execution reverted", data="0x0102")
+    with pytest.raises(RpcError, match="execution reverted"):
+        provider(node).request("eth_chainId")
+
+
+def test_keys_of_endpoints_are_in_no_message(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("no_proxy", "*")
+    assert host_of(node.url) == f"127.0.0.1:{node.port}"
+    assert host_of(f"https://rpc.example?key={KEY}") == "rpc.example" and host_of("a:1") == "a:1"
+    node.fault = lambda _: error(-32601, "no such method")
+    with pytest.raises(ChainMismatch, match="is no Ethereum RPC endpoint") as refused:
+        read_chain_id(provider(node))
+    with faulty_node() as gone:
+        pass
+    with pytest.raises(ChainMismatch, match=rf"127.0.0.1:{gone.port}: connection refused") as dead:
+        read_chain_id(provider(gone))
+    nowhere = FallbackProvider([f"http://[{KEY}/{KEY}", f"http://rpc.invalid/{KEY}"], pauses=())
+    with pytest.raises(ChainMismatch, match=r"rpc\.invalid") as unknown:
+        read_chain_id(nowhere)
+    with pytest.raises(ConfigError, match=r"'rpc\.example' does not start with") as wrong:
+        load_settings({"SENTINEL_RPC": f"wss://rpc.example/{KEY}"})
+    for caught in (refused, dead, wrong):
+        assert KEY not in str(caught.value)
+    assert f"/{KEY}" not in str(unknown.value)
+
+
+@pytest.mark.parametrize("attack", ["a gzip bomb", "an endless answer", "a trickle"])
+def test_size_and_time_of_an_answer_are_bounded(attack: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.chain.connection.MAX_ANSWER_BYTES", 10_000)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            if attack == "a gzip bomb":
+                content = gzip.compress(b'{"result": "0x1"}' + b" " * 100_000)
+                self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Encoding: gzip\r\n\r\n" + content)
+                return
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+            with suppress(ConnectionError):
+                while True:
+                    self.wfile.write(b" " if attack == "a trickle" else b" " * 20_000)
+                    time.sleep(0.05)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.handle_request, daemon=True).start()
+        timeout, reason = (0.3, "timed out") if attack == "a trickle" else (60, "AnswerTooLarge")
+        with pytest.raises(ChainUnavailable, match=reason):
+            FallbackProvider([f"http://127.0.0.1:{server.server_port}"], timeout=timeout, pauses=()).request(
+                "eth_chainId"
+            )
+
+
+def test_a_proxy_is_used_for_all_hosts_but_this_machine(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.fault = lambda _: result("0x1")
+    with faulty_node() as proxy:
+        proxy.fault = lambda _: result("0x2")
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.port}")
+        monkeypatch.setenv("no_proxy", "")
+        assert provider(node).request("eth_chainId") == "0x1"
+        assert FallbackProvider(["http://rpc.invalid/v2"]).request("eth_chainId") == "0x2"

@@ -1,0 +1,46 @@
+"""What only a whole process of `sentinel` shows."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from sentinel_market.cli.main import COMMANDS
+
+
+def run_python(code: str, *args: str, **environment: str) -> str:
+    command = [sys.executable, "-c", code, *args]
+    result = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def test_help_imports_nothing_heavy_and_no_subcommand_imports_torch() -> None:
+    code = """
+import contextlib, sys
+from sentinel_market.cli.main import cli
+with contextlib.suppress(SystemExit):
+    cli.main(["--help"])
+assert not {"torch", "eth_abi", "sqlalchemy", "fastapi", "eth_account"} & set(sys.modules)
+for name in cli.table:
+    cli.get_command(None, name)
+    assert "torch" not in sys.modules, name
+"""
+    output = run_python(code)
+    assert all(name in output for name in COMMANDS)
+
+
+def test_a_child_process_does_not_inherit_the_password() -> None:
+    code = """
+import contextlib, os, subprocess
+from sentinel_market.cli.main import main
+from sentinel_market.config.settings import load_settings
+with contextlib.suppress(SystemExit):
+    main()
+assert load_settings().password.read() == "hunter2"
+subprocess.run(["env"])
+subprocess.run(["env"], env=dict(os.environ))
+"""
+    output = run_python(code, "--version", SENTINEL_PASSWORD="hunter2")
+    assert "PATH=" in output and "hunter2" not in output

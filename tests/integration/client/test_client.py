@@ -1,0 +1,138 @@
+"""The client and its commands on a real chain and coordinator where nobody works. Whole runs are in tests/e2e."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from sentinel_market.cli.main import cli
+from sentinel_market.client import Client, Options, Quote
+from sentinel_market.client.pricing import LOCAL_RULES, NetworkRules
+from sentinel_market.client.tiny_model import tiny_model
+from sentinel_market.config.settings import load_settings
+from sentinel_market.errors import ConfigError, CoordinatorUnavailable, Fatal
+from sentinel_market.keys.keystore import Keystore
+from tests.support.coordinator import RunningCoordinator
+from tests.support.localnet import UNIT, LocalNet, TestNetwork
+from tests.unit.client.support import chat_rows, write_rows
+
+pytestmark = pytest.mark.chain
+FUNDS = 5 * UNIT
+
+
+@dataclass(frozen=True)
+class Submitter:
+    network: TestNetwork
+    coordinator: RunningCoordinator
+    client: Client
+
+    def quote(self, options: Options | None = None) -> Quote:
+        return self.client.quote(tiny_model(), "rows.jsonl", options)
+
+    def wallet(self) -> int:
+        return self.network.reader.token.balance_of(self.client.identity.account)
+
+
+@pytest.fixture
+def sam(localnet: LocalNet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Submitter]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("SENTINEL_PASSWORD", "secret")
+    write_rows(Path("rows.jsonl"), chat_rows(40))
+    settings, network = load_settings(), localnet.deploy()
+    account = Keystore(settings.keys_dir).create("sam", "secret", light=True).account
+    network.chain.fund(network.network, gas=[account], amounts={account: FUNDS})
+    with RunningCoordinator(network.network, tmp_path / "coordinator") as coordinator, Client() as client:
+        replace(network.network, coordinator=coordinator.url).save(settings.network_file)
+        yield Submitter(network, coordinator, client)
+
+
+def sentinel(*arguments: str, code: int = 0) -> str:
+    result = CliRunner().invoke(cli, arguments)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def test_the_chain_takes_the_quoted_budget_and_returns_it_at_the_deadline(sam: Submitter) -> None:
+    assert NetworkRules.from_deployment(sam.network.reader.deployment, local=True) == LOCAL_RULES
+    others = ["0x" + "f" * 40, "0x" + "0" * 39 + "1"]
+    quote = sam.quote(Options(verifiers=[*others, "self"], highest_price="0.0123456789", stages=2, deadline_hours=0.01))
+    number = sam.client.tune(quote)
+    assert sam.wallet() == FUNDS - quote.budget
+    progress = sam.client.follow(number, interval=0.1)
+    assert next(progress).notes == ("Waiting for a worker in each stage.",)
+    assert sam.client.history(number).job.terms.verifiers[1] == sam.client.identity.account
+    sam.network.advance_time(60)
+    with pytest.raises(Fatal, match="ended after 0 of"):
+        list(progress)
+    assert sam.wallet() == FUNDS
+
+
+def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
+    quote = sam.quote(Options(steps=100, highest_price="0.04"))
+    sam.coordinator.stop()
+    with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailable, match="Run the same command again"):
+        patch.setattr("sentinel_market.client.posting._UPLOAD_ATTEMPTS", 1)
+        sam.client.tune(quote)
+    sam.coordinator.start()
+    sam.client.require_funds(quote)
+    assert sam.client.tune(quote) == 1
+    assert sam.client.coordinator.get_job_file(sam.client.history(1).job) == quote.spec
+    with pytest.raises(ConfigError, match="paid for the same job already"):
+        sam.client.tune(quote)
+    assert sam.wallet() == FUNDS - quote.budget < quote.budget
+
+
+def test_a_job_whose_data_is_refused_is_closed_and_refunded(sam: Submitter) -> None:
+    sam.coordinator.stop()
+    sam.coordinator.settings = replace(sam.coordinator.settings, max_blob_bytes=1000)
+    sam.coordinator.start()
+    with pytest.raises(ConfigError, match="Job 1 is closed and refunded"):
+        sam.client.tune(sam.quote())
+    assert sam.wallet() == FUNDS
+
+
+def test_a_follower_uploads_what_the_coordinator_has_lost(sam: Submitter) -> None:
+    quote = sam.quote()
+    number = sam.client.tune(quote)
+    sam.coordinator.stop()
+    with Client() as follower:
+        progress = follower.follow(number, interval=0.1)
+        assert next(progress).notes[0].startswith("No new figures")
+        sam.coordinator.lose_storage()
+        sam.coordinator.start()
+        next(now for now in progress if now.notes == ("Waiting for a worker.",))
+        job_id = follower.history(number).job.id
+        assert follower.coordinator.get_blob(job_id, quote.spec.data.digest, max_bytes=10**6) == quote.data
+
+
+def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    tune = ("tune", "some/model", "rows.jsonl", "--offline", "--yes", "--out", "model")
+    assert "run `sentinel faucet sam`" in sentinel(*tune, "--steps", "100000", code=2)
+    assert "no jobs yet" in sentinel("job", "list")
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "follow", interrupt)
+        output = sentinel(*tune, code=130)
+    for command in ("watch 1", "pull 1 model", "close 1"):
+        assert f"sentinel job {command} --key sam\n" in output
+    assert "sentinel job watch 1" in sentinel(*tune, code=2)
+    assert "Waiting for a worker." in sentinel("job", "watch", "1", "--once")
+    assert "no checkpoint yet" in sentinel("job", "continue", "1", code=2)
+    assert "no checkpoint yet" in sentinel("job", "pull", "1", "model", code=2)
+    assert "there is no job 2" in sentinel("job", "show", "2", code=2)
+    assert "1, waiting" in sentinel("job", "show", "1")
+    assert "has returned" in sentinel("job", "close", "1")
+    assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["ended"]
+    assert sam.wallet() == FUNDS
+    assert sam.client.tune(sam.quote()) == 2
+    Keystore(load_settings().keys_dir).create("eve", "secret", light=True)
+    assert "only the parties" in sentinel("job", "watch", "2", "--key", "eve", code=2)
+    assert "only its submitter" in sentinel("job", "close", "2", "--key", "eve", code=2)

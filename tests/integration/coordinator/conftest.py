@@ -1,0 +1,42 @@
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.integration.coordinator.support import Parties, Server
+from tests.support.coordinator import RunningCoordinator
+from tests.support.localnet import LocalNet
+
+
+@pytest.fixture(scope="package")
+def parties(localnet: LocalNet) -> Parties:
+    net = localnet.deploy(ruling_period=3600, grace_period=3600, slashable_period=7200)
+    stake = 60 * max(net.reader.deployment.min_stake, net.reader.deployment.bond)
+    return Parties(
+        net=net,
+        submitter=net.party(),
+        verifiers=(net.party(stake), net.party()),
+        workers=(net.party(stake), net.party(stake), net.party(stake)),
+        outsider=net.party(),
+    )
+
+
+@pytest.fixture
+def start_server(parties: Parties, tmp_path: Path) -> Iterator[Callable[..., Server]]:
+    servers: list[Server] = []
+
+    def start(**settings: Any) -> Server:
+        servers.append(Server(parties, RunningCoordinator(parties.net.network, tmp_path / "coordinator", **settings)))
+        return servers[-1]
+
+    yield start
+    for server in servers:
+        server.close()
+
+
+@pytest.fixture
+def server(start_server: Callable[..., Server]) -> Server:
+    return start_server()

@@ -1,0 +1,189 @@
+"""A job on a real chain with all its parties, and messages for it."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from time import monotonic, sleep, time
+from typing import Any
+
+from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.market import GAP, GenerationId, Job, Report, RoundRecord, Work
+from sentinel_market.protocol.messages import (
+    CheckpointManifest,
+    ClaimDigests,
+    Envelope,
+    FindingMessage,
+    HeldOutLossMessage,
+    Message,
+    TensorMessage,
+    UpdateMessage,
+    sign_message,
+)
+from sentinel_market.transport.api import sign_token
+from sentinel_market.transport.client import CoordinatorClient, Refused
+from tests.support.coordinator import RunningCoordinator
+from tests.support.localnet import Party, TestNetwork
+from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
+
+CLAIM = ClaimDigests(**dict.fromkeys(("setup", "weights", "batch", "received", "losses", "sent", "gradient"), DIGEST))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parties:
+    """A deployment with funded accounts that all tests share."""
+
+    net: TestNetwork
+    submitter: Party
+    verifiers: tuple[Party, Party]
+    workers: tuple[Party, Party, Party]
+    outsider: Party
+
+    def post_job(self, submitter: Party | None = None, **shape: int) -> PostedJob:
+        """Post a job with both verifiers. Nothing is uploaded yet."""
+        spec = make_spec(**shape)
+        reader = self.net.reader
+        terms = make_terms(
+            spec,
+            verifiers=tuple(sorted((verifier.account for verifier in self.verifiers), key=str.lower)),
+            deadline=reader.head_time() + 3600,
+            stake=reader.deployment.min_stake,
+        )
+        job_id = (submitter or self.submitter).cold_chain.market.post_job(terms, secrets.token_bytes(32))
+        return PostedJob(self, job_id, spec)
+
+
+@dataclass(frozen=True)
+class PostedJob:
+    parties: Parties
+    id: str
+    spec: JobSpec
+
+    def read(self) -> Job:
+        return self.parties.net.reader.market.get_job(self.id)
+
+    def claim(self, worker: Party, slot: int) -> GenerationId:
+        return worker.chain.market.claim_slot(self.id, slot, worker.account)
+
+    def build_record(
+        self,
+        *,
+        checkpoint: str = DIGEST,
+        cursor: int = 0,
+        roster: Sequence[GenerationId] = (),
+        dropped: Sequence[GenerationId] = (),
+        last: bool = False,
+    ) -> RoundRecord:
+        """Return the next record of a job with one replica. It pays the roster up to a cursor."""
+        job = self.read()
+        steps = cursor - job.recorded_steps
+        work = [Work(**vars(member), steps=steps, newest_update=DIGEST) for member in roster if steps]
+        return RoundRecord(
+            job=self.id,
+            parent=job.newest_record,
+            work=tuple(work),
+            checkpoint=checkpoint,
+            roster=tuple(roster) or (GAP,) * len(job.slots),
+            cursors=(cursor,),
+            dropped=tuple(dropped),
+            last=last,
+        )
+
+    def close_round(self, **fields: Any) -> None:
+        record = self.build_record(**fields)
+        chain = self.parties.verifiers[0].chain
+        digest = bytes.fromhex(chain.domain.record_digest(record))
+        signatures = {verifier.account: verifier.key.sign(digest) for verifier in self.parties.verifiers}
+        chain.market.close_round(record, [signatures[account] for account in self.read().terms.verifiers])
+
+    def report(self, accused: GenerationId) -> str:
+        verifier = self.parties.verifiers[0]
+        report = Report(job=self.id, accused=accused, reporter=verifier.account, violation=DIGEST, evidence=DIGEST)
+        return verifier.chain.court.report_violation(report)
+
+    def rule(self, case_id: str, upheld: bool) -> None:
+        arbitrator = self.parties.net.arbitrators[0]
+        signature = arbitrator.key.sign(bytes.fromhex(arbitrator.chain.domain.ruling_digest(case_id, upheld)))
+        arbitrator.chain.court.submit_ruling(case_id, upheld, [signature])
+
+    def update(self, worker: GenerationId, blob: str, cursor: int = 0, *, loss: int = 1_000_000) -> UpdateMessage:
+        step = self.step(worker, cursor)
+        return UpdateMessage(**step, previous=DIGEST, claim=CLAIM, blob=blob, loss=loss, compute_ms=1)
+
+    def tensor(self, worker: GenerationId, blob: str, cursor: int = 0) -> TensorMessage:
+        return TensorMessage(**self.step(worker, cursor), direction="forward", microbatch=0, claim=CLAIM, blob=blob)
+
+    def step(self, worker: GenerationId, cursor: int) -> dict[str, Any]:
+        return {"job": self.id, "worker": worker, "run": DIGEST, "replica": 0, "cursor": cursor}
+
+    def held_out(self, checkpoint: str = DIGEST, steps: int = 0, loss: int = 2_000_000) -> HeldOutLossMessage:
+        return HeldOutLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=loss)
+
+    def finding(self, accused: GenerationId, evidence: str | None = None, details: str = "") -> FindingMessage:
+        return FindingMessage(
+            job=self.id,
+            accused=accused,
+            replica=0,
+            cursor=3,
+            cause="screen",
+            details=details,
+            reason="The gradient is 80 % off.",
+            evidence=evidence,
+        )
+
+
+class Server:
+    """A running coordinator, and clients of it that are closed with it."""
+
+    def __init__(self, parties: Parties, running: RunningCoordinator) -> None:
+        self.running = running
+        self.url = running.url
+        self.domain = parties.net.reader.domain
+        self._clients: dict[str, CoordinatorClient] = {}
+
+    def client(self, party: Party) -> CoordinatorClient:
+        if party.account not in self._clients:
+            self._clients[party.account] = CoordinatorClient(self.url, self.domain, party.key, account=party.account)
+        return self._clients[party.account]
+
+    def headers(self, party: Party) -> dict[str, str]:
+        return {"Authorization": f"Bearer {sign_token(party.key, self.domain, party.account, now=time())}"}
+
+    def post(self, party: Party, message: Message) -> Envelope:
+        envelope = sign_message(party.key, message).envelope
+        self.client(party).post_message(message.job, envelope)
+        return envelope
+
+    def put_checkpoint(self, party: Party, job: PostedJob) -> tuple[str, str]:
+        """Upload a checkpoint of one stage, and return the digests of its manifest and of that stage."""
+        stage = self.client(party).put_blob(job.id, tensor_file("weights"))
+        return self.client(party).put_blob(job.id, CheckpointManifest(stages=(stage,)).to_bytes()), stage
+
+    def close(self) -> None:
+        for client in self._clients.values():
+            client.close()
+        self.running.stop()
+
+
+def tensor_file(name: str) -> bytes:
+    """Return a safetensors file with one random tensor."""
+    header = json.dumps({name: {"dtype": "F32", "shape": [4], "data_offsets": [0, 16]}}).encode()
+    return len(header).to_bytes(8, "little") + header + secrets.token_bytes(16)
+
+
+def status_of(request: Callable[..., object], *args: object) -> int:
+    """Return the status with which a client's request is refused, or 200."""
+    try:
+        request(*args)
+    except Refused as error:
+        return error.status
+    return 200
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = monotonic() + 60
+    while not condition():
+        assert monotonic() < deadline, "the condition never came true"
+        sleep(0.1)

@@ -1,0 +1,174 @@
+"""Who may read and write what."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import httpx
+import pytest
+
+from sentinel_market.chain.market import Market
+from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.messages import DivergedMessage, RulingMessage, VoteMessage, digest_of, sign_message
+from sentinel_market.protocol.signing import HotKey
+from sentinel_market.transport.api import TOKEN_SECONDS, sign_token
+from sentinel_market.transport.client import CoordinatorClient
+from tests.integration.coordinator.support import Parties, Server, status_of, wait_until
+from tests.unit.coordinator.support import DATA, DIGEST
+
+pytestmark = pytest.mark.chain
+
+
+def test_every_route_against_every_role(parties: Parties, server: Server) -> None:
+    job = parties.post_job(replicas=3)
+    parties.post_job(parties.outsider)
+    worker, departed, dropped = parties.workers
+    job.claim(worker, 0)
+    departed.chain.market.leave_slot(job.id, job.claim(departed, 1))
+    accused = job.claim(dropped, 2)
+    job.close_round(dropped=[accused])
+    submitter = server.client(parties.submitter)
+    data = submitter.put_blob(job.id, DATA)
+    submitter.put_job_file(job.id, job.spec.to_bytes())
+    envelope = sign_message(parties.verifiers[0].key, job.held_out()).envelope
+    number = job.read().number
+
+    private = {
+        ("GET", f"/jobs/{job.id}/blobs/{data}"): None,
+        ("HEAD", f"/jobs/{job.id}/blobs/{data}"): None,
+        ("PUT", f"/jobs/{job.id}/blobs/{digest_of(b'more')}"): b"more",
+        ("PUT", f"/jobs/{job.id}/file"): job.spec.to_bytes(),
+        ("GET", f"/jobs/{job.id}/feed"): None,
+        ("POST", f"/jobs/{job.id}/feed"): envelope.to_bytes(),
+    }
+    public = [f"/jobs/{job.id}/file", "/api/jobs", f"/api/jobs/{number}", "/", "/static/app.js", "/healthz"]
+
+    def statuses(http: httpx.Client, headers: dict[str, str]) -> set[int]:
+        for path in public:
+            response = http.get(path, headers=headers)
+            assert response.status_code == 200
+            assert DATA not in response.content
+        answers = [http.request(*route, headers=headers, content=body) for route, body in private.items()]
+        assert all(answer.is_success or DATA not in answer.content for answer in answers)
+        return {200 if answer.is_success else answer.status_code for answer in answers}
+
+    def token(key: HotKey, account: str, age: float = 0, **domain: object) -> dict[str, str]:
+        signed = sign_token(key, replace(server.domain, **domain), account, now=time.time() - age)
+        return {"Authorization": f"Bearer {signed}"}
+
+    stranger = HotKey(secrets.token_bytes(32))
+    verifier, arbitrator = parties.verifiers[1], parties.net.arbitrators[0]
+    table = {
+        "stranger without a key": ({}, 401),
+        "stranger with a key": (token(stranger, stranger.address), 403),
+        "stranger that names a verifier": (token(stranger, verifier.account), 403),
+        "stranger that names a worker": (token(stranger, worker.account), 403),
+        "party of another job": (server.headers(parties.outsider), 403),
+        "worker that has left": (server.headers(departed), 403),
+        "worker that was dropped": (server.headers(dropped), 403),
+        "arbitrator without a case": (server.headers(arbitrator), 403),
+        "expired token": (token(verifier.key, verifier.account, TOKEN_SECONDS + 60), 401),
+        "token for another chain": (token(verifier.key, verifier.account, chain_id=5), 403),
+        "token for another market": (token(verifier.key, verifier.account, market=stranger.address), 403),
+        "worker": (server.headers(worker), 200),
+        "verifier": (server.headers(verifier), 200),
+        "verifier's account": (token(verifier.cold_key, verifier.account), 200),
+        "submitter": (server.headers(parties.submitter), 200),
+    }
+    with httpx.Client(base_url=server.url, trust_env=False, timeout=60) as http, ThreadPoolExecutor(16) as threads:
+        actual = dict(zip(table, threads.map(lambda row: statuses(http, row[0]), table.values()), strict=True))
+        assert actual == {role: {status} for role, (_, status) in table.items()}
+
+        other_job = parties.post_job()
+        case_id = job.report(accused)
+        assert statuses(http, server.headers(arbitrator)) == {200}
+        assert status_of(server.client(arbitrator).read_feed, other_job.id) == 403
+        job.rule(case_id, upheld=False)
+        wait_until(lambda: statuses(http, server.headers(arbitrator)) == {403})
+
+
+def test_nobody_reads_the_data_through_a_job_of_their_own(parties: Parties, server: Server) -> None:
+    job, own_job = parties.post_job(), parties.post_job(parties.outsider)
+    data = server.client(parties.submitter).put_blob(job.id, DATA)
+    outsider = server.client(parties.outsider)
+    assert not outsider.has_blob(own_job.id, data)
+    assert outsider.get_blob(own_job.id, data, max_bytes=1000) is None
+    for path in (f"/jobs/{own_job.id}/blobs/..%2F{job.id}%2F{data}", f"/static/%2e%2e/%2e%2e/{data}"):
+        response = httpx.get(server.url + path, headers=server.headers(parties.outsider), trust_env=False)
+        assert response.status_code == 404
+
+
+def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, server: Server) -> None:
+    job = parties.post_job(stages=2)
+    worker, other_worker, _ = parties.workers
+    generation = job.claim(worker, 0)
+    job.claim(other_worker, 1)
+    verifier, arbitrator = parties.verifiers[0], parties.net.arbitrators[0]
+    sender = server.client(parties.submitter)
+    blob = sender.put_blob(job.id, b"blob")
+    record = job.build_record(checkpoint=blob)
+    authors = [
+        (job.update(generation, blob), worker),
+        (job.tensor(generation, blob), worker),
+        (DivergedMessage(**job.step(generation, 0)), worker),
+        (VoteMessage(job=job.id, record=record, signature="0" * 130, audited=(), reasons=()), verifier),
+        (job.finding(generation), verifier),
+        (job.held_out(), verifier),
+        (RulingMessage(job=job.id, case=DIGEST, upheld=True, reason="", signature="0" * 130), arbitrator),
+        (job.update(GenerationId(0, 2), blob), None),
+        (job.update(GenerationId(9, 1), blob), None),
+    ]
+    signers = (worker, other_worker, verifier, arbitrator, parties.submitter, parties.outsider)
+    pairs = [(message, author, signer) for message, author in authors for signer in signers]
+    envelopes = [sign_message(signer.key, message).envelope for message, _, signer in pairs]
+    with ThreadPoolExecutor(16) as threads:
+        statuses = list(threads.map(lambda envelope: status_of(sender.post_message, job.id, envelope), envelopes))
+    assert statuses == [200 if signer is author else 403 for _, author, signer in pairs]
+    assert len(sender.read_feed(job.id).messages) == 7
+
+    other_job = parties.post_job()
+    assert status_of(sender.post_message, other_job.id, sign_message(verifier.key, job.held_out()).envelope) == 422
+
+
+def test_access_begins_with_the_claim_and_ends_with_leaving(parties: Parties, server: Server) -> None:
+    job, worker = parties.post_job(), parties.workers[0]
+    client = server.client(worker)
+    assert status_of(client.read_feed, job.id) == 403
+    generation = job.claim(worker, 0)
+    assert client.read_feed(job.id).messages == []
+    with ThreadPoolExecutor(1) as threads:
+        long_poll = threads.submit(status_of, lambda: client.read_feed(job.id, wait=30))
+        worker.chain.market.leave_slot(job.id, generation)
+        wait_until(lambda: status_of(client.read_feed, job.id) == 403)
+        server.post(parties.verifiers[0], job.held_out())
+        assert long_poll.result() == 403
+
+
+def test_a_replaced_hot_key_loses_access(parties: Parties, server: Server) -> None:
+    submitter = parties.net.party()
+    job = parties.post_job(submitter)
+    assert status_of(server.client(submitter).read_feed, job.id) == 200
+    new_key = HotKey(secrets.token_bytes(32))
+    submitter.cold_chain.vault.set_hot_key(new_key.address, 0)
+    with CoordinatorClient(server.url, server.domain, new_key, account=submitter.account) as client:
+        assert status_of(client.read_feed, job.id) == 200
+    assert status_of(server.client(submitter).read_feed, job.id) == 403
+
+
+def test_strangers_cause_few_reads_of_the_chain(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = parties.post_job()
+    reads = []
+    get_job = Market.get_job
+    monkeypatch.setattr(Market, "get_job", lambda *args, **kwargs: reads.append(args) or get_job(*args, **kwargs))
+    stranger = server.client(parties.outsider)
+    started = time.monotonic()
+    with ThreadPoolExecutor(40) as threads:
+        ids = [job.id] * 160 + [secrets.token_hex(32) for _ in range(40)]
+        statuses = set(threads.map(lambda job_id: status_of(stranger.read_feed, job_id), ids))
+    assert {403, 404} <= statuses <= {403, 404, 429}
+    assert len(reads) <= 2 + 9 * (time.monotonic() - started)

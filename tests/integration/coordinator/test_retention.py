@@ -1,0 +1,88 @@
+"""What is deleted after a record, after 7 days and after 30 days."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from sentinel_market.protocol.messages import RulingMessage
+from tests.integration.coordinator.support import Parties, Server, status_of, tensor_file, wait_until
+from tests.unit.coordinator.support import DATA
+
+pytestmark = pytest.mark.chain
+DAY = 86_400
+
+
+def test_a_record_deletes_only_the_tensors_that_it_has_passed(parties: Parties, server: Server) -> None:
+    job, worker = parties.post_job(stages=2), parties.workers[0]
+    roster = [job.claim(worker, 0), job.claim(parties.workers[1], 1)]
+    client = server.client(worker)
+    passed, current, repeated, also_an_update = (client.put_blob(job.id, tensor_file("activation")) for _ in range(4))
+    others = [server.client(parties.submitter).put_blob(job.id, DATA), *server.put_checkpoint(worker, job)]
+    for blob in (passed, repeated, also_an_update, *others):
+        server.post(worker, job.tensor(roster[0], blob, cursor=1))
+    for blob in (current, repeated):
+        server.post(worker, job.tensor(roster[0], blob, cursor=2))
+    server.post(worker, job.update(roster[0], also_an_update, cursor=1))
+
+    job.close_round(cursor=2, roster=roster)
+    wait_until(lambda: not client.has_blob(job.id, passed))
+    server.post(worker, job.tensor(roster[0], passed, cursor=1))
+    assert all(client.has_blob(job.id, blob) for blob in (current, repeated))
+
+    job.close_round(cursor=3, roster=roster)
+    wait_until(lambda: not client.has_blob(job.id, current) and not client.has_blob(job.id, repeated))
+    assert all(client.has_blob(job.id, blob) for blob in (also_an_update, *others))
+
+
+def test_deleted_tensors_give_their_room_back(parties: Parties, start_server: Callable[..., Server]) -> None:
+    server = start_server(max_job_bytes=10_000_000)
+    job, worker = parties.post_job(stages=2), parties.workers[0]
+    roster = [job.claim(worker, 0), job.claim(parties.workers[1], 1)]
+    client = server.client(worker)
+    server.post(worker, job.tensor(roster[0], client.put_blob(job.id, tensor_file("activation") + bytes(900_000))))
+    assert status_of(client.put_blob, job.id, bytes(900_000)) == 413
+    job.close_round(cursor=1, roster=roster)
+    wait_until(lambda: status_of(client.put_blob, job.id, bytes(900_000)) == 200)
+
+
+def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> None:
+    job, verifier, worker = parties.post_job(), parties.verifiers[0], parties.workers[0]
+    generation = job.claim(worker, 0)
+    client = server.client(parties.submitter)
+    data = client.put_blob(job.id, DATA)
+    client.put_job_file(job.id, job.spec.to_bytes())
+    update = server.client(worker).put_blob(job.id, b"update")
+    server.post(worker, job.update(generation, update))
+    first, best, last = (server.put_checkpoint(verifier, job) for _ in range(3))
+    job.close_round(checkpoint=last[0], cursor=20, roster=[generation], last=True)
+    wait_until(lambda: status_of(server.client(worker).read_feed, job.id) == 403)
+
+    for checkpoint, steps, loss in ((first, 5, 300), (best, 10, 100), (last, 20, 200)):
+        server.post(verifier, job.held_out(checkpoint[0], steps, loss))
+    server.post(verifier, job.finding(generation))
+    case_id = job.report(generation)
+    ruling = RulingMessage(job=job.id, case=case_id, upheld=False, reason="", signature="0" * 130)
+    server.post(parties.net.arbitrators[0], ruling)
+    job.rule(case_id, upheld=False)
+    parties.submitter.chain.market.refund_job(job.id)
+
+    def restart_after(days: int) -> None:
+        server.running.stop()
+        parties.net.advance_time(days * DAY)
+        server.running.start()
+
+    restart_after(6)
+    client.read_feed(job.id, after=6, wait=1)  # The sweep runs in the meantime.
+    assert client.has_blob(job.id, data)
+
+    restart_after(2)
+    wait_until(lambda: not any(client.has_blob(job.id, blob) for blob in (data, update, *first)))
+    assert all(client.has_blob(job.id, blob) for blob in (*best, *last))
+    assert len(client.read_feed(job.id).messages) == 6
+
+    restart_after(23)
+    wait_until(lambda: client.get_job_file(job.read()) is None)
+    assert not (server.running.settings.directory / "blobs" / job.id).exists()
+    assert status_of(client.put_blob, job.id, DATA) == 410

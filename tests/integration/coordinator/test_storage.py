@@ -1,0 +1,261 @@
+"""The feed and the blobs: order, limits, hostile bodies, restarts and the loss of storage."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+
+import httpx
+import pytest
+
+from sentinel_market.chain.market import Market
+from sentinel_market.errors import ChainUnavailable, ConfigError, CoordinatorUnavailable, MalformedError
+from sentinel_market.protocol.messages import Envelope, VoteMessage, digest_of, sign_message
+from tests.integration.coordinator.support import Parties, Server, status_of, wait_until
+from tests.support.coordinator import RunningCoordinator
+from tests.unit.coordinator.support import DATA
+
+pytestmark = pytest.mark.chain
+StartServer = Callable[..., Server]
+
+
+def test_blobs_and_the_job_file_come_back_as_they_were_sent(parties: Parties, server: Server) -> None:
+    job = parties.post_job()
+    client = server.client(parties.submitter)
+    assert client.get_job_file(job.read()) is None
+    assert status_of(client.put_job_file, job.id, job.spec.to_bytes() + b" ") == 422
+    for data in (b"", DATA, secrets.token_bytes(5 * 2**20 + 1)):
+        assert not client.has_blob(job.id, digest_of(data))
+        digest = client.put_blob(job.id, data)
+        assert client.has_blob(job.id, digest)
+        assert client.get_blob(job.id, digest, max_bytes=len(data)) == data
+    with pytest.raises(MalformedError):
+        client.get_blob(job.id, digest, max_bytes=1000)
+    client.put_job_file(job.id, job.spec.to_bytes())
+    assert client.get_job_file(job.read()) == job.spec
+
+
+def test_the_feed_keeps_its_order_and_takes_a_message_once(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.coordinator.database.MAX_PAGE_BYTES", 5000)
+    job, worker = parties.post_job(), parties.workers[0]
+    generation = job.claim(worker, 0)
+    client = server.client(worker)
+    assert status_of(server.post, worker, job.update(generation, digest_of(b"update"))) == 409
+    blob = client.put_blob(job.id, b"update")
+    sent = [server.post(worker, job.update(generation, blob, cursor)) for cursor in (0, 1, 2, 1)][:3]
+    sent += [server.post(verifier, job.held_out()) for verifier in parties.verifiers]
+
+    pages = [client.read_feed(job.id)]
+    while pages[-1].more:
+        pages.append(client.read_feed(job.id, after=pages[-1].position))
+    assert len(pages) > 1
+    assert [signed.envelope for page in pages for signed in page.messages] == sent
+    assert client.read_feed(job.id, after=5, wait=0.05).position == 5
+
+
+def test_long_polls_hold_no_thread_and_are_limited_for_each_party(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(max_requests=50)
+    job = parties.post_job()
+    reader = server.client(parties.submitter)
+    with ThreadPoolExecutor(51) as threads:
+        polls = [threads.submit(reader.read_feed, job.id, wait=30) for _ in range(51)]
+        refused = next(as_completed(polls))
+        assert status_of(refused.result) == 429
+        envelope = server.post(parties.verifiers[0], job.held_out())
+        assert all(poll.result().messages[0].envelope == envelope for poll in polls if poll is not refused)
+
+
+def test_neither_a_stranger_nor_a_worker_pushes_out_data(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(max_job_bytes=10_000_000, max_job_messages=200)
+    job, own_job = parties.post_job(replicas=2), parties.post_job(parties.outsider)
+    hog, honest, successor = parties.workers
+    generation, honest_generation = job.claim(hog, 0), job.claim(honest, 1)
+    data = server.client(parties.submitter).put_blob(job.id, DATA)
+
+    def count_taken(send: Callable[[int], object]) -> int:
+        statuses = [status_of(send, index) for index in range(40)]
+        assert set(statuses) == {200, 413}
+        return statuses.count(200)
+
+    assert status_of(server.client(parties.outsider).put_blob, job.id, bytes(3_000_000)) == 403
+    count_taken(lambda _: server.client(parties.outsider).put_blob(own_job.id, secrets.token_bytes(200_000)))
+    assert count_taken(lambda index: server.post(hog, job.update(generation, data, loss=index))) == 20
+    assert count_taken(lambda _: server.client(hog).put_blob(job.id, secrets.token_bytes(200_000))) == 4
+    hog.chain.market.leave_slot(job.id, generation)
+
+    for worker, claimed in ((honest, honest_generation), (successor, job.claim(successor, 0))):
+        server.post(worker, job.update(claimed, server.client(worker).put_blob(job.id, secrets.token_bytes(900_000))))
+        assert server.client(worker).get_blob(job.id, data, max_bytes=1000) == DATA
+    server.put_checkpoint(parties.verifiers[0], job)
+    server.post(parties.verifiers[0], job.held_out())
+
+
+def test_uploads_at_the_same_time_share_one_allowance(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(max_job_bytes=8_000_000)
+    job = parties.post_job()
+    client = server.client(parties.submitter)
+    with ThreadPoolExecutor(8) as threads:
+        blobs = [secrets.token_bytes(400_000) for _ in range(8)]
+        statuses = list(threads.map(lambda blob: status_of(client.put_blob, job.id, blob), blobs))
+    assert 1 <= statuses.count(200) <= 2
+
+
+def test_the_job_file_narrows_a_workers_allowance(parties: Parties, server: Server) -> None:
+    job, worker = parties.post_job(), parties.workers[0]
+    job.claim(worker, 0)
+    client = server.client(worker)
+    client.put_blob(job.id, bytes(20_000_000))
+    client.put_job_file(job.id, job.spec.to_bytes())
+    assert status_of(client.put_blob, job.id, b"more") == 413
+
+
+def test_a_full_disk_refuses_blobs_and_keeps_the_feed_going(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(min_free_bytes=2**60)
+    job = parties.post_job()
+    with pytest.raises(CoordinatorUnavailable, match="disk is full"):
+        server.client(parties.submitter).put_blob(job.id, DATA)
+    server.post(parties.verifiers[0], job.held_out())
+
+
+def test_hostile_bodies_are_refused_and_leave_nothing(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(max_blob_bytes=1000, idle_seconds=0.5)
+    job, verifier = parties.post_job(), parties.verifiers[0]
+    feed, blob = f"/jobs/{job.id}/feed", f"/jobs/{job.id}/blobs/{digest_of(DATA)}"
+    good = sign_message(verifier.key, job.held_out()).envelope
+    long_vote = VoteMessage(
+        job=job.id, record=job.build_record(), signature="0" * 130, audited=(), reasons=("x" * 1000,) * 15
+    )
+    table = [
+        ("PUT", blob, b"other bytes", 422),
+        ("PUT", blob, bytes(1001), 413),
+        ("PUT", blob, iter([DATA]), 411),
+        ("PUT", f"/jobs/{job.id}/blobs/{'A' * 64}", DATA, 422),
+        ("PUT", f"/jobs/{job.id}/file", bytes(200_000), 413),
+        ("POST", feed, b"\xff\x00", 422),
+        ("POST", feed, b"[" * 20_000, 422),
+        ("POST", feed, b'"' * 2**20, 413),
+        ("POST", feed, Envelope(text=good.text + " ", signature=good.signature).to_bytes(), 422),
+        ("POST", feed, Envelope(text=good.text, signature="0" * 130).to_bytes(), 422),
+        ("POST", feed, sign_message(verifier.key, long_vote).envelope.to_bytes(), 413),
+        ("GET", f"{feed}?after=-1", None, 422),
+        ("GET", f"{feed}?after={'9' * 5000}", None, 422),
+        ("GET", f"{feed}?wait=nan", None, 422),
+        ("GET", f"/api/jobs/{'9' * 100}", None, 404),
+        ("GET", "/api/jobs?before=x", None, 422),
+    ]
+    with httpx.Client(base_url=server.url, headers=server.headers(verifier), trust_env=False, timeout=60) as http:
+        statuses = [http.request(method, path, content=body).status_code for method, path, body, _ in table]
+    assert statuses == [row[-1] for row in table]
+
+    with socket.create_connection(("127.0.0.1", server.running.port), timeout=60) as stalled:
+        token = server.headers(verifier)["Authorization"]
+        stalled.sendall(
+            f"PUT {blob} HTTP/1.1\r\nHost: x\r\nAuthorization: {token}\r\nContent-Length: 9\r\n\r\nab".encode()
+        )
+        assert b" 408 " in stalled.recv(1000)
+    assert not any(path.is_file() for path in (server.running.settings.directory / "blobs").rglob("*"))
+    assert server.client(verifier).read_feed(job.id).messages == []
+
+
+def test_a_reader_that_stalls_is_cut_off(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(idle_seconds=2, max_requests=1)
+    job, client = parties.post_job(), server.client(parties.submitter)
+    digest = client.put_blob(job.id, bytes(40_000_000))
+    token = server.headers(parties.submitter)["Authorization"]
+    with socket.create_connection(("127.0.0.1", server.running.port), timeout=60) as stalled:
+        stalled.sendall(
+            f"GET /jobs/{job.id}/blobs/{digest} HTTP/1.1\r\nHost: x\r\nAuthorization: {token}\r\n\r\n".encode()
+        )
+        assert b" 200 " in stalled.recv(100)
+        wait_until(lambda: status_of(client.read_feed, job.id) == 200)
+        assert len(stalled.makefile("rb").read()) < 40_000_000
+
+
+def test_a_restart_keeps_the_feed_the_blobs_and_the_counts(parties: Parties, start_server: StartServer) -> None:
+    server = start_server(max_job_bytes=8_000_000)
+    job, verifier = parties.post_job(), parties.verifiers[0]
+    client = server.client(verifier)
+    blob = client.put_blob(job.id, bytes(900_000))
+    server.post(verifier, job.held_out())
+    before = client.read_feed(job.id)
+
+    server.running.stop()
+    with pytest.raises(CoordinatorUnavailable):
+        client.read_feed(job.id)
+    server.running.start()
+
+    second = server.post(verifier, job.held_out(steps=1))
+    after = client.read_feed(job.id, after=before.position)
+    assert after.feed_id == before.feed_id
+    assert [signed.envelope for signed in after.messages] == [second]
+    assert client.has_blob(job.id, blob)
+    assert status_of(client.put_blob, job.id, bytes(900_001)) == 413
+
+
+def test_after_a_loss_of_storage_any_party_uploads_everything_again(parties: Parties, server: Server) -> None:
+    job, verifier = parties.post_job(), parties.verifiers[0]
+    departed, worker, _ = parties.workers
+    generation = job.claim(departed, 0)
+    update = server.post(departed, job.update(generation, server.client(departed).put_blob(job.id, b"update")))
+    held_out = server.post(verifier, job.held_out())
+    departed.chain.market.leave_slot(job.id, generation)
+    job.claim(worker, 0)
+    client = server.client(worker)
+    before = client.read_feed(job.id)
+
+    server.running.lose_storage()
+    lost = client.read_feed(job.id, after=before.position, wait=30)
+    assert lost.feed_id != before.feed_id
+    assert (lost.messages, lost.position) == ([], 0)
+
+    client.post_message(job.id, held_out)
+    client.put_blob(job.id, b"update")
+    client.post_message(job.id, update)
+    client.put_blob(job.id, DATA)
+    client.put_job_file(job.id, job.spec.to_bytes())
+    assert [signed.envelope for signed in server.client(verifier).read_feed(job.id).messages] == [held_out, update]
+
+
+def test_a_damaged_blob_is_noticed_and_can_be_replaced(parties: Parties, server: Server) -> None:
+    job, client = parties.post_job(), server.client(parties.submitter)
+    digest = client.put_blob(job.id, DATA)
+    (server.running.settings.directory / "blobs" / job.id / digest).write_bytes(b"rot")
+    with pytest.raises(CoordinatorUnavailable, match="wrong bytes"):
+        client.get_blob(job.id, digest, max_bytes=1000)
+    client.put_blob(job.id, DATA)
+    assert client.get_blob(job.id, digest, max_bytes=1000) == DATA
+
+
+def test_known_parties_go_on_while_the_chain_is_away(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, client = parties.post_job(), server.client(parties.submitter)
+    client.read_feed(job.id)
+    failures = []
+
+    def fail(*args: object, **kwargs: object) -> None:
+        failures.append(args)
+        raise ChainUnavailable("https://rpc.example/secret does not answer")
+
+    monkeypatch.setattr(Market, "get_job", fail)
+    wait_until(lambda: client.put_blob(job.id, DATA) and len(failures) > 1)
+    with pytest.raises(CoordinatorUnavailable, match=r"\(503\): the coordinator cannot read the chain$"):
+        server.client(parties.outsider).read_feed(job.id)
+
+
+def test_a_folder_that_cannot_be_used_is_one_sentence(parties: Parties, tmp_path: Path) -> None:
+    (tmp_path / "coordinator.sqlite3").write_bytes(b"not a database" * 100)
+    with pytest.raises(ConfigError, match="--dir"):
+        RunningCoordinator(parties.net.network, tmp_path)
+
+
+def test_the_coordinator_does_not_import_torch() -> None:
+    code = "import sys, sentinel_market.coordinator.server; sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,0 +1,65 @@
+"""What must hold after any job, whatever has happened in it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+
+from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.training.job import job_batch, training_config
+from sentinel_market.training.model import StageModel
+from sentinel_market.training.step import train_pipeline_step
+from tests.support.market import PRICE, VERIFIER_PRICE, Market
+from tests.support.models import chats
+
+
+def build_stages(spec: JobSpec) -> list[StageModel]:
+    return [StageModel(spec.model, stage, spec.parallelism.stages) for stage in range(spec.parallelism.stages)]
+
+
+def train_honestly(spec: JobSpec, records: Sequence[RoundRecord], stages: Sequence[StageModel]) -> list[Checkpoint]:
+    """Return the state that honest workers reach with the rounds of these records."""
+    config, corpus = training_config(spec), chats()
+    states = [Checkpoint.initial(model, spec.seed) for model in stages]
+    for parent, record in pairwise(records):
+        plan = plan_round(record.job, spec, parent, record.parent)
+        results = []
+        for replica in plan.replicas:
+            result = states
+            for cursor in range(replica.cursor, record.cursors[replica.replica]):
+                batch = job_batch(spec, corpus, replica.replica, cursor)
+                result = train_pipeline_step(
+                    stages, result, batch, config=config, position=plan.position(replica, cursor)
+                )
+            results.append(result)
+        states = [merge_replicas(start, [result[stage] for result in results]) for stage, start in enumerate(states)]
+    return states
+
+
+def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord]) -> None:
+    """The last checkpoint has the bits of honest training, and each step was paid once."""
+    stages = build_stages(spec)
+    recorded = market.checkpoint(records[-1], stages)
+    assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
+
+    steps, job = sum(records[-1].cursors), market.job(records[-1].job)
+    paid_steps: Counter[int] = Counter()
+    for work in (work for record in records for work in record.work):
+        paid_steps[work.slot % len(stages)] += work.steps
+    assert all(paid_steps[stage] == steps for stage in range(len(stages)))
+    assert job.paid == steps * (len(stages) * PRICE + len(job.terms.verifiers) * VERIFIER_PRICE)
+
+
+def assert_complete(market: Market, spec: JobSpec, records: Sequence[RoundRecord]) -> None:
+    assert records[-1].last
+    assert sum(records[-1].cursors) == spec.training.steps
+    assert_exact(market, spec, records)
+
+
+def dropped_accounts(market: Market, records: Sequence[RoundRecord]) -> set[str]:
+    generations = ((record.job, worker) for record in records for worker in record.dropped)
+    return {market.chain.market.get_generation(job_id, worker).worker for job_id, worker in generations}

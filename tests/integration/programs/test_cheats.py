@@ -1,0 +1,218 @@
+"""Workers that lie or stall: the right one is dropped, no false step is recorded, and the job goes on."""
+
+from __future__ import annotations
+
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from sentinel_market.arbitration.evidence_folder import pull_evidence
+from sentinel_market.arbitration.judge import judge_folder
+from sentinel_market.config.job import JobSpec, ModelSection, RoundsSection
+from sentinel_market.models.base import add_base, store_folder
+from sentinel_market.protocol.market import CaseStatus, GenerationId, RoundRecord
+from sentinel_market.protocol.messages import FindingMessage, TensorMessage, UpdateMessage
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.training.tensors import NonFiniteError
+from tests.integration.programs.checks import assert_complete, dropped_accounts
+from tests.integration.programs.rogues import hanging, liar, tampering
+from tests.support.localnet import LocalNet, Party
+from tests.support.market import STAKE, Market, make_spec, run_market
+from tests.support.models import model_of, write_model
+from worker.trainer import StageTrainer
+
+pytestmark = pytest.mark.chain
+
+IMPATIENT = RoundsSection(steps=2, seconds=2, step_seconds=1, timeout_seconds=8)
+
+
+def run_with_rogue(
+    market: Market, spec: JobSpec, *, slot: int = 0, verifiers: int = 1, party: Party | None = None, **rogue: Any
+) -> tuple[Party, list[RoundRecord]]:
+    """Run a job in which a rogue has a slot first, and an honest worker waits for it. Only the rogue may be dropped."""
+    job_id = market.post(spec, [market.start_verifier().party for _ in range(verifiers)])
+    party = market.start_worker(party, slot=slot, **rogue).party
+    market.wait_until(lambda: market.job(job_id).claimed)
+    for number in range(spec.parallelism.stages * spec.parallelism.replicas):
+        market.start_worker(slot=number)
+    records = market.wait_for_end(job_id)
+    assert dropped_accounts(market, records) == {party.account}
+    assert_complete(market, spec, records)
+    return party, records
+
+
+def paid_steps(records: list[RoundRecord], slot: int = 0) -> int:
+    return sum(work.steps for record in records for work in record.work if work.worker == GenerationId(slot, 1))
+
+
+def test_a_cheat_is_reported_ruled_on_slashed_and_banned(
+    localnet: LocalNet, model: ModelSection, tmp_path: Path
+) -> None:
+    with run_market(localnet, tmp_path, arbitrators=3, threshold=2) as market:
+        market.start_arbitrators()
+        trainer = liar("gradient", torch.neg, steps=range(3, 4))
+        cheat, records = run_with_rogue(market, make_spec(model, audit="all"), verifiers=3, trainer=trainer)
+        market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
+
+        assert paid_steps(records) == 3
+        account = market.chain.vault.get_account(cheat.account)
+        assert (account.free_stake, account.locked_stake) == (5 * STAKE - STAKE // 2, 0)
+        cases = market.chain.court.list_cases_against(records[0].job, GenerationId(0, 1))
+        assert [case.status for case in cases].count(CaseStatus.UPHELD) == 1
+        assert all(market.chain.vault.get_account(case.report.reporter).free_stake == 5 * STAKE for case in cases)
+
+        pull_evidence(market.chain, market.client, cases[0], tmp_path / "evidence")
+        assert judge_folder(tmp_path / "evidence").outcome == "upheld"
+
+
+def test_noise_before_the_screen_is_warm_breaks_a_rule(market: Market, model: ModelSection) -> None:
+    trainer = liar("gradient", lambda gradient: gradient + 300 * torch.randn_like(gradient), steps=range(1, 2))
+    _, records = run_with_rogue(market, make_spec(model, num_audits=0, steps=5), trainer=trainer)
+
+    (finding,) = market.messages(records[0].job, FindingMessage)
+    assert (finding.message.cause, finding.message.cursor, paid_steps(records)) == ("rule", 1, 1)
+    assert finding.message.evidence is not None
+
+
+def test_a_small_lie_is_not_paid_and_costs_no_stake(market: Market, model: ModelSection) -> None:
+    trainer = liar("gradient", lambda gradient: gradient * 1.01, steps=range(2, 10))
+    _, records = run_with_rogue(market, make_spec(model, audit="all", steps=5), trainer=trainer)
+
+    assert paid_steps(records) == 2
+    assert not market.chain.court.list_cases_against(records[0].job, GenerationId(0, 1))
+
+
+def test_the_unrecorded_steps_of_a_refuted_worker_are_all_audited(market: Market, model: ModelSection) -> None:
+    """The quiet lie of step 1 passes. The crude one of step 3 is refused, and the verifier goes back."""
+
+    class TwoLies(StageTrainer):
+        def compute_gradient(self) -> torch.Tensor:
+            return super().compute_gradient() * {1: -1, 3: 1000}.get(self.cursor, 1)
+
+    spec = make_spec(model, num_audits=0, steps=25, rounds=RoundsSection(steps=5))
+    _, records = run_with_rogue(market, spec, trainer=TwoLies)
+
+    assert paid_steps(records) == 1
+
+
+@pytest.mark.parametrize(
+    ("slot", "kind", "factor"),
+    [(0, "activation", 30.0), (2, "input_gradient", 100.0), (1, "activation", 1e37)],
+    ids=["scaled activation", "scaled gradient", "overflow in the next stage"],
+)
+def test_in_a_pipeline_only_the_first_false_tensor_is_guilty(
+    market: Market, model: ModelSection, slot: int, kind: str, factor: float
+) -> None:
+    trainer = liar(kind, lambda tensor: tensor * factor, steps=range(6, 100))
+    spec = make_spec(model, stages=3, steps=8, num_audits=0, microbatch_size=2, rounds=RoundsSection(steps=1))
+    _, records = run_with_rogue(market, spec, slot=slot, trainer=trainer)
+
+    assert paid_steps(records, slot) == 6
+    findings = [signed.message for signed in market.messages(records[0].job, FindingMessage)]
+    assert {finding.accused for finding in findings} == {GenerationId(slot, 1)}
+    assert factor > 1e30 or (findings[0].cause == "screen" and "outside" in findings[0].details)
+
+
+def test_a_cheat_among_replicas_loses_only_its_own_steps(market: Market, model: ModelSection) -> None:
+    spec = make_spec(model, replicas=2, steps=12, audit="all")
+    _, records = run_with_rogue(market, spec, trainer=liar("gradient", torch.zeros_like))
+
+    assert paid_steps(records) == 0
+
+
+def test_a_false_claim_of_divergence_does_not_end_the_job(market: Market, model: ModelSection) -> None:
+    class Pessimist(StageTrainer):
+        def compute_output(self, microbatch: Microbatch, num_targets: int | None) -> MicrobatchOutput:
+            if self.cursor == 2:
+                raise NonFiniteError("NaN")
+            return super().compute_output(microbatch, num_targets)
+
+    _, records = run_with_rogue(market, make_spec(model, steps=5), trainer=Pessimist)
+
+    assert paid_steps(records) == 2
+
+
+@pytest.mark.parametrize("field", ["previous", "blob", "loss"])
+def test_a_malformed_update_is_not_paid_and_costs_no_stake(market: Market, model: ModelSection, field: str) -> None:
+    spec = make_spec(model, steps=5)
+    value = {"previous": "0" * 64, "blob": spec.data.digest, "loss": 1}[field]
+
+    def spoil(message: Any) -> Any:
+        return message.model_copy(update={field: value}) if message.cursor == 1 else message
+
+    party = market.party()
+    _, records = run_with_rogue(market, spec, party=party, client=tampering(market, party, spoil))
+
+    assert paid_steps(records) == 1
+    assert not market.chain.court.list_cases_against(records[0].job, GenerationId(0, 1))
+
+
+def test_a_stage_that_sends_junk_is_dropped_and_not_the_one_that_cannot_read_it(
+    market: Market, model: ModelSection
+) -> None:
+    spec = make_spec(model, steps=4, stages=2)
+
+    def spoil(message: Any) -> Any:
+        is_due = isinstance(message, TensorMessage) and message.cursor == 1
+        return message.model_copy(update={"blob": spec.data.digest}) if is_due else message
+
+    party = market.party()
+    run_with_rogue(market, spec, party=party, client=tampering(market, party, spoil))
+
+
+@pytest.mark.parametrize(("stages", "slot", "verifiers"), [(1, 0, 3), (3, 1, 1)])
+def test_silence_drops_the_stage_that_has_its_inputs_and_costs_no_stake(
+    market: Market, model: ModelSection, stages: int, slot: int, verifiers: int
+) -> None:
+    wake = threading.Event()
+    spec = make_spec(model, steps=10, stages=stages, rounds=IMPATIENT)
+    try:
+        party, records = run_with_rogue(market, spec, slot=slot, verifiers=verifiers, trainer=hanging(3, wake))
+    finally:
+        wake.set()
+
+    assert paid_steps(records, slot) == 3
+    market.net.advance_time(market.chain.deployment.slashable_period)
+    market.wait_until(lambda: market.chain.vault.get_account(party.account).free_stake == 5 * STAKE)
+
+
+def test_a_worker_far_below_the_least_speed_is_dropped(market: Market, model: ModelSection) -> None:
+    class Slow(StageTrainer):
+        """No single step reaches the timeout."""
+
+        def compute_gradient(self) -> torch.Tensor:
+            time.sleep(5)
+            return super().compute_gradient()
+
+    _, records = run_with_rogue(market, make_spec(model, steps=20, rounds=IMPATIENT), trainer=Slow)
+
+    assert paid_steps(records) < 20
+
+
+def test_a_worker_with_a_damaged_base_locks_no_stake(
+    market: Market, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = write_model(tmp_path / "model", "qwen3")
+    section = model_of(folder)
+    path = next((store_folder() / section.digest).glob("*down_proj*.npy"))
+    weights = np.load(path)
+    weights[0, 0] += 1
+    np.save(path, weights)
+    spec = make_spec(section, steps=2)
+    job_id = market.post(spec, [market.start_verifier().party])
+
+    first = market.start_worker()
+    market.wait_until(lambda: "damaged" in caplog.text)
+    assert not market.job(job_id).claimed
+
+    add_base(folder)
+    first.stop()
+    market.start_worker(first.party)
+    assert_complete(market, spec, market.wait_for_end(job_id))
+    assert len(market.messages(job_id, UpdateMessage)) == 2

@@ -1,0 +1,221 @@
+"""Verifiers, the coordinator and the chain fail. The job ends with exact weights, and each step is paid once."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.messages import FindingMessage, UpdateMessage, VoteMessage, sign_message
+from sentinel_market.transport.client import CoordinatorClient, FeedPage
+from tests.integration.programs.checks import assert_complete, dropped_accounts
+from tests.integration.programs.rogues import hanging, tampering
+from tests.support.faulty_node import MODES, faulty_node
+from tests.support.localnet import LocalNet, run_localnet
+from tests.support.market import STAKE, Market, make_spec, run_market
+
+pytestmark = pytest.mark.chain
+
+
+def assert_no_stake_is_lost(market: Market) -> None:
+    for program in market.programs:
+        account = market.chain.vault.get_account(program.party.account)
+        assert account.free_stake + account.locked_stake == 5 * STAKE
+
+
+def test_one_verifier_of_three_sleeps(market: Market, model: ModelSection) -> None:
+    verifiers = [market.start_verifier().party, market.start_verifier().party, market.party()]
+    market.start_worker()
+    spec = make_spec(model, steps=10)
+
+    assert_complete(market, spec, market.wait_for_end(market.post(spec, verifiers)))
+
+
+def test_one_verifier_of_three_lies(market: Market, model: ModelSection) -> None:
+    """It accuses the honest worker, and votes to drop it, to pay it too much, and to end the job."""
+    liar = market.party()
+
+    def forge(message: Any) -> Any:
+        if not isinstance(message, VoteMessage):
+            return message
+        work = tuple(replace(work, steps=work.steps + 1) for work in message.record.work)
+        record = replace(message.record, work=work, dropped=(GenerationId(0, 1),), last=True)
+        signature = liar.key.sign(bytes.fromhex(market.chain.domain.record_digest(record))).hex()
+        # Its vote for the true record carries a signature that the contract would not count.
+        market.connect(liar).post_message(
+            message.job, sign_message(liar.key, message.model_copy(update={"signature": signature})).envelope
+        )
+        return message.model_copy(update={"record": record, "signature": signature})
+
+    market.start_verifier(liar, client=tampering(market, liar, forge))
+    spec = make_spec(model, steps=10)
+    job_id = market.post(spec, [liar, market.start_verifier().party, market.start_verifier().party])
+    finding = FindingMessage(
+        job=job_id, accused=GenerationId(0, 1), replica=0, cursor=0, cause="rule", details="", reason="", evidence=None
+    )
+    market.connect(liar).post_message(job_id, sign_message(liar.key, finding).envelope)
+    market.start_worker()
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+    assert_no_stake_is_lost(market)
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_the_coordinator_loses_its_storage(market: Market, model: ModelSection, stages: int) -> None:
+    verifiers = [market.start_verifier().party for _ in range(2)]
+    for slot in range(stages):
+        market.start_worker(slot=slot)
+    spec = make_spec(model, steps=20, stages=stages)
+    job_id = market.post(spec, verifiers)
+    for steps in (2, 10):
+        market.wait_for_steps(job_id, steps)
+        market.coordinator.lose_storage()
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+    assert market.client.get_job_file(market.job(job_id)) == spec
+
+
+def test_a_verifier_restarts_from_its_disk_when_the_coordinator_has_lost_everything(
+    market: Market, model: ModelSection
+) -> None:
+    wake = threading.Event()
+    verifier, worker = market.start_verifier(), market.start_worker(trainer=hanging(4, wake))
+    spec = make_spec(model, steps=10)
+    job_id = market.post(spec, [verifier.party])
+    market.wait_for_steps(job_id, 4)
+    verifier.stop()
+    worker.node.stopping.set()
+    wake.set()
+    worker.stop()
+    market.coordinator.lose_storage()
+
+    market.start_verifier(verifier.party)
+    market.start_worker()
+
+    assert_complete(market, spec, market.wait_for_end(job_id))
+
+
+def test_an_outage_of_the_coordinator_does_not_count_against_the_worker(market: Market, model: ModelSection) -> None:
+    spec = make_spec(model, steps=10, rounds=RoundsSection(steps=2, seconds=1, step_seconds=1, timeout_seconds=7))
+    job_id = market.post(spec, [market.start_verifier().party])
+    wake = threading.Event()
+    market.start_worker(trainer=hanging(2, wake))
+    market.wait_for_steps(job_id, 2)
+    market.coordinator.stop()
+    wake.set()
+    threading.Event().wait(10)
+    market.coordinator.start()
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+
+
+def test_the_coordinator_hides_an_update_from_one_verifier(market: Market, model: ModelSection) -> None:
+    class Hiding(CoordinatorClient):
+        def read_feed(self, job_id: str, *, after: int = 0, wait: float = 0) -> FeedPage:
+            page = super().read_feed(job_id, after=after, wait=wait)
+            shown = [signed for signed in page.messages if getattr(signed.message, "cursor", None) != 3]
+            return replace(page, messages=shown)
+
+    blind = market.party()
+    market.start_verifier(
+        blind, client=Hiding(market.coordinator.url, market.chain.domain, blind.key, account=blind.account)
+    )
+    market.start_worker()
+    spec = make_spec(model, steps=20)
+    job_id = market.post(spec, [blind, market.start_verifier().party, (third := market.start_verifier()).party])
+
+    # It goes on from the checkpoint of the others, and the job then depends on its signature.
+    market.wait_for_steps(job_id, 4)
+    third.stop()
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+
+
+def test_the_coordinator_hides_an_update_from_all_and_the_worker_keeps_its_stake(
+    market: Market, model: ModelSection
+) -> None:
+    spec = make_spec(model, steps=10, rounds=RoundsSection(steps=2, seconds=2, step_seconds=1, timeout_seconds=8))
+    job_id = market.post(spec, [market.start_verifier().party])
+    victim = market.party()
+    market.start_worker(victim, client=tampering(market, victim, lambda update: None if update.cursor == 3 else update))
+    market.wait_until(lambda: market.job(job_id).claimed)
+    market.start_worker()
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert dropped_accounts(market, records) == {victim.account}
+    assert_no_stake_is_lost(market)
+
+
+def test_the_rpc_node_answers_wrongly(market: Market, model: ModelSection, localnet: LocalNet) -> None:
+    modes = itertools.cycle(name for name in MODES if name != "hangs")
+    done = threading.Event()
+    with faulty_node(localnet.url) as node:
+        network = replace(market.net.network, rpc=(node.url,))
+        parties = [market.party() for _ in range(2)]
+        verifier, worker = (replace(party, chain=ChainClient.connect(network, key=party.key)) for party in parties)
+
+        def misbehave() -> None:
+            while not done.wait(0.4):
+                node.fault = MODES[next(modes)](node)
+                done.wait(0.6)
+                node.fault = None
+
+        market.start_verifier(verifier)
+        market.start_worker(worker)
+        thread = threading.Thread(target=misbehave)
+        thread.start()
+        spec = make_spec(model, steps=20)
+        try:
+            records = market.wait_for_end(market.post(spec, [verifier]))
+        finally:
+            done.set()
+            thread.join()
+        for program in market.programs:
+            program.stop()
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+    assert_no_stake_is_lost(market)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_the_chain_undoes_records(model: ModelSection, tmp_path: Path, replicas: int) -> None:
+    """The reorganization is deeper than the confirmations, so the programs have believed those records."""
+    with run_localnet(tmp_path) as localnet, run_market(localnet, tmp_path) as market:
+        spec = make_spec(model, steps=30, replicas=replicas)
+        job_id = market.post(spec, [market.start_verifier().party])
+        for slot in range(replicas):
+            market.start_worker(slot=slot)
+        market.wait_until(lambda: len(market.job(job_id).holders) == replicas and market.job(job_id).recorded_steps)
+        snapshot, steps = localnet.chain.rpc("evm_snapshot"), market.job(job_id).recorded_steps
+        market.wait_for_steps(job_id, steps + 4)
+
+        height = market.chain.block_number()
+        localnet.chain.rpc("evm_revert", snapshot)
+        localnet.chain.rpc("hardhat_mine", hex(height - int(localnet.chain.rpc("eth_blockNumber"), 16) + 5))
+        records = market.wait_for_end(job_id)
+
+        assert_complete(market, spec, records)
+        assert not dropped_accounts(market, records)
+        assert_no_stake_is_lost(market)
+        assert len(market.messages(job_id, UpdateMessage)) >= 30

@@ -1,0 +1,163 @@
+"""Honest jobs from the claim to the money."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+import torch
+
+from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.protocol.messages import HeldOutLossMessage, UpdateMessage, VoteMessage
+from sentinel_market.training.job import held_out_batch, training_config
+from sentinel_market.training.step import evaluate_loss
+from tests.integration.programs.checks import assert_complete, assert_exact, build_stages, dropped_accounts
+from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market, make_spec
+from tests.support.models import chats
+from worker.trainer import StageTrainer
+
+pytestmark = pytest.mark.chain
+
+
+def test_the_default_job_is_exact_and_everybody_gets_the_money(market: Market, model: ModelSection) -> None:
+    verifier, worker = market.start_verifier(), market.start_worker()
+    wallets = [market.chain.token.balance_of(program.party.account) for program in (worker, verifier)]
+    spec = make_spec(model)
+    job_id = market.post(spec, [verifier.party])
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+    market.wait_until(lambda: 10 in [signed.message.steps for signed in market.messages(job_id, HeldOutLossMessage)])
+    losses = {signed.message.steps: signed.message.loss for signed in market.messages(job_id, HeldOutLossMessage)}
+    assert list(losses) == [0, 6, 10]
+    stages = build_stages(spec)
+    weights = [state.weights for state in market.checkpoint(records[-1], stages)]
+    expected = evaluate_loss(stages, weights, held_out_batch(spec, chats()), config=training_config(spec))
+    assert losses[10] == round(expected * 1e6) < losses[0]
+
+    market.net.advance_time(market.chain.deployment.slashable_period)
+    market.wait_until(lambda: market.chain.vault.get_account(worker.party.account).free_stake == 5 * STAKE)
+    market.wait_until(lambda: market.chain.token.balance_of(worker.party.account) == wallets[0] + 10 * PRICE)
+    market.wait_until(lambda: market.chain.token.balance_of(verifier.party.account) == wallets[1] + 10 * VERIFIER_PRICE)
+
+
+@pytest.mark.parametrize(("stages", "replicas", "num_verifiers"), [(3, 1, 1), (1, 3, 3), (2, 2, 1)])
+def test_pipelines_and_replicas_are_exact(
+    market: Market, model: ModelSection, stages: int, replicas: int, num_verifiers: int
+) -> None:
+    verifiers = [market.start_verifier().party for _ in range(num_verifiers)]
+    for slot in range(stages * replicas):
+        market.start_worker(slot=slot)
+    spec = make_spec(model, steps=20 if replicas > 1 else 10, stages=stages, replicas=replicas, bits=4)
+
+    records = market.wait_for_end(market.post(spec, verifiers))
+
+    assert_complete(market, spec, records)
+    assert not dropped_accounts(market, records)
+    assert replicas == 1 or max(len(record.work) for record in records) > stages
+
+
+def test_the_programs_serve_one_job_after_another_and_two_at_once(market: Market, model: ModelSection) -> None:
+    verifier = market.start_verifier().party
+    specs = [make_spec(model, steps=steps) for steps in (4, 5, 6)]
+    job_ids = [market.post(spec, [verifier]) for spec in specs]
+    market.start_worker()
+    market.start_worker()
+
+    for spec, job_id in zip(specs, job_ids, strict=True):
+        assert_complete(market, spec, market.wait_for_end(job_id))
+
+
+def test_a_worker_does_not_wait_for_checks_but_stops_at_a_fifth_of_the_job(market: Market, model: ModelSection) -> None:
+    may_train = threading.Event()
+
+    class Gated(StageTrainer):
+        def begin_step(self, weights: torch.Tensor, cursor: int) -> None:
+            may_train.wait()
+            super().begin_step(weights, cursor)
+
+    verifier = market.start_verifier()
+    spec = make_spec(model, steps=25, rounds=RoundsSection(steps=2, step_seconds=60, timeout_seconds=60))
+    job_id = market.post(spec, [verifier.party])
+    market.start_worker(trainer=Gated)
+    market.wait_until(lambda: market.job(job_id).rounds == 1)
+    verifier.stop()
+    may_train.set()
+
+    market.wait_until(lambda: len(market.messages(job_id, UpdateMessage)) == 5)
+    block = market.chain.block_number()
+    market.wait_until(lambda: market.chain.block_number() > block + 2)
+    assert len(market.messages(job_id, UpdateMessage)) == 5
+    assert market.job(job_id).recorded_steps == 0
+
+    market.start_verifier(verifier.party)
+    assert_complete(market, spec, market.wait_for_end(job_id))
+
+
+def test_a_worker_that_leaves_is_paid_for_all_its_updates_and_another_goes_on(
+    market: Market, model: ModelSection
+) -> None:
+    spec = make_spec(model, steps=30)
+    job_id = market.post(spec, [market.start_verifier().party])
+    first = market.start_worker()
+    market.wait_for_steps(job_id, 2)
+    first.stop()
+    updates = len(market.messages(job_id, UpdateMessage))
+    market.start_worker()
+
+    records = market.wait_for_end(job_id)
+
+    assert_complete(market, spec, records)
+    assert sum(work.steps for record in records for work in record.work if work.generation == 1) == updates < 30
+    assert not dropped_accounts(market, records)
+
+
+def test_a_closed_job_ends_with_a_record_that_pays_all_updates(market: Market, model: ModelSection) -> None:
+    spec = make_spec(model, steps=1000, rounds=RoundsSection(steps=20))
+    job_id = market.post(spec, [market.start_verifier().party])
+    market.start_worker()
+    market.wait_for_steps(job_id, 20)
+    market.submitter.chain.market.close_job(job_id)
+
+    records = market.wait_for_end(job_id)
+
+    assert records[-1].last
+    assert sum(records[-1].cursors) == len(market.messages(job_id, UpdateMessage)) < 1000
+    assert_exact(market, spec, records)
+    market.submitter.chain.market.refund_job(job_id)
+
+
+def test_a_worker_claims_when_the_price_reaches_its_minimum(market: Market, model: ModelSection) -> None:
+    verifier = market.start_verifier().party
+    job_id = market.post(make_spec(model, steps=2), [verifier], opening_price=0, auction_period=10_000)
+    market.start_worker(min_price=PRICE)
+    cheap = market.start_worker(min_price=PRICE // 2)
+    market.net.advance_time(5_000)
+
+    market.wait_for_end(job_id)
+
+    holder = market.job(job_id).slots[0].newest
+    assert holder is not None
+    assert holder.worker == cheap.party.account
+    assert PRICE // 2 <= holder.price < PRICE * 6 // 10
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_job_that_diverges_ends_with_its_finite_steps_and_nobody_is_dropped(
+    market: Market, model: ModelSection, stages: int
+) -> None:
+    spec = make_spec(
+        model, steps=200, stages=stages, learning_rate=10.0, weight_decay=10.0, rounds=RoundsSection(steps=20)
+    )
+    job_id = market.post(spec, [market.start_verifier().party])
+    for _ in range(stages):
+        market.start_worker()
+
+    records = market.wait_for_end(job_id)
+
+    assert 0 < sum(records[-1].cursors) < 200
+    assert not dropped_accounts(market, records)
+    assert "diverged" in market.messages(job_id, VoteMessage)[-1].message.reasons[-1]
+    assert_exact(market, spec, records)

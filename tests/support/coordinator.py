@@ -1,0 +1,62 @@
+"""A real coordinator in a thread of the test's process."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from pathlib import Path
+from typing import Any, Self
+
+from sentinel_market.chain.client import ChainClient
+from sentinel_market.chain.network import Network
+from sentinel_market.coordinator.server import CoordinatorServer
+from sentinel_market.coordinator.settings import CoordinatorSettings
+
+
+class RunningCoordinator:
+    """It runs as soon as it is made. Further keyword arguments are fields of `CoordinatorSettings`."""
+
+    def __init__(self, network: Network, directory: Path, **settings: Any) -> None:
+        self.settings = CoordinatorSettings(directory=directory, **settings)
+        self._network = network
+        self._running: tuple[ChainClient, CoordinatorServer, threading.Thread] | None = None
+        self.port = 0
+        self.start()
+        self.url = f"http://127.0.0.1:{self.port}"
+
+    def start(self) -> None:
+        """Start it again on the same port, unless it runs."""
+        if self._running is not None:
+            return
+        chain = ChainClient.connect(self._network)
+        server = CoordinatorServer(chain, self.settings, host="127.0.0.1", port=self.port)
+        self.port = server.port
+        thread = threading.Thread(target=server.serve_until_stopped, name="coordinator", daemon=True)
+        thread.start()
+        while thread.is_alive() and not server.started:
+            thread.join(0.01)
+        self._running = (chain, server, thread)
+
+    def stop(self) -> None:
+        """Stop it, if it runs. Its storage stays."""
+        if self._running is None:
+            return
+        chain, server, thread = self._running
+        self._running = None
+        server.should_exit = True
+        thread.join()
+        chain.close()
+
+    def lose_storage(self) -> None:
+        """Delete all that it has stored. If it was running, it starts again."""
+        was_running = self._running is not None
+        self.stop()
+        shutil.rmtree(self.settings.directory)
+        if was_running:
+            self.start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()

@@ -1,0 +1,236 @@
+"""Real jobs with the real programs, each in a thread: a chain, a coordinator, workers, verifiers and arbitrators."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from sentinel_market.arbitration import arbitrator
+from sentinel_market.config.job import (
+    DataSection,
+    JobSpec,
+    ModelSection,
+    ParallelismSection,
+    RoundsSection,
+    TrainingSection,
+    VerificationSection,
+)
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.protocol.market import Job, RoundRecord, Terms
+from sentinel_market.protocol.messages import CheckpointManifest, Message, Signed
+from sentinel_market.runtime.node import Node
+from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.training.model import StageModel
+from sentinel_market.transport.client import CoordinatorClient
+from tests.support.coordinator import RunningCoordinator
+from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
+from tests.support.models import chats
+from verifier import service as verifier_service
+from worker import service as worker_service
+from worker.trainer import StageTrainer
+
+T = TypeVar("T")
+M = TypeVar("M", bound=Message)
+
+STAKE = 2 * UNIT
+PRICE = UNIT // 100
+VERIFIER_PRICE = UNIT // 1000
+_LARGE = 1 << 30
+
+
+def make_spec(
+    model: ModelSection,
+    corpus: Corpus | None = None,
+    *,
+    steps: int = 10,
+    stages: int = 1,
+    replicas: int = 1,
+    audit: Any = "sample",
+    num_audits: int = 2,
+    rounds: RoundsSection | None = None,
+    **training: Any,
+) -> JobSpec:
+    """Return a short job on `corpus`, which is `chats()` by default. Further arguments are training settings."""
+    corpus = corpus or chats()
+    settings = {"batch_size": 4, "microbatch_size": 2, "learning_rate": 0.003, "eval_steps": 5} | training
+    return JobSpec(
+        name="test",
+        model=replace(model, name=Path(model.name).name),
+        data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes())),
+        training=TrainingSection(steps=steps, **settings),
+        parallelism=ParallelismSection(stages=stages, replicas=replicas),
+        verification=VerificationSection(audit=audit, num_audits=num_audits),
+        rounds=rounds or RoundsSection(steps=2),
+    ).checked()
+
+
+@dataclass
+class Program:
+    """A program in a thread. `error` is what has ended it."""
+
+    party: Party
+    node: Node
+    thread: threading.Thread = field(init=False)
+    error: BaseException | None = None
+
+    def stop(self) -> None:
+        """Do what Ctrl-C does."""
+        self.node.stopping.set()
+        self.thread.join()
+
+
+class Market:
+    """One deployment with its coordinator and a submitter."""
+
+    def __init__(self, net: TestNetwork, directory: Path) -> None:
+        self.net = net
+        self.chain = net.reader
+        self.directory = directory
+        self.coordinator = RunningCoordinator(net.network, directory / "coordinator")
+        self.submitter = net.party()
+        self.client = self.connect(self.submitter)
+        self.programs: list[Program] = []
+
+    def connect(self, party: Party, url: str | None = None) -> CoordinatorClient:
+        return CoordinatorClient(url or self.coordinator.url, self.chain.domain, party.key, account=party.account)
+
+    def party(self) -> Party:
+        """Return a new account with enough stake for a few slots or reports."""
+        return self.net.party(stake=5 * STAKE)
+
+    def post(
+        self,
+        spec: JobSpec,
+        verifiers: Sequence[Party],
+        *,
+        corpus: Corpus | None = None,
+        blobs: Sequence[bytes] = (),
+        **terms: Any,
+    ) -> str:
+        """Post a job with a majority as its threshold, upload its files, and return its id."""
+        defaults = {
+            "job_file": spec.digest(),
+            "stages": spec.parallelism.stages,
+            "replicas": spec.parallelism.replicas,
+            "steps": spec.training.steps,
+            "threshold": len(verifiers) // 2 + 1,
+            "deadline": self.chain.head_time() + 86_400,
+            "auction_period": 0,
+            "verifier_price": VERIFIER_PRICE,
+            "opening_price": PRICE,
+            "highest_price": PRICE,
+            "stake": STAKE,
+            "verifiers": tuple(sorted((party.account for party in verifiers), key=str.lower)),
+        }
+        job_id = self.submitter.cold_chain.market.post_job(Terms(**(defaults | terms)), secrets.token_bytes(32))
+        for blob in ((corpus or chats()).to_bytes(), *blobs):
+            self.client.put_blob(job_id, blob)
+        self.client.put_job_file(job_id, spec.to_bytes())
+        return job_id
+
+    def start_worker(
+        self,
+        party: Party | None = None,
+        *,
+        trainer: type[StageTrainer] = StageTrainer,
+        client: CoordinatorClient | None = None,
+        **options: Any,
+    ) -> Program:
+        """Start a worker. Further arguments are fields of `WorkerOptions`."""
+        settings = worker_service.WorkerOptions(**options)
+        return self.start(party or self.party(), lambda node: worker_service.serve(node, settings, trainer), client)
+
+    def start_verifier(self, party: Party | None = None, *, client: CoordinatorClient | None = None) -> Program:
+        return self.start(party or self.party(), verifier_service.serve, client)
+
+    def start_arbitrators(self) -> list[Program]:
+        return [self.start(party, arbitrator.serve) for party in self.net.arbitrators]
+
+    def start(self, party: Party, serve: Callable[[Node], None], client: CoordinatorClient | None = None) -> Program:
+        node = Node(
+            chain=party.chain,
+            coordinator=client or self.connect(party),
+            key=party.key,
+            account=party.account,
+            directory=self.directory / party.account,
+        )
+        program = Program(party, node)
+
+        def run() -> None:
+            try:
+                serve(node)
+            except BaseException as error:  # noqa: BLE001 (`wait_until` raises it)
+                program.error = error
+
+        program.thread = threading.Thread(target=run, daemon=True)
+        program.thread.start()
+        self.programs.append(program)
+        return program
+
+    def wait_until(self, condition: Callable[[], T | None], timeout: float = 200) -> T:
+        """Return the first true value of `condition`. A program that crashes fails the test, unless it was banned."""
+        deadline = time.monotonic() + timeout
+        while not (value := condition()):
+            for program in self.programs:
+                if program.error is not None and "is banned" not in str(program.error):
+                    raise program.error
+            assert time.monotonic() < deadline, "the condition did not come true"
+            time.sleep(0.2)
+        return value
+
+    def job(self, job_id: str) -> Job:
+        return self.chain.market.get_job(job_id)
+
+    def wait_for_steps(self, job_id: str, steps: int) -> None:
+        self.wait_until(lambda: self.job(job_id).recorded_steps >= steps)
+
+    def wait_for_end(self, job_id: str) -> list[RoundRecord]:
+        """Wait for the last record, and return all records."""
+        self.wait_until(lambda: self.job(job_id).has_ended)
+        return self.records(job_id)
+
+    def records(self, job_id: str) -> list[RoundRecord]:
+        return self.chain.market.list_records(self.job(job_id))
+
+    def messages(self, job_id: str, kind: type[M]) -> list[Signed[M]]:
+        """Return all messages of one kind in the job's feed."""
+        messages: list[Any] = []
+        position, more = 0, True
+        while more:
+            page = self.client.read_feed(job_id, after=position)
+            messages += [signed for signed in page.messages if isinstance(signed.message, kind)]
+            position, more = page.position, page.more
+        return messages
+
+    def blob(self, job_id: str, digest: str) -> bytes:
+        return self.wait_until(lambda: self.client.get_blob(job_id, digest, max_bytes=_LARGE))
+
+    def checkpoint(self, record: RoundRecord, stages: Sequence[StageModel]) -> list[Checkpoint]:
+        manifest = CheckpointManifest.from_bytes(self.blob(record.job, record.checkpoint))
+        pairs = zip(manifest.stages, stages, strict=True)
+        return [Checkpoint.from_bytes(self.blob(record.job, digest), size=model.size) for digest, model in pairs]
+
+    def close(self) -> None:
+        for program in self.programs:
+            program.node.stopping.set()
+        for program in self.programs:
+            program.thread.join(30)
+            program.node.coordinator.close()
+        self.client.close()
+        self.coordinator.stop()
+
+
+@contextmanager
+def run_market(localnet: LocalNet, directory: Path, **deployment: Any) -> Iterator[Market]:
+    """Deploy the contracts and start a coordinator. The options are those of `LocalNet.deploy`."""
+    market = Market(localnet.deploy(**deployment), directory)
+    try:
+        yield market
+    finally:
+        market.close()

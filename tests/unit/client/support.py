@@ -1,0 +1,38 @@
+"""Data and models for the tests of the submitter's library."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.config.job import ModelSection
+from sentinel_market.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.models.architecture import skeleton
+from sentinel_market.models.base import look_up
+from tests.support.models import CONFIGS
+
+
+def chat_rows(count: int) -> list[dict[str, Any]]:
+    return [{"prompt": f"What is {number} + 1?", "completion": f"It is {number + 1}."} for number in range(count)]
+
+
+def write_rows(path: Path, rows: list[dict[str, Any]]) -> Path:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+def sparse_model(folder: Path, **config: Any) -> Path:
+    """Write a pretrained model whose weights are a sparse file, so that a large one takes no room."""
+    byte_tokenizer().save_pretrained(folder)
+    (folder / "config.json").write_text(json.dumps(CONFIGS["llama-3.2"] | config))
+    model, _ = look_up(ModelSection(name=str(folder), method="full", seq_len=16))
+    tensors, size = {}, 0
+    for name, parameter in skeleton(model).named_parameters():
+        start, size = size, size + 2 * parameter.numel()
+        tensors[name] = {"dtype": "BF16", "shape": parameter.shape, "data_offsets": [start, size]}
+    header = json.dumps(tensors).encode()
+    with (folder / "model.safetensors").open("wb") as file:
+        file.write(len(header).to_bytes(8, "little") + header)
+        file.truncate(file.tell() + size)
+    return folder

@@ -1,0 +1,188 @@
+"""The quote has defaults that suit model, data and link, and refuses what cannot run."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.client import Options, Quote
+from sentinel_market.client.planning import speed_share
+from sentinel_market.client.pricing import LOCAL_RULES
+from sentinel_market.client.quote import EarlierJob, make_quote, quote_continuation, with_base_digest
+from sentinel_market.client.tiny_model import tiny_model
+from sentinel_market.config.job import StartSection
+from sentinel_market.errors import UserError
+from sentinel_market.models.base import require_base
+from sentinel_market.training.job import job_batch, read_corpus, training_config
+from sentinel_market.training.memory import worker_bytes
+from tests.unit.client.support import chat_rows, sparse_model
+
+ROWS = chat_rows(400)
+NETWORK = replace(LOCAL_RULES, local=False)
+VERIFIERS = [f"0x{digit * 40}" for digit in "123"]
+
+
+def quote(model: Path | None = None, *, local: bool = False, rows: Any = ROWS, **options: Any) -> Quote:
+    return make_quote(str(model or tiny_model()), rows, Options(**options), rules=LOCAL_RULES if local else NETWORK)
+
+
+def text_of(quoted: Quote) -> str:
+    return " ".join(str(quoted).split())
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return sparse_model(tmp_path_factory.mktemp("base"), hidden_size=512, intermediate_size=1024)
+
+
+@pytest.mark.parametrize("epochs", [3, 50])
+def test_local_defaults(epochs: int) -> None:
+    quoted = quote(local=True, epochs=epochs)
+    training, data = quoted.spec.training, quoted.workload.data
+    assert 0 <= training.steps * training.batch_size - epochs * data.sequences < training.batch_size
+    assert 6 <= training.batch_size * data.examples / data.sequences <= 10
+    assert training.steps >= 10 * quoted.spec.rounds.steps
+    held_out_passes = 1 + -(-training.steps // training.eval_steps)
+    assert held_out_passes >= 3
+    assert held_out_passes * training.eval_sequences / 2 <= training.steps * training.batch_size / 10
+    assert (training.bits, quoted.spec.verification.audit, quoted.spec.verification.num_audits) == (8, "sample", 20)
+    assert quoted.terms.opening_price == quoted.terms.highest_price
+
+
+@pytest.mark.parametrize(("steps", "audits"), [(2, 2), (10, 4), (50, 10), (1000, 20)])
+def test_a_short_local_job_gets_fewer_audits(steps: int, audits: int) -> None:
+    assert quote(local=True, steps=steps).spec.verification.num_audits == audits
+
+
+def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
+    long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
+    quoted = quote(local=True, rows=[*ROWS, *long_rows])
+    corpus = read_corpus(quoted.spec, quoted.data)
+    batches = [job_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
+    tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
+    assert quoted.spec.model.seq_len > 960 and tokens[10] < 300
+    assert quoted.spec.training.steps >= quote(local=True).spec.training.steps
+
+
+def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -> None:
+    fast, slow, slower, slowest = (quote(base, uplink_mbps=mbps) for mbps in (1000, 20, 10, 1))
+    assert fast.spec.training.batch_size < slow.spec.training.batch_size < slowest.spec.training.batch_size
+    assert [quoted.spec.training.bits for quoted in (fast, slow, slower, slowest)] == [8, 8, 4, 2]
+    assert 50 <= slowest.spec.training.steps < 55
+    assert speed_share(slow.workload, slow.spec) > 0.9
+    assert speed_share(slowest.workload, slowest.spec) < 0.5
+    assert f"keeps {100 * speed_share(slowest.workload, slowest.spec):.0f} % of its speed" in text_of(slowest)
+    given = quote(base, uplink_mbps=1, batch_size=3, bits=32).spec.training
+    assert (given.batch_size, given.bits) == (3, 32)
+
+
+def test_a_slow_audit_shrinks_the_step_or_is_refused_on_a_network(base: Path) -> None:
+    assert quote(base, verifier_gflops=0.02).spec.training.batch_size < quote(base).spec.training.batch_size
+    with pytest.raises(UserError, match="must fit in 90 seconds; use a smaller --batch-size"):
+        quote(base, verifier_gflops=0.02, batch_size=8)
+    assert "Consider a smaller --batch-size" in text_of(quote(base, local=True, verifier_gflops=0.02, batch_size=8))
+
+
+def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
+    quoted = quote(base, verifiers=VERIFIERS)
+    assert max(map(len, str(quoted).splitlines())) <= 80
+    for part in (
+        "LoRA",
+        "Read 400 rows",
+        "anybody with stake",
+        "2 must sign",
+        "Every step is computed twice",
+        "At most",
+    ):
+        assert part in text_of(quoted)
+    pipeline = text_of(quote(base, method="full", stages=2, steps=86, allowed_workers=VERIFIERS))
+    for part in ("8 false steps are caught with probability 87 %", "Pipelines need fast links", "stays frozen"):
+        assert part in pipeline
+    assert "the workers that you allow" in pipeline and "sentinel verifier start" in pipeline
+
+
+def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Path, tmp_path: Path) -> None:
+    quoted = quote(base, lora_rank=4)
+    spec = with_base_digest(quoted).checked()
+    assert (spec.model.name, spec.model.lora_alpha, quoted.source.model) == (base.name, 8, str(base))
+    assert str(tmp_path.parent).encode() not in spec.to_bytes()
+    require_base(spec.model)
+
+
+def test_a_budget_lowers_the_highest_price_and_names_one_that_is_enough() -> None:
+    free = quote()
+    with pytest.raises(UserError, match=r"a budget of 0\.01 TEST is too small") as caught:
+        quote(budget="0.01")
+    (budget,) = re.findall(r"--budget ([\d.]+),", str(caught.value))
+    tight = quote(budget=budget)
+    assert tight.cost == free.cost <= tight.budget <= float(budget) * 1e18 < free.budget
+    assert quote(budget="1000").budget == free.budget
+
+
+def test_microbatches_shrink_until_the_job_fits_the_memory(base: Path) -> None:
+    roomy = quote(base, batch_size=16).spec
+    tight = quote(base, batch_size=16, worker_memory=(worker_bytes(roomy) - 1000) / 1e9).spec
+    assert tight.training.microbatch_size == roomy.training.microbatch_size // 2
+
+
+def test_a_model_that_fits_no_worker_is_refused_until_it_is_cut(tmp_path: Path) -> None:
+    large = sparse_model(tmp_path, hidden_size=8192, intermediate_size=32768, num_hidden_layers=8)
+    with pytest.raises(UserError, match=r"a worker needs 3\d\.\d GB of memory, and is expected to have 16 GB"):
+        quote(large)
+    assert quote(large, stages=4).terms.stages == 4
+
+
+def test_a_local_job_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.client.quote.free_memory", lambda: 10**8)
+    quote()
+    with pytest.raises(UserError, match=r"together need [\d.]+ GB of memory, and this machine has 0\.1 GB free"):
+        quote(local=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "sentence"),
+    [
+        ({"epochs": float("nan")}, "epochs is nan"),
+        ({"map": {"prompt": "q"}}, "should be a valid string"),
+        ({"replicas": 0}, "replicas is 0"),
+        ({"budget": "5$"}, "is not an amount"),
+        ({"budget": "0"}, "use --budget"),
+        ({"method": "lora"}, "no weights to adapt"),
+        ({"stages": 5}, "only 4 layers"),
+        ({"seq_len": 5000}, "reads at most 1024"),
+        ({"beta1": 2}, "beta1 is 2"),
+        ({"verifiers": ["bob"]}, "is not an address"),
+        ({"verifiers": VERIFIERS * 2}, "twice"),
+        ({"verifiers": VERIFIERS, "threshold": 1}, "threshold is 1; this network takes 2 to 3"),
+        ({"stake": "0.5"}, "stake is 0.5; this network takes 1 to"),
+        ({"opening_price": "2", "highest_price": "1"}, "opening_price is 2"),
+    ],
+)
+def test_a_wrong_option_is_named(options: dict[str, Any], sentence: str) -> None:
+    with pytest.raises(UserError, match=sentence):
+        quote(rows=ROWS[:20], **options)
+
+
+def test_the_tokenizer_of_another_model_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="has 260 tokens, and the model only 100"):
+        quote(sparse_model(tmp_path, vocab_size=100))
+
+
+def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
+    first = quote(local=True, steps=40, batch_size=3, learning_rate=0.002, beta2=0.99, seed=5, bits=4)
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+    second = quote_continuation(earlier, Options(), rules=NETWORK).spec
+    assert (second.training.steps, second.training.bits, second.data) == (38, 4, first.spec.data)
+    assert training_config(second).optimizer == replace(training_config(first.spec).optimizer, steps_before=2)
+    corpus = read_corpus(second, first.data)
+    expected, actual = job_batch(first.spec, corpus, 0, 7), job_batch(second, corpus, 0, 5)
+    assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
+    with pytest.raises(UserError, match="stages is 1 in the earlier job"):
+        quote_continuation(earlier, Options(stages=2), rules=NETWORK)
+    with pytest.raises(UserError, match="say with --steps"):
+        quote_continuation(replace(earlier, start=replace(start, steps=40)), Options(), rules=NETWORK)

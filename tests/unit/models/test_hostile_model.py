@@ -1,0 +1,80 @@
+"""What a submitter can write into a job's model, and why it harms nobody."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from sentinel_market.config.job import ModelSection
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.architecture import described, skeleton
+from sentinel_market.models.base import require_base
+from sentinel_market.models.checks import require_trainable
+from tests.support.models import CONFIGS
+
+
+def model(family="qwen3", seq_len=16, **changes):
+    config = json.loads(json.dumps(CONFIGS[family] | changes))
+    return described(ModelSection(name="some/model", method="full", seq_len=seq_len), config)
+
+
+@pytest.fixture
+def downloads(monkeypatch, tmp_path):
+    """Of a hub on which each model has a terabyte of weights."""
+    asked = []
+
+    def download(name, *, dry_run=False, **_):
+        if dry_run:
+            return [SimpleNamespace(file_size=10**12)]
+        asked.append(name)
+        return tmp_path
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    return asked
+
+
+@pytest.mark.parametrize(
+    ("revision", "sentence"),
+    [("/dev/zero", "is no commit"), ("../../key", "is no commit"), ("a" * 40, "far more than its config.json")],
+)
+def test_the_hub_is_asked_for_no_path_and_no_huge_file(downloads, revision, sentence):
+    with pytest.raises(ConfigError, match=sentence):
+        require_base(replace(model(), revision=revision, digest="ab" * 32))
+    assert downloads == []
+
+
+@pytest.mark.parametrize("setting", ["auto_map", "attn_implementation", "transformers_weights"])
+def test_a_setting_that_could_bring_code_is_refused(setting):
+    """To ignore it is not enough: a result's config.json has all that the job states."""
+    assert setting not in model(**{setting: "evil/repo"}).architecture
+    stated = json.dumps(json.loads(model().architecture) | {setting: "evil/repo"})
+    with pytest.raises(ConfigError, match=setting):
+        require_base(replace(model(), architecture=stated))
+
+
+@pytest.mark.parametrize(
+    ("family", "changes"),
+    [
+        ("gemma-3", {"query_pre_attn_scalar": -1}),
+        ("gemma-3", {"final_logit_softcapping": 0.0}),
+        ("qwen3", {"layer_types": ["full_attention"] * 3 + ["linear_attention"]}),
+        ("qwen2.5", {"layer_types": ["sliding_attention"] * 4}),
+        ("mistral", {"rope_theta": 0.0}),
+        ("llama-3.2", {"rms_norm_eps": -9.0}),
+        ("gpt-2", {"layer_norm_epsilon": -9.0}),
+    ],
+)
+def test_a_model_that_is_built_but_cannot_compute_is_refused(family, changes):
+    require_trainable(model(family), 1)
+    with pytest.raises(ConfigError, match="cannot compute"):
+        require_trainable(model(family, **changes), 1)
+
+
+@pytest.mark.parametrize("theta", [2.0**-30, 1.5, 7.0, 1e6])
+def test_rotary_frequencies_have_the_same_bits_on_every_processor(theta):
+    frequencies = skeleton(model(head_dim=128, rope_theta=theta)).model.rotary_emb.inv_freq
+    assert torch.equal(frequencies, 1 / torch.tensor([theta ** (index / 64) for index in range(64)]))

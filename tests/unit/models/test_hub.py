@@ -1,0 +1,143 @@
+"""Models of the hub. The hub's own client runs against a stand-in that serves a folder."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import httpx2
+import huggingface_hub
+import pytest
+import torch
+from huggingface_hub.utils._http import default_client_factory
+
+from sentinel_market.client.quote import with_base_digest
+from sentinel_market.config.job import ModelSection
+from sentinel_market.errors import ConfigError
+from sentinel_market.models.base import look_up, require_base
+from sentinel_market.result.answers import load_tokenizer
+from tests.unit.models import test_folder as odd
+
+NAME, COMMIT = "some/model", "c" * 40
+
+
+@dataclass
+class Hub:
+    """``downloads`` lists the files that were fetched completely."""
+
+    folder: Path
+    info: dict[str, object] = field(default_factory=dict)
+    downloads: list[str] = field(default_factory=list)
+    online: bool = True
+
+    def answer(self, request: httpx2.Request) -> httpx2.Response:
+        path = request.url.path
+        if not self.online:
+            raise httpx2.ConnectError("The hub is offline.")
+        if "/tree/" in path:
+            files = [file for file in self.folder.rglob("*") if file.is_file()]
+            sizes = {str(file.relative_to(self.folder)): file.stat().st_size for file in files}
+            tree = [{"type": "file", "path": name, "size": size, "oid": "0" * 40} for name, size in sizes.items()]
+            return httpx2.Response(200, json=tree)
+        if path.startswith("/api/"):
+            return httpx2.Response(200, json={"id": NAME, "sha": COMMIT, **self.info})
+        name = path.partition(f"/{COMMIT}/")[2]
+        content = (self.folder / name).read_bytes()
+        if request.method == "GET" and "range" not in request.headers:
+            self.downloads.append(name)
+        headers = {"x-repo-commit": COMMIT, "etag": hashlib.sha256(content).hexdigest()}
+        return httpx2.Response(200, content=content, headers=headers)
+
+    def downloaded_weights(self) -> list[str]:
+        return sorted(name for name in self.downloads if name.endswith(".safetensors"))
+
+
+@pytest.fixture
+def hub(folders, tmp_path, monkeypatch):
+    stand_in = Hub(odd.copy_model(folders["llama-3.2"], tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+    huggingface_hub.set_client_factory(lambda: httpx2.Client(transport=httpx2.MockTransport(stand_in.answer)))
+    yield stand_in
+    huggingface_hub.set_client_factory(default_client_factory)
+
+
+@pytest.mark.parametrize(("edits", "files"), [([], [odd.MODEL]), ([odd.SHARDS], [odd.A, odd.B])])
+def test_only_the_files_of_from_pretrained_are_downloaded_and_only_after_the_quote(hub, tmp_path, edits, files):
+    for edit in (odd.other_weights("model_old.safetensors"), *edits):
+        edit(hub.folder)
+    quote = odd.quote_for(NAME, tmp_path)
+    assert hub.downloaded_weights() == []
+    odd.assert_same_logits(quote, hub.folder)
+    assert hub.downloaded_weights() == files
+
+
+@pytest.mark.parametrize(
+    ("edits", "sentence"),
+    [
+        ([odd.move(odd.MODEL, "pytorch_model.bin")], "save it as safetensors"),
+        ([odd.remove(odd.MODEL)], "name a model with weights"),
+        ([odd.SHARDS, odd.remove(odd.A)], "is missing on the hub"),
+        ([odd.write(odd.MODEL, odd.LFS_POINTER)], "are damaged"),
+        ([odd.cast(torch.int8)], "quantized"),
+        ([odd.set_json(num_hidden_layers=5)], "have no model.layers.4"),
+        (odd.AS_ADAPTER, "holds an adapter"),
+    ],
+)
+def test_the_quote_refuses_from_the_file_list_and_the_headers(hub, tmp_path, edits, sentence):
+    for edit in edits:
+        edit(hub.folder)
+    with pytest.raises(ConfigError, match=sentence):
+        odd.quote_for(NAME, tmp_path)
+    assert hub.downloaded_weights() == []
+
+
+def test_values_are_checked_after_the_download(hub, tmp_path):
+    odd.add_tensor(odd.HEAD, torch.ones(272, 32))(hub.folder)
+    quote = odd.quote_for(NAME, tmp_path)
+    with pytest.raises(ConfigError, match="their values differ"):
+        with_base_digest(quote)
+
+
+@pytest.mark.parametrize("has_file_list", [True, False])
+def test_a_cached_model_needs_no_hub(hub, tmp_path, has_file_list):
+    spec = with_base_digest(odd.quote_for(NAME, tmp_path))
+    if not has_file_list:
+        shutil.rmtree(next((tmp_path / "hub").glob("*/trees")))
+    hub.online = False
+    assert with_base_digest(odd.quote_for(NAME, tmp_path)) == spec
+
+
+@pytest.mark.parametrize(("info", "word"), [({"gated": "manual"}, "gated"), ({"private": True}, "private")])
+def test_the_quote_warns_that_workers_need_access(hub, tmp_path, info, word):
+    assert "HF_TOKEN" not in str(odd.quote_for(NAME, tmp_path))
+    hub.info = info
+    text = " ".join(str(odd.quote_for(NAME, tmp_path)).split())
+    assert f"is {word} on the hub. Each worker and verifier needs its own access" in text
+
+
+@pytest.mark.parametrize(
+    ("edit", "sentence"),
+    [
+        (odd.truncate(odd.A, 20 << 20), "far more than its config.json"),
+        (odd.truncate(odd.INDEX, 20 << 20), "far more than its config.json"),
+        (odd.set_json(odd.INDEX, weight_map={odd.NORM: "../a.safetensors"}), "in the same folder"),
+        (odd.set_json(odd.INDEX, weight_map={odd.NORM: "*.safetensors"}), "is missing"),
+    ],
+)
+def test_a_hostile_index_makes_a_worker_download_no_weights(hub, edit, sentence):
+    model, _ = look_up(ModelSection(name=str(hub.folder), seq_len=16))
+    odd.SHARDS(hub.folder)
+    edit(hub.folder)
+    with pytest.raises(ConfigError, match=sentence):
+        require_base(replace(model, name=NAME, revision=COMMIT, digest="ab" * 32))
+    assert hub.downloaded_weights() == []
+
+
+def test_named_chat_templates_are_downloaded(hub):
+    (hub.folder / "additional_chat_templates").mkdir()
+    (hub.folder / "additional_chat_templates" / "tool_use.jinja").write_text("tools")
+    _, snapshot = look_up(ModelSection(name=NAME, seq_len=16))
+    assert load_tokenizer(snapshot).chat_template["tool_use"] == "tools"

@@ -1,0 +1,82 @@
+"""Job files and chain states that need no model and no chain."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from sentinel_market.config.job import (
+    DataSection,
+    JobSpec,
+    ModelSection,
+    ParallelismSection,
+    RoundsSection,
+    TrainingSection,
+)
+from sentinel_market.protocol.market import Generation, GenerationId, Job, RoundRecord, Slot, StakeStatus, Terms, Work
+
+JOB = "1" * 64
+PARENT = "2" * 64
+
+
+def spec_of(*, stages: int = 1, replicas: int = 1, steps: int = 100, round_steps: int = 10) -> JobSpec:
+    sizes = {"seq_len": 8, "dim": 8, "num_layers": 8, "vocab_size": 8, "layer_weights": 8, "layer_trained": 8}
+    return JobSpec(
+        name="job",
+        model=ModelSection(name="model", **sizes),
+        data=DataSection(digest="3" * 64, size=1),
+        training=TrainingSection(steps=steps, learning_rate=0.1),
+        parallelism=ParallelismSection(stages=stages, replicas=replicas),
+        rounds=RoundsSection(steps=round_steps, seconds=100, timeout_seconds=200),
+    )
+
+
+def first(*slots: int) -> tuple[GenerationId, ...]:
+    """Return the first generation of each of these slots."""
+    return tuple(GenerationId(slot, 1) for slot in slots)
+
+
+def record_of(roster: tuple[GenerationId, ...], cursors: tuple[int, ...], work: tuple[Work, ...] = ()) -> RoundRecord:
+    return RoundRecord(
+        job=JOB, parent=JOB, work=work, checkpoint="4" * 64, roster=roster, cursors=cursors, dropped=(), last=False
+    )
+
+
+def job_of(spec: JobSpec, holders: Iterable[GenerationId], *, closed: bool = False, account: str = "") -> Job:
+    """Return a job in which these generations hold their slots, each for its own account unless one is given."""
+    slots = tuple(
+        Slot(
+            vacant=False,
+            price=1,
+            newest=Generation(
+                job=JOB,
+                id=holder,
+                worker=account or str(holder),
+                key="",
+                price=1,
+                ends_at=99,
+                open_cases=0,
+                stake_status=StakeStatus.LOCKED,
+            ),
+        )
+        for holder in holders
+    )
+    amounts = dict.fromkeys(("auction_period", "verifier_price", "opening_price", "highest_price", "stake"), 1)
+    shape = {"stages": spec.parallelism.stages, "replicas": spec.parallelism.replicas, "steps": spec.training.steps}
+    terms = Terms(job_file="", threshold=1, deadline=50, verifiers=("v",), **shape, **amounts)
+    counts = dict.fromkeys(
+        ("posted_at", "budget", "paid", "recorded_steps", "rounds", "newest_record_block", "block"), 0
+    )
+    return Job(
+        id=JOB,
+        number=1,
+        submitter="",
+        terms=terms,
+        slots=slots,
+        closes_at=0 if closed else 50,
+        ends_at=99,
+        claimed=True,
+        refunded=False,
+        newest_record=PARENT,
+        time=10,
+        **counts,
+    )

@@ -1,0 +1,94 @@
+"""The readers of strangers' JSON give either the value that was written or one clear error."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import ValidationError
+
+from sentinel_market.config.job import PROTOCOL_VERSION, JobSpec
+from sentinel_market.errors import JobSpecError, MalformedError
+from sentinel_market.protocol.messages import (
+    CheckpointManifest,
+    Envelope,
+    EvidenceIndex,
+    VoteMessage,
+    open_envelope,
+    sign_message,
+)
+from sentinel_market.protocol.signing import HotKey
+from tests.unit.protocol.support import JOB, first, record_of, spec_of
+
+KEY = HotKey(b"\x01" * 32)
+VOTE = VoteMessage(job=JOB, record=record_of(first(0), (0,)), signature="0" * 130, audited=((0, 1),), reasons=("a",))
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
+    max_leaves=4,
+)
+
+
+def mutate(tree: Any, data: st.DataObject) -> Any:
+    """Replace one value somewhere in a JSON tree."""
+    if isinstance(tree, dict | list) and tree and data.draw(st.integers(0, 9)):
+        key = data.draw(st.sampled_from(list(tree) if isinstance(tree, dict) else range(len(tree))))
+        tree[key] = mutate(tree[key], data)
+        return tree
+    return data.draw(VALUES)
+
+
+def test_a_message_names_its_signer_and_a_change_names_another() -> None:
+    envelope = sign_message(KEY, VOTE).envelope
+    changed = Envelope(text=envelope.text.replace('"last":false', '"last":true'), signature=envelope.signature)
+
+    assert (open_envelope(envelope).message, open_envelope(envelope).signer) == (VOTE, KEY.address)
+    assert open_envelope(changed).signer != KEY.address
+
+
+def test_a_message_has_only_one_text() -> None:
+    envelope = sign_message(KEY, VOTE).envelope
+
+    with pytest.raises(MalformedError):
+        open_envelope(Envelope(text=envelope.text + " ", signature=envelope.signature))
+
+
+@given(st.data())
+def test_a_mutated_message_is_read_or_refused(data: st.DataObject) -> None:
+    envelope = sign_message(KEY, VOTE).envelope
+    text = json.dumps(mutate(json.loads(envelope.text), data), separators=(",", ":"))
+    with suppress(MalformedError):
+        message = open_envelope(Envelope(text=text, signature=envelope.signature)).message
+        assert isinstance(message, VoteMessage)
+        assert all(reason.isprintable() for reason in message.reasons)
+
+
+@given(st.data())
+def test_a_mutated_job_file_is_read_or_refused_in_printable_words(data: st.DataObject) -> None:
+    content = json.dumps(mutate(json.loads(spec_of().to_bytes()), data), indent=1).encode()
+    try:
+        assert JobSpec.from_bytes(content).to_bytes() == content
+    except JobSpecError as error:
+        assert str(error).isprintable()
+
+
+@pytest.mark.parametrize("content", [b"[" * 100_000, b'"' * 100_000, b"9" * 100_000, b"\xff\xfe", b""])
+def test_junk_is_refused(content: bytes) -> None:
+    for reader in (JobSpec, CheckpointManifest, EvidenceIndex, Envelope):
+        with pytest.raises((JobSpecError, MalformedError)):
+            reader.from_bytes(content)
+
+
+def test_a_sentence_cannot_end_with_a_line_break() -> None:
+    with pytest.raises(ValidationError):
+        VoteMessage(**(dict(VOTE) | {"reasons": ("a\n",)}))
+
+
+def test_a_job_of_another_version_says_who_must_update() -> None:
+    with pytest.raises(JobSpecError, match="update this program"):
+        replace(spec_of(), version=PROTOCOL_VERSION + 1).checked()

@@ -1,0 +1,138 @@
+"""The plan of a round, and the records that a verifier signs to end it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from sentinel_market.config.job import JobSpec
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.market import GAP, GenerationId, Job, Work
+from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, plan_round, wire_roster
+from tests.unit.protocol.support import JOB, PARENT, first, job_of, record_of, spec_of
+from verifier.decision import RoundEnd, RoundState, decide_round_ends
+
+
+def plan_of(spec: JobSpec, roster: tuple[GenerationId, ...], cursors: tuple[int, ...]) -> RoundPlan:
+    return plan_round(JOB, spec, record_of(roster, cursors), PARENT)
+
+
+def ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **known: Any) -> list[RoundEnd]:
+    pairs = zip(plan.replicas, steps, strict=True)
+    results = [ReplicaResult(plan=replica, steps=count, newest_updates=replica.previous) for replica, count in pairs]
+    defaults = {"refuted": {}, "timed_out": {}, "accused": (), "compute_ms": {}, "diverged": False, "seconds": 0}
+    return decide_round_ends(spec, plan, job, state=RoundState(results=results, **(defaults | known)))
+
+
+def test_replicas_share_the_remaining_steps_and_the_schedule() -> None:
+    spec = spec_of(replicas=4)
+    plan = plan_of(spec, (*first(0, 1), GAP, *first(3)), (40, 30, 13, 10))
+
+    assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [
+        (0, 40, 3),
+        (1, 30, 2),
+        (3, 10, 2),
+    ]
+    assert plan.position(plan.replicas[1], 31) == 93 + 3
+
+
+def test_a_round_is_never_longer_than_a_workers_limit_of_unrecorded_work() -> None:
+    assert [plan_of(spec_of(steps=steps), first(0), (0,)).replicas[0].steps for steps in (3, 20, 100)] == [1, 4, 10]
+
+
+def test_a_single_replica_runs_on_until_a_member_changes() -> None:
+    spec = spec_of(stages=2)
+    work = tuple(Work(slot=slot, generation=1, steps=10, newest_update=str(slot) * 64) for slot in (0, 1))
+    (start,) = plan_of(spec, first(0, 1), (0,)).replicas
+    (same,) = plan_round(JOB, spec, record_of(first(0, 1), (10,), work), "5" * 64).replicas
+    (changed,) = plan_round(JOB, spec, record_of((*first(0), GenerationId(1, 2)), (10,), work), "5" * 64).replicas
+
+    assert (same.run, same.previous) == (start.run, ("0" * 64, "1" * 64))
+    assert changed.run != start.run
+    assert changed.previous == ("5" * 64,) * 2
+
+
+@pytest.mark.parametrize(
+    ("roster", "cursors"),
+    [
+        (first(0), (0, 0)),
+        (first(0, 1, 2, 3), (0,)),
+        (first(0, 1, 2, 3), (2**31, 0)),
+        (first(1, 0, 2, 3), (0, 0)),
+        (first(0, 1, 0, 1), (0, 0)),
+    ],
+)
+def test_a_record_that_does_not_fit_the_job_gives_no_plan(
+    roster: tuple[GenerationId, ...], cursors: tuple[int, ...]
+) -> None:
+    with pytest.raises(MalformedError):
+        plan_of(spec_of(stages=2, replicas=2), roster, cursors)
+
+
+def test_workers_of_like_speed_share_a_pipeline() -> None:
+    speeds = dict(zip(first(0, 1, 2, 3), (900, 100, 100, 900), strict=True))
+
+    assert wire_roster(spec_of(stages=2, replicas=3), first(0, 1, 2, 3, 4), speeds) == (*first(2, 1, 0, 3, 4), GAP)
+
+
+def test_a_record_is_due_when_all_have_finished_or_the_time_is_over() -> None:
+    spec = spec_of(replicas=2)
+    plan, job = plan_of(spec, first(0, 1), (0, 0)), job_of(spec, first(0, 1))
+
+    assert not ends(spec, plan, job, [10, 9], seconds=99)
+    assert not ends(spec, plan, job, [0, 0], seconds=1000)
+    assert ends(spec, plan, job, [10, 10])
+    assert ends(spec, plan, job, [10, 0], seconds=100)
+    assert ends(spec, plan, job_of(spec, first(0)), [10, 3])
+
+
+def test_a_claim_ends_a_round_only_if_it_lets_a_replica_work() -> None:
+    spec = spec_of(stages=2, replicas=2)
+    roster = (*first(0, 1), GAP, GAP)
+
+    assert not ends(spec, plan_of(spec, roster, (0, 0)), job_of(spec, first(0, 1, 2)), [0])
+    assert ends(spec, plan_of(spec, roster, (0, 0)), job_of(spec, first(0, 1, 2, 3)), [0])[0].roster == first(
+        0, 1, 2, 3
+    )
+    assert not ends(spec, plan_of(spec, roster, (99, 0)), job_of(spec, first(0, 1, 2, 3)), [0])
+
+
+def test_a_worker_that_has_left_stays_on_the_roster_until_its_steps_are_paid() -> None:
+    spec = spec_of()
+    plan, job = plan_of(spec, first(0), (0,)), job_of(spec, [], closed=True)
+
+    assert [(end.roster, end.last) for end in ends(spec, plan, job, [10])] == [(first(0), False)]
+    assert [(end.roster, end.last) for end in ends(spec, plan, job, [9])] == [((GAP,), True)]
+
+
+def test_a_verifier_that_saw_a_timeout_also_signs_the_record_without_it() -> None:
+    spec = spec_of(replicas=2)
+    plan, job = plan_of(spec, first(0, 1), (0, 0)), job_of(spec, first(0, 1))
+
+    strict, lenient = ends(spec, plan, job, [10, 1], seconds=100, timed_out={GenerationId(1, 1): "silent"})
+
+    assert [lenient] == ends(spec, plan, job, [10, 1], seconds=100)
+    assert (list(strict.dropped), strict.roster) == ([GenerationId(1, 1)], (*first(0), GAP))
+
+
+def test_a_drop_takes_all_slots_of_the_account_off_the_roster() -> None:
+    spec = spec_of(replicas=2)
+    job = job_of(spec, first(0, 1), account="same")
+
+    (end,) = ends(spec, plan_of(spec, first(0, 1), (0, 0)), job, [1, 1], refuted={GenerationId(0, 1): "false"})
+
+    assert end.roster == (GAP, GAP)
+
+
+def test_verifiers_that_disagree_about_an_update_come_to_one_record_after_a_timeout() -> None:
+    spec = spec_of()
+    plan, job, worker = plan_of(spec, first(0), (0,)), job_of(spec, first(0)), GenerationId(0, 1)
+
+    def common(seconds: int) -> list[RoundEnd]:
+        accepting = ends(spec, plan, job, [10], accused=[worker], seconds=seconds)
+        refusing = ends(spec, plan, job, [3], accused=[worker], refuted={worker: "false"}, seconds=seconds)
+        return [end for end in accepting if end in refusing]
+
+    assert not common(300)
+    assert [(end.results[0].steps, list(end.dropped)) for end in common(301)] == [(0, [worker])]

@@ -1,1 +1,0 @@
-"""From a wrong frame to the court, and back."""

@@ -1,1 +1,0 @@
-"""gRPC: sessions with workers, messages between verifiers."""

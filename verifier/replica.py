@@ -1,0 +1,153 @@
+"""Follow one replica through a round: collect each step, inspect it, and replay the optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.errors import MalformedError
+from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
+from sentinel_market.runtime.session import JobSession
+from sentinel_market.runtime.view import JobView
+from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.training.job import job_batch, training_config
+from sentinel_market.training.model import StageModel
+from sentinel_market.training.step import train_pipeline_step
+from sentinel_market.training.tensors import NonFiniteError
+from verifier.collector import StepCollector
+from verifier.inspector import Fault, Inspector
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workbench:
+    """What a verifier needs for all steps of a job."""
+
+    session: JobSession
+    corpus: Corpus
+    stages: Sequence[StageModel]
+    inspector: Inspector
+
+
+class ReplicaTracker:
+    """The steps of a replica that this verifier has accepted in a round.
+
+    Attributes:
+        states: The state of each stage after those steps.
+        audited: The cursors of the steps of which all stages were audited.
+        unaudited: The workers of which a step was accepted without an audit.
+        fault: Why the next step is refused, if it is.
+        has_diverged: Whether the next step gives NaN or Inf here too.
+    """
+
+    def __init__(self, bench: Workbench, view: JobView, plan: ReplicaPlan, *, start: Sequence[Checkpoint]) -> None:
+        self.plan = plan
+        self.states = list(start)
+        self.steps = 0
+        self.audited: list[int] = []
+        self.unaudited: set[GenerationId] = set()
+        self.compute_ms: dict[GenerationId, int] = {}
+        self.fault: Fault | None = None
+        self.has_diverged = False
+        self._bench = bench
+        self._round = view.plan
+        self._members = [view.generations[member] for member in plan.members]
+        self._config = training_config(bench.session.spec)
+        self._newest_updates = plan.previous
+        self._step = self._begin_step()
+
+    @property
+    def cursor(self) -> int:
+        """The cursor of the next step."""
+        return self.plan.cursor + self.steps
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a further step could be accepted in this round."""
+        return self.steps < self.plan.steps and self.fault is None and not self.has_diverged
+
+    @property
+    def awaited(self) -> GenerationId | None:
+        """The worker that has all its inputs, and whose output is not here."""
+        stage = self._step.awaited_stage
+        return self.plan.members[stage] if self.is_open and stage is not None else None
+
+    def result(self) -> ReplicaResult:
+        """Return what a record pays for this replica."""
+        return ReplicaResult(plan=self.plan, steps=self.steps, newest_updates=self._newest_updates)
+
+    def advance(self, suspects: Collection[GenerationId]) -> bool:
+        """Decide on the next step, if it has arrived. Return whether it has. Raises CoordinatorUnavailable."""
+        step = self._step
+        try:
+            step.collect()
+        except MalformedError as error:
+            assert step.awaited_stage is not None
+            self.fault = Fault(stage=step.awaited_stage, reason=str(error))
+            return True
+        if step.awaited_stage is not None:
+            if not step.awaited_stage_has_diverged():
+                return False
+            self._check_divergence(step.awaited_stage)
+            return True
+
+        updates = [step.updates[model.stage] for model in self._bench.stages]
+        inspection = self._bench.inspector.inspect_step(updates, step.tensors, suspects=suspects)
+        if inspection.fault is not None:
+            self.fault = inspection.fault
+            return True
+
+        states = []
+        position = self._round.position(self.plan, self.cursor)
+        for model, state, update in zip(self._bench.stages, self.states, updates, strict=True):
+            gradient = update.claim.update.gradient
+            assert gradient is not None
+            try:
+                states.append(apply_gradient(model, state, gradient, config=self._config, position=position))
+            except NonFiniteError as error:
+                self.fault = Fault(stage=model.stage, reason=str(error))
+                return True
+
+        if len(inspection.audited) == len(updates):
+            self.audited.append(self.cursor)
+        for stage, member in enumerate(self.plan.members):
+            self.compute_ms[member] = step.compute_ms[stage]
+            if stage not in inspection.audited:
+                self.unaudited.add(member)
+        self.states = states
+        self.steps += 1
+        self._newest_updates = tuple(update.signed.digest for update in updates)
+        self._step = self._begin_step()
+        return True
+
+    def inspect_inputs(self) -> None:
+        """Audit the inputs of the awaited stage before it is dropped. This sets `fault` if one of them is false."""
+        self.fault = self._bench.inspector.inspect_inputs(self._step.tensors)
+
+    def _check_divergence(self, stage: int) -> None:
+        self.inspect_inputs()
+        if self.fault is not None:
+            return
+        position = self._round.position(self.plan, self.cursor)
+        try:
+            train_pipeline_step(
+                self._bench.stages, self.states, self._step.batch, config=self._config, position=position
+            )
+        except NonFiniteError:
+            self.has_diverged = True
+        else:
+            self.fault = Fault(stage=stage, reason="it said that training has diverged, but the step is finite")
+
+    def _begin_step(self) -> StepCollector:
+        bench = self._bench
+        return StepCollector(
+            bench.session,
+            bench.stages,
+            self.plan,
+            members=self._members,
+            cursor=self.cursor,
+            batch=job_batch(bench.session.spec, bench.corpus, self.plan.replica, self.cursor),
+            states=self.states,
+            previous=self._newest_updates,
+        )

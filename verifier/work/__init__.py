@@ -1,1 +1,0 @@
-"""Drives microbatches through the stages, judges what comes back, adds up gradients."""
