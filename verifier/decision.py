@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from sentinel_market.config.job import JobSpec
 from sentinel_market.protocol.market import GenerationId, Job
-from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, count_working, wire_roster
+from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, count_working
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +26,7 @@ class RoundState:
         compute_ms: The time of its newest step, as each worker states it.
         diverged: Whether this verifier has confirmed that training diverges.
         seconds: The time since this verifier began the round.
+        unanswered_seconds: The time that it has waited for a record that is due.
     """
 
     results: Sequence[ReplicaResult]
@@ -35,6 +36,7 @@ class RoundState:
     compute_ms: Mapping[GenerationId, int]
     diverged: bool
     seconds: float
+    unanswered_seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +63,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
     # that, all give up the steps of the accused.
     members = {member for result in state.results for member in result.plan.members}
     accused = members.intersection(state.accused)
-    if accused and state.seconds > spec.rounds.seconds + spec.rounds.timeout_seconds:
+    if accused and state.unanswered_seconds > spec.rounds.timeout_seconds:
         results = [
             replace(result, steps=0) if accused & set(result.plan.members) else result for result in state.results
         ]
@@ -75,8 +77,8 @@ def _end_if_due(
     spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[GenerationId, str]
 ) -> RoundEnd | None:
     holders = job.holders
-    dropped_accounts = {holders[worker].worker for worker in dropped if worker in holders}
-    workers = {worker for worker, holder in holders.items() if holder.worker not in dropped_accounts}
+    dropped_accounts = {holder.worker for holder in holders.values() if holder.id in dropped}
+    workers = {holder.id for holder in holders.values() if holder.worker not in dropped_accounts}
     intact = [result for result in state.results if workers.issuperset(result.plan.members)]
     all_finished = all(result.steps == result.plan.steps for result in intact)
     steps = sum(result.steps for result in state.results)
@@ -84,7 +86,7 @@ def _end_if_due(
 
     # A single replica runs ahead of the records. It stays on the roster until all its steps are paid, even if it left.
     runs_ahead = spec.parallelism.replicas == 1 and steps > 0 and steps == state.results[0].plan.steps and not dropped
-    roster = state.results[0].plan.members if runs_ahead else wire_roster(spec, workers, state.compute_ms)
+    roster = state.results[0].plan.members if runs_ahead else build_roster(spec, workers, state.compute_ms)
     last = steps == remaining or state.diverged or (job.is_closed and all_finished and not runs_ahead)
     lets_replica_work = not job.is_closed and min(count_working(spec, roster), remaining) > len(intact)
     is_complete = steps > 0 and (all_finished or state.seconds >= spec.rounds.seconds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -52,6 +52,7 @@ class Inspector:
         self._screen_offset = secrets.randbits(31)
         self._baselines: dict[Stream, Baseline] = {}
         self._strikes: dict[GenerationId, Strikes] = defaultdict(Strikes)
+        self._accepted_steps: Counter[GenerationId] = Counter()
         # A round can be checked twice. These hold, by the digest of a message, what must not be done again.
         self._screened: set[str] = set()
         self._results: dict[str, AuditResult] = {}
@@ -73,11 +74,7 @@ class Inspector:
         failed = [update for update in due if self._audit(update).outcome is not Outcome.ACCEPTED]
 
         if failed:
-            # A stage can fail because a false input overflows in it. Only the first false tensor is guilty.
-            guilty = failed[0]
-            if any(self._audit(update).outcome is Outcome.REJECTED for update in failed):
-                first_false = self._find_first_false(tensors) or guilty
-                guilty = next((update for update in failed if update.stage == first_false.stage), first_false)
+            guilty = self._find_guilty(failed, tensors)
             cause, details = causes[guilty.stage] or causes[failed[0].stage] or ("rule", "")
             return Inspection(frozenset(), self._fault(guilty, cause, details))
 
@@ -89,7 +86,7 @@ class Inspector:
     def inspect_inputs(self, tensors: Sequence[SignedClaim]) -> Fault | None:
         """Audit what has arrived of an incomplete step. Return the fault of the first false tensor, if there is any."""
         first_false = self._find_first_false(tensors)
-        return None if first_false is None else self._fault(first_false, "report", "a later stage could not go on")
+        return None if first_false is None else self._fault(first_false, "suspect", "a later stage could not go on")
 
     def _find_cause(
         self, update: SignedClaim, screening: Screening, suspects: Collection[GenerationId]
@@ -104,11 +101,11 @@ class Inspector:
             return "screen", str((own_flags or screening.flags)[0])
         verification, total_steps = self._spec.verification, self._spec.training.steps
         num_audits = total_steps if verification.audit == "all" else verification.num_audits
-        is_first_step = message.worker not in self._strikes
-        rate = 1.0 if is_first_step else audit_rate(num_audits, total_steps, self._strikes[message.worker].count)
-        if is_drawn(self._secret, f"{message.run}/{message.worker}", 1 + message.cursor, rate=rate):
-            return "random audit", "a worker's first step is always audited" if is_first_step else ""
-        return ("report", "") if message.worker in suspects else None
+        rate = audit_rate(num_audits, total_steps, self._strikes[message.worker].count)
+        steps_before = self._accepted_steps[message.worker]
+        if is_drawn(self._secret, str(message.worker), steps_before, rate=rate):
+            return "random audit", "" if steps_before else "a worker's first step is always audited"
+        return ("suspect", "") if message.worker in suspects else None
 
     def _learn(self, updates: Sequence[SignedClaim], screening: Screening) -> None:
         """Take a step that was accepted into the averages. If it was flagged, all its stages have passed an audit."""
@@ -117,8 +114,20 @@ class Inspector:
             worker = update.signed.message.worker
             flagged = any(flag.stream.stage == update.stage for flag in screening.flags)
             self._strikes[worker] = self._strikes[worker].after_step(flagged=flagged)
+            self._accepted_steps[worker] += 1
         for flag in screening.flags[:1]:
             log.info("Step %d has passed its audit, though the %s.", updates[0].signed.message.cursor, flag)
+
+    def _find_guilty(self, failed: Sequence[SignedClaim], tensors: Sequence[SignedClaim]) -> SignedClaim:
+        """Return the claim of the stage that is dropped, of which at least one update has failed its audit.
+
+        A violation is false whatever came in. But an honest stage is rejected if a false input overflows in it. Then
+        the sender of the first false tensor is guilty, and its whole update is the better evidence.
+        """
+        if all(self._audit(update).outcome is Outcome.VIOLATION for update in failed):
+            return failed[0]
+        first_false = self._find_first_false(tensors) or failed[0]
+        return next((update for update in failed if update.stage == first_false.stage), first_false)
 
     def _find_first_false(self, tensors: Sequence[SignedClaim]) -> SignedClaim | None:
         return next((tensor for tensor in tensors if self._audit(tensor).outcome is not Outcome.ACCEPTED), None)

@@ -32,7 +32,7 @@ from sentinel_market.training.job import held_out_batch, training_config
 from sentinel_market.training.step import evaluate_loss
 from sentinel_market.training.tensors import NonFiniteError
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
-from verifier.replica import ReplicaTracker, Workbench
+from verifier.replica import JobContext, ReplicaTracker, StepStatus
 from verifier.reporter import Reporter
 from verifier.votes import find_quorum
 
@@ -41,7 +41,6 @@ log = logging.getLogger(__name__)
 # Verifiers take turns to send a record and to measure the held-out loss. Each waits this long for the one before it.
 _SEND_DELAY_SECONDS: Final = 3.0
 _EVALUATION_DELAY_SECONDS: Final = 20.0
-_FLUSH_SECONDS: Final = 60.0
 
 
 @dataclass(kw_only=True)
@@ -55,6 +54,7 @@ class _Round:
     began_at: float = field(default_factory=time.monotonic)
     signed: list[RoundEnd] = field(default_factory=list)
     send_at: float | None = None
+    unanswered_seconds: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,11 +68,11 @@ class _Evaluation:
 class JobVerifier:
     """One verifier in one job."""
 
-    def __init__(self, bench: Workbench) -> None:
-        self._bench = bench
-        self._session = bench.session
-        self._spec = bench.session.spec
-        self._reporter = Reporter(bench.session)
+    def __init__(self, context: JobContext) -> None:
+        self._context = context
+        self._session = context.session
+        self._spec = context.session.spec
+        self._reporter = Reporter(context.session)
         self._round: _Round | None = None
         self._evaluation: _Evaluation | None = None
         # The seconds that each worker has kept this verifier waiting, beyond what its steps allow.
@@ -88,33 +88,28 @@ class JobVerifier:
         session = self._session
         warnings = WarningLog(log)
         while not session.node.stopping.is_set():
+            view = session.view
             try:
-                view = session.view
-                current = self._follow_records(view)
                 self._reporter.send_reports()
+                current = self._follow_records(view)
                 ends = []
                 if not view.job.has_ended:
                     if self._check_next_steps(current, view):
                         continue
-
-                    # All that has arrived is checked. The feed is read once more, so that a record leaves out nothing.
                     ends = self._due_round_ends(current, view)
-                    if new_ends := [end for end in ends if end not in current.signed]:
-                        session.feed.poll()
-                        if self._check_next_steps(current, view):
-                            continue
-                        for end in new_ends:
-                            self._vote(current, view, end)
+                    if not self._vote_for(ends, current, view):
+                        continue
                     self._send_record(current, view)
-
                 self._measure_held_out_loss(view)
                 if view.job.has_ended and self._evaluation is None and not self._reporter.pending:
                     break
-                self._wait_for_workers(current, view, ends)
+                self._wait_for_news(current, view, ends)
             except (Recoverable, Rejected) as error:
+                if view.job.has_ended and not self._reporter.pending:
+                    break
                 warnings.warn(error)
                 session.wait()
-        session.flush(_FLUSH_SECONDS)
+        session.flush()
 
     def _follow_records(self, view: JobView) -> _Round:
         """Return the present round. Begin it anew after a record, and when the coordinator has lost the feed."""
@@ -126,26 +121,28 @@ class JobVerifier:
         start, blobs = self._load_checkpoint(plan.checkpoint or self._spec.start.checkpoint)
         session.outbox.add(plan.parent, blobs=blobs)
         session.outbox.release({current.view.plan.parent} - {plan.parent} if current else set())
-        self._bench.inspector.begin_round()
-        trackers = [ReplicaTracker(self._bench, view, replica, start=start) for replica in plan.replicas]
+        self._context.inspector.begin_round()
+        trackers = [ReplicaTracker(self._context, view, replica, start=start) for replica in plan.replicas]
         self._round = _Round(view=view, feed_id=feed_id, start=start, trackers=trackers)
-
         if plan.checkpoint is not None:
             log.info("Job %d: %d of %d steps are recorded.", view.job.number, plan.recorded_steps, view.job.terms.steps)
-            interval = self._spec.training.eval_steps
-            steps_before = plan.recorded_steps - plan.paid_steps
-            if view.job.rounds == 1 or view.job.has_ended or plan.recorded_steps // interval > steps_before // interval:
-                self._evaluation = _Evaluation(
-                    checkpoint=plan.checkpoint,
-                    steps=plan.recorded_steps,
-                    weights=[state.weights for state in start],
-                    due_at=time.monotonic() + self._turn(view) * _EVALUATION_DELAY_SECONDS,
-                )
+            self._schedule_evaluation(view, plan.checkpoint, start)
         return self._round
+
+    def _schedule_evaluation(self, view: JobView, checkpoint: str, states: Sequence[Checkpoint]) -> None:
+        """The held-out loss is due for the first and the last checkpoint, and after each multiple of `eval_steps`."""
+        steps, interval = view.plan.recorded_steps, self._spec.training.eval_steps
+        if view.job.rounds == 1 or view.job.has_ended or steps // interval > (steps - view.plan.paid_steps) // interval:
+            self._evaluation = _Evaluation(
+                checkpoint=checkpoint,
+                steps=steps,
+                weights=[state.weights for state in states],
+                due_at=time.monotonic() + self._turn(view) * _EVALUATION_DELAY_SECONDS,
+            )
 
     def _load_checkpoint(self, digest: str) -> tuple[list[Checkpoint], list[bytes]]:
         """Return the state of each stage and its blobs. Without a digest it is the state before the first step."""
-        session, stages = self._session, self._bench.stages
+        session, stages = self._session, self._context.stages
         if not digest:
             return [Checkpoint.initial(model, self._spec.seed) for model in stages], []
         manifest = session.require_blob(digest, "a checkpoint", max_bytes=MAX_INDEX_BYTES)
@@ -165,37 +162,39 @@ class JobVerifier:
         for index, tracker in enumerate(current.trackers):
             if tracker.unaudited & self._suspects:
                 # All steps of a suspect are audited, as far as they are not recorded yet.
-                current.trackers[index] = ReplicaTracker(self._bench, current.view, tracker.plan, start=current.start)
+                current.trackers[index] = ReplicaTracker(
+                    self._context, current.view, tracker.replica_plan, start=current.start
+                )
                 has_progressed = True
             elif tracker.is_open:
                 has_progressed |= self._check_next_step(tracker)
         return has_progressed
 
     def _check_next_step(self, tracker: ReplicaTracker) -> bool:
-        members = tracker.plan.members
-        if not tracker.advance(self._suspects):
-            if not self._has_timed_out(tracker):
-                return False
-            tracker.inspect_inputs()
-            if tracker.fault is None:
-                return False
+        members = tracker.replica_plan.members
+        status = tracker.check_next_step(self._suspects)
+        if status is StepStatus.INCOMPLETE and self._has_timed_out(tracker):
+            status = tracker.check_inputs_of_awaited()
 
-        if tracker.fault is not None:
-            self._reporter.publish(tracker.plan, tracker.cursor, tracker.fault)
-            self._delays.update(dict.fromkeys(members, 0.0))
-        elif tracker.has_diverged:
-            self._suspects.update(members)  # A false step may have led there.
-        else:
+        if status is StepStatus.ACCEPTED:
             for member in members:
                 self._delays[member] = max(0.0, self._delays[member] - self._spec.rounds.step_seconds)
-        return True
+        elif status is StepStatus.REFUSED:
+            assert tracker.fault is not None
+            self._reporter.publish(tracker.replica_plan, tracker.cursor, tracker.fault)
+            self._delays.update(dict.fromkeys(members, 0.0))  # The other stages may have waited for the guilty one.
+        elif status is StepStatus.DIVERGED:
+            self._suspects.update(members)  # A false step may have led there.
+        return status is not StepStatus.INCOMPLETE
 
     def _due_round_ends(self, current: _Round, view: JobView) -> list[RoundEnd]:
         trackers = current.trackers
         state = RoundState(
             results=[self._payable_result(tracker, view) for tracker in trackers],
             refuted={
-                tracker.plan.members[tracker.fault.stage]: tracker.fault.reason for tracker in trackers if tracker.fault
+                tracker.replica_plan.members[tracker.fault.stage]: tracker.fault.reason
+                for tracker in trackers
+                if tracker.fault
             },
             timed_out={
                 tracker.awaited: "it was silent, or far below the job's least speed"
@@ -206,16 +205,28 @@ class JobVerifier:
             compute_ms={worker: value for tracker in trackers for worker, value in tracker.compute_ms.items()},
             diverged=any(tracker.has_diverged for tracker in trackers),
             seconds=time.monotonic() - current.began_at,
+            unanswered_seconds=current.unanswered_seconds,
         )
         return decide_round_ends(self._spec, view.plan, view.job, state=state)
 
     def _payable_result(self, tracker: ReplicaTracker, view: JobView) -> ReplicaResult:
         """A step is paid only while there is time left to report it: in the first half of the slashable period."""
-        first_end = min(view.generations[member].ends_at for member in tracker.plan.members)
+        first_end = min(view.generations[member].ends_at for member in tracker.replica_plan.members)
         is_in_time = view.job.time < first_end + self._session.node.chain.deployment.slashable_period // 2
         return tracker.result() if is_in_time else replace(tracker.result(), steps=0)
 
-    def _vote(self, current: _Round, view: JobView, end: RoundEnd) -> None:
+    def _vote_for(self, ends: Sequence[RoundEnd], current: _Round, view: JobView) -> bool:
+        """Vote for the ends that are new. Return False, without a vote, if one more poll brings a further step."""
+        new_ends = [end for end in ends if end not in current.signed]
+        if new_ends:
+            self._session.feed.poll()
+            if self._check_next_steps(current, view):
+                return False
+        for end in new_ends:
+            self._publish_vote(current, view, end)
+        return True
+
+    def _publish_vote(self, current: _Round, view: JobView, end: RoundEnd) -> None:
         """Compute the checkpoint, and publish it before the signature of the record."""
         session = self._session
         paid = [tracker for tracker, result in zip(current.trackers, end.results, strict=True) if result.steps > 0]
@@ -239,7 +250,7 @@ class JobVerifier:
             job=session.job_id,
             record=record,
             signature=session.node.key.sign(bytes.fromhex(session.node.chain.domain.record_digest(record))).hex(),
-            audited=tuple((tracker.plan.replica, cursor) for tracker in paid for cursor in tracker.audited),
+            audited=tuple((tracker.replica_plan.replica, cursor) for tracker in paid for cursor in tracker.audited),
             reasons=tuple(to_sentence(reason) for reason in reasons),
         )
         session.publish(vote, label=view.plan.parent, blobs=[*blobs, manifest])
@@ -269,28 +280,32 @@ class JobVerifier:
         if evaluation is None:
             return
         if any(
-            signed.message.checkpoint == evaluation.checkpoint and signed.signer in view.verifier_keys
+            signed.message.checkpoint == evaluation.checkpoint and view.is_verifier(signed.signer)
             for signed in session.feed.messages(HeldOutLossMessage)
         ):
             self._evaluation = None
         elif time.monotonic() >= evaluation.due_at:
             self._evaluation = None
-            batch, config = held_out_batch(self._spec, self._bench.corpus), training_config(self._spec)
+            batch, config = held_out_batch(self._spec, self._context.corpus), training_config(self._spec)
             with suppress(NonFiniteError):
-                loss = to_micronats(evaluate_loss(self._bench.stages, evaluation.weights, batch, config=config))
+                loss = to_micronats(evaluate_loss(self._context.stages, evaluation.weights, batch, config=config))
                 message = HeldOutLossMessage(
                     job=session.job_id, checkpoint=evaluation.checkpoint, steps=evaluation.steps, loss=loss
                 )
                 session.publish(message, label="held-out losses")
 
-    def _wait_for_workers(self, current: _Round, view: JobView, ends: Sequence[RoundEnd]) -> None:
+    def _wait_for_news(self, current: _Round, view: JobView, ends: Sequence[RoundEnd]) -> None:
         """Wait for news. The time counts against the workers that have their inputs, and wait for no record."""
         seconds = self._session.wait()
-        record_is_due = any(not end.has_timeouts for end in ends)
-        if record_is_due or not self._session.is_connected:
+        if not self._session.is_connected:
+            return
+        if any(not end.has_timeouts for end in ends):
+            current.unanswered_seconds += seconds
             return
         for tracker in current.trackers:
-            if tracker.awaited is not None and all(member in view.job.holders for member in tracker.plan.members):
+            if tracker.awaited is not None and all(
+                member in view.job.holders for member in tracker.replica_plan.members
+            ):
                 self._delays[tracker.awaited] += seconds
 
     def _has_timed_out(self, tracker: ReplicaTracker) -> bool:
@@ -302,7 +317,7 @@ class JobVerifier:
     def _accused(self, view: JobView) -> set[GenerationId]:
         findings = self._session.feed.messages(FindingMessage)
         return self._reporter.accused | {
-            signed.message.accused for signed in findings if signed.signer in view.verifier_keys
+            signed.message.accused for signed in findings if view.is_verifier(signed.signer)
         }
 
     def _turn(self, view: JobView) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -21,13 +22,22 @@ from verifier.inspector import Fault, Inspector
 
 
 @dataclass(frozen=True, kw_only=True)
-class Workbench:
+class JobContext:
     """What a verifier needs for all steps of a job."""
 
     session: JobSession
     corpus: Corpus
     stages: Sequence[StageModel]
     inspector: Inspector
+
+
+class StepStatus(enum.Enum):
+    """What has become of a replica's next step."""
+
+    INCOMPLETE = enum.auto()
+    ACCEPTED = enum.auto()
+    REFUSED = enum.auto()
+    DIVERGED = enum.auto()
 
 
 class ReplicaTracker:
@@ -41,8 +51,8 @@ class ReplicaTracker:
         has_diverged: Whether the next step gives NaN or Inf here too.
     """
 
-    def __init__(self, bench: Workbench, view: JobView, plan: ReplicaPlan, *, start: Sequence[Checkpoint]) -> None:
-        self.plan = plan
+    def __init__(self, context: JobContext, view: JobView, plan: ReplicaPlan, *, start: Sequence[Checkpoint]) -> None:
+        self.replica_plan = plan
         self.states = list(start)
         self.steps = 0
         self.audited: list[int] = []
@@ -50,68 +60,66 @@ class ReplicaTracker:
         self.compute_ms: dict[GenerationId, int] = {}
         self.fault: Fault | None = None
         self.has_diverged = False
-        self._bench = bench
-        self._round = view.plan
+        self._context = context
+        self._round_plan = view.plan
         self._members = [view.generations[member] for member in plan.members]
-        self._config = training_config(bench.session.spec)
+        self._config = training_config(context.session.spec)
         self._newest_updates = plan.previous
         self._step = self._begin_step()
 
     @property
     def cursor(self) -> int:
         """The cursor of the next step."""
-        return self.plan.cursor + self.steps
+        return self.replica_plan.cursor + self.steps
 
     @property
     def is_open(self) -> bool:
         """Whether a further step could be accepted in this round."""
-        return self.steps < self.plan.steps and self.fault is None and not self.has_diverged
+        return self.steps < self.replica_plan.steps and self.fault is None and not self.has_diverged
 
     @property
     def awaited(self) -> GenerationId | None:
         """The worker that has all its inputs, and whose output is not here."""
         stage = self._step.awaited_stage
-        return self.plan.members[stage] if self.is_open and stage is not None else None
+        return self.replica_plan.members[stage] if self.is_open and stage is not None else None
 
     def result(self) -> ReplicaResult:
         """Return what a record pays for this replica."""
-        return ReplicaResult(plan=self.plan, steps=self.steps, newest_updates=self._newest_updates)
+        return ReplicaResult(plan=self.replica_plan, steps=self.steps, newest_updates=self._newest_updates)
 
-    def advance(self, suspects: Collection[GenerationId]) -> bool:
-        """Decide on the next step, if it has arrived. Return whether it has. Raises CoordinatorUnavailable."""
+    def check_next_step(self, suspects: Collection[GenerationId]) -> StepStatus:
+        """Decide on the next step, if it has arrived. Raises CoordinatorUnavailable."""
         step = self._step
         try:
             step.collect()
         except MalformedError as error:
             assert step.awaited_stage is not None
-            self.fault = Fault(stage=step.awaited_stage, reason=str(error))
-            return True
+            return self._refuse(Fault(stage=step.awaited_stage, reason=str(error)))
         if step.awaited_stage is not None:
-            if not step.awaited_stage_has_diverged():
-                return False
-            self._check_divergence(step.awaited_stage)
-            return True
+            return (
+                self._check_divergence(step.awaited_stage)
+                if step.awaited_stage_has_diverged()
+                else StepStatus.INCOMPLETE
+            )
 
-        updates = [step.updates[model.stage] for model in self._bench.stages]
-        inspection = self._bench.inspector.inspect_step(updates, step.tensors, suspects=suspects)
+        updates = [step.updates[model.stage] for model in self._context.stages]
+        inspection = self._context.inspector.inspect_step(updates, step.tensors, suspects=suspects)
         if inspection.fault is not None:
-            self.fault = inspection.fault
-            return True
+            return self._refuse(inspection.fault)
 
         states = []
-        position = self._round.position(self.plan, self.cursor)
-        for model, state, update in zip(self._bench.stages, self.states, updates, strict=True):
+        position = self._round_plan.position(self.replica_plan, self.cursor)
+        for model, state, update in zip(self._context.stages, self.states, updates, strict=True):
             gradient = update.claim.update.gradient
             assert gradient is not None
             try:
                 states.append(apply_gradient(model, state, gradient, config=self._config, position=position))
             except NonFiniteError as error:
-                self.fault = Fault(stage=model.stage, reason=str(error))
-                return True
+                return self._refuse(Fault(stage=model.stage, reason=str(error)))
 
         if len(inspection.audited) == len(updates):
             self.audited.append(self.cursor)
-        for stage, member in enumerate(self.plan.members):
+        for stage, member in enumerate(self.replica_plan.members):
             self.compute_ms[member] = step.compute_ms[stage]
             if stage not in inspection.audited:
                 self.unaudited.add(member)
@@ -119,35 +127,39 @@ class ReplicaTracker:
         self.steps += 1
         self._newest_updates = tuple(update.signed.digest for update in updates)
         self._step = self._begin_step()
-        return True
+        return StepStatus.ACCEPTED
 
-    def inspect_inputs(self) -> None:
-        """Audit the inputs of the awaited stage before it is dropped. This sets `fault` if one of them is false."""
-        self.fault = self._bench.inspector.inspect_inputs(self._step.tensors)
+    def check_inputs_of_awaited(self) -> StepStatus:
+        """Audit the inputs of the awaited stage before it is dropped. If one is false, the step is refused for that."""
+        fault = self._context.inspector.inspect_inputs(self._step.tensors)
+        return StepStatus.INCOMPLETE if fault is None else self._refuse(fault)
 
-    def _check_divergence(self, stage: int) -> None:
-        self.inspect_inputs()
-        if self.fault is not None:
-            return
-        position = self._round.position(self.plan, self.cursor)
+    def _refuse(self, fault: Fault) -> StepStatus:
+        self.fault = fault
+        return StepStatus.REFUSED
+
+    def _check_divergence(self, stage: int) -> StepStatus:
+        if self.check_inputs_of_awaited() is StepStatus.REFUSED:
+            return StepStatus.REFUSED
+        position = self._round_plan.position(self.replica_plan, self.cursor)
         try:
             train_pipeline_step(
-                self._bench.stages, self.states, self._step.batch, config=self._config, position=position
+                self._context.stages, self.states, self._step.batch, config=self._config, position=position
             )
         except NonFiniteError:
             self.has_diverged = True
-        else:
-            self.fault = Fault(stage=stage, reason="it said that training has diverged, but the step is finite")
+            return StepStatus.DIVERGED
+        return self._refuse(Fault(stage=stage, reason="it said that training has diverged, but the step is finite"))
 
     def _begin_step(self) -> StepCollector:
-        bench = self._bench
+        context = self._context
         return StepCollector(
-            bench.session,
-            bench.stages,
-            self.plan,
+            context.session,
+            context.stages,
+            self.replica_plan,
             members=self._members,
             cursor=self.cursor,
-            batch=job_batch(bench.session.spec, bench.corpus, self.plan.replica, self.cursor),
+            batch=job_batch(context.session.spec, context.corpus, self.replica_plan.replica, self.cursor),
             states=self.states,
             previous=self._newest_updates,
         )

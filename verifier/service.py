@@ -33,7 +33,7 @@ from sentinel_market.training.job import read_corpus
 from sentinel_market.training.memory import verifier_bytes
 from verifier.inspector import Inspector
 from verifier.loop import JobVerifier
-from verifier.replica import Workbench
+from verifier.replica import JobContext
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +101,7 @@ def _verify_job(node: Node, job: Job) -> None:
         del data
         stages = build_stages(spec, range(spec.parallelism.stages), node.device)
         log.info("Job %d: verifying %s.", job.number, spec.name)
-        JobVerifier(Workbench(session=session, corpus=corpus, stages=stages, inspector=Inspector(spec, stages))).run()
+        JobVerifier(JobContext(session=session, corpus=corpus, stages=stages, inspector=Inspector(spec, stages))).run()
 
 
 def _note_end(job: Job, future: Future[None], skipped: SkippedJobs) -> None:

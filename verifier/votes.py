@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from sentinel_market.protocol.market import Domain, RoundRecord
 from sentinel_market.protocol.messages import Signed, VoteMessage
-from sentinel_market.protocol.signing import is_signed_by
+from sentinel_market.protocol.signing import collect_signatures
 from sentinel_market.runtime.view import JobView
 
 
@@ -18,21 +18,16 @@ def find_quorum(
 
     Of several, it is the one with the most steps, and then with the most drops.
     """
-    terms = view.job.terms
-    supporters: dict[RoundRecord, dict[str, Signed[VoteMessage]]] = defaultdict(dict)
+    supporters: dict[RoundRecord, list[tuple[str, str]]] = defaultdict(list)
     for vote in votes:
-        if vote.message.record.parent == view.plan.parent and vote.signer in view.verifier_keys:
-            supporters[vote.message.record][view.verifier_keys[vote.signer]] = vote
+        if vote.message.record.parent == view.plan.parent and view.is_verifier(vote.signer):
+            supporters[vote.message.record].append((vote.signer, vote.message.signature))
 
+    threshold = view.job.terms.threshold
     for record in sorted(supporters, key=lambda record: (sum(record.cursors), len(record.dropped)), reverse=True):
-        if len(supporters[record]) < terms.threshold:
-            continue
-        digest = domain.record_digest(record)
-        signatures = {
-            account: bytes.fromhex(vote.message.signature)
-            for account, vote in supporters[record].items()
-            if is_signed_by(vote.signer, digest, vote.message.signature)
-        }
-        if len(signatures) >= terms.threshold:
-            return record, [signatures.get(account, b"") for account in terms.verifiers]
+        signers = {signer for signer, _ in supporters[record]}
+        if sum(not signers.isdisjoint(keys) for keys in view.verifier_keys) >= threshold:  # This check is cheap.
+            signatures = collect_signatures(view.verifier_keys, domain.record_digest(record), supporters[record])
+            if sum(map(bool, signatures)) >= threshold:
+                return record, signatures
     return None

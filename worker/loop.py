@@ -6,7 +6,7 @@ import logging
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, Literal, NamedTuple, NoReturn
+from typing import Any, Final, Literal, NoReturn
 
 import torch
 
@@ -22,12 +22,11 @@ from sentinel_market.protocol.messages import (
     digest_of,
     to_micronats,
 )
-from sentinel_market.protocol.rounds import MAX_UNRECORDED_SECONDS, ReplicaPlan, max_unrecorded_steps
 from sentinel_market.runtime.session import JobSession
 from sentinel_market.runtime.view import JobView
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, max_checkpoint_bytes
-from sentinel_market.training.gradient import MicrobatchOutput, present_tensors
+from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.job import job_batch
 from sentinel_market.training.payloads import (
     decode_output,
@@ -41,12 +40,11 @@ from sentinel_market.training.quantization import QuantizedGradient, quantize_gr
 from sentinel_market.training.step import Update, mean_loss
 from sentinel_market.training.tensors import NonFiniteError, require_tensor
 from sentinel_market.verification.claims import Claim, digest_claim
+from worker.account import Step, WorkAccount
 from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
 
-PATIENCE_SECONDS: Final = 3600
-"""A worker gives up a job in which it has waited this long for a record or an input."""
 _LOG_SECONDS: Final = 60
 
 Direction = Literal["forward", "backward"]
@@ -56,31 +54,24 @@ class RunOver(Exception):  # noqa: N818
     """The run has ended: a record has changed the plan, the job is closed, or the program stops."""
 
 
-class JobStalled(Exception):  # noqa: N818
-    """Nothing has come for `PATIENCE_SECONDS`."""
-
-    def __init__(self) -> None:
-        super().__init__(f"it has stood still for {PATIENCE_SECONDS // 60} minutes")
-
-
-class _StepLabel(NamedTuple):
-    """The outbox keeps the messages of a step under this label, until a record has paid it."""
-
-    run: str
-    cursor: int
-
-
 class Run:
     """One stage's part in a run of a replica. See `protocol.rounds.ReplicaPlan`."""
 
     def __init__(
-        self, session: JobSession, view: JobView, *, worker: Generation, trainer: StageTrainer, corpus: Corpus
+        self,
+        session: JobSession,
+        view: JobView,
+        *,
+        worker: Generation,
+        trainer: StageTrainer,
+        corpus: Corpus,
+        account: WorkAccount,
     ) -> None:
         replica = view.plan.replica_of(worker.id)
         assert replica is not None
         self._session = session
-        self._plan = view.plan
-        self._replica: ReplicaPlan = replica
+        self._round = view.plan
+        self._replica = replica
         self._members = [view.generations[member] for member in replica.members]
         self._worker = worker
         self._trainer = trainer
@@ -88,7 +79,7 @@ class Run:
         self._config = trainer.config
         self._corpus = corpus
         self._cursor = replica.cursor
-        self._unrecorded_seconds: dict[int, float] = {}
+        self._account = account
         self._waited_seconds = 0.0
         self._next_log_time = 0.0
 
@@ -96,17 +87,17 @@ class Run:
         """Train from the round's checkpoint until the run is over.
 
         Raises:
-            JobStalled: The job stands still.
+            JobNotWorthwhile: The job stands still, or does not pay.
             MalformedError: The recorded checkpoint cannot be used.
         """
         spec, model, config = self._session.spec, self._model, self._config
         previous = self._replica.previous[model.stage]
-        try:
+        with suppress(RunOver):
             state = self._load_checkpoint()
             while True:
                 self._wait_until_step_is_due()
                 batch = job_batch(spec, self._corpus, self._replica.replica, self._cursor)
-                position = self._plan.position(self._replica, self._cursor)
+                position = self._round.position(self._replica, self._cursor)
 
                 # After a restart, the steps that are in the feed are replayed, and not computed again.
                 if published := self._read_own_update(batch):
@@ -124,17 +115,15 @@ class Run:
                     next_state = apply_gradient(model, state, gradient, config=config, position=position)
                 except NonFiniteError as error:
                     log.warning("Training has diverged in step %d: %s.", self._cursor, error)
-                    self._session.publish(DivergedMessage(**self._step_fields()), label=self._label())
-                    self._wait_for_next_run()
+                    self._session.publish(DivergedMessage(**self._step_fields()), label=self._step())
+                    self._wait_until_run_is_over()
                 seconds = time.monotonic() - start - self._waited_seconds
 
                 claim = Claim(state.weights, batch, Update(outputs, gradient))
                 previous = self._publish_update(claim, previous, seconds)
-                self._unrecorded_seconds[self._cursor] = seconds
+                self._account.add_step(self._step(), seconds)
                 state = next_state
                 self._cursor += 1
-        except RunOver:
-            return
 
     def _run_microbatches(self, state: Checkpoint, batch: Batch) -> tuple[Batch, tuple[MicrobatchOutput, ...]]:
         """Run all forward passes, and then all backward passes. Return the batch with what came in, and the outputs.
@@ -149,19 +138,19 @@ class Run:
             if not model.is_first:
                 microbatches[index] = replace(microbatch, activation=self._receive("forward", index, microbatch))
             output = self._trainer.compute_output(microbatches[index], batch.num_targets if model.is_last else None)
+            outputs.append(output)
             if model.num_stages > 1:
                 claim = _microbatch_claim(state, batch, microbatches[index], output=output)
-                output = self._send("backward" if model.is_last else "forward", index, claim)
-            outputs.append(output)
+                self._send("backward" if model.is_last else "forward", index, claim)
 
-        for index in range(0 if model.is_last else len(microbatches)):
-            output_gradient = self._receive("backward", index, microbatches[index])
-            microbatches[index] = replace(microbatches[index], output_gradient=output_gradient)
-            output = self._trainer.compute_output(microbatches[index], batch.num_targets)
-            outputs[index] = replace(output, activation=outputs[index].activation)
-            if not model.is_first:
-                claim = _microbatch_claim(state, batch, microbatches[index], output=outputs[index])
-                outputs[index] = self._send("backward", index, claim)
+        if not model.is_last:
+            for index, microbatch in enumerate(microbatches):
+                microbatches[index] = replace(microbatch, output_gradient=self._receive("backward", index, microbatch))
+                output = self._trainer.compute_output(microbatches[index], batch.num_targets)
+                outputs[index] = replace(output, activation=outputs[index].activation)
+                if not model.is_first:
+                    claim = _microbatch_claim(state, batch, microbatches[index], output=outputs[index])
+                    self._send("backward", index, claim)
         return replace(batch, microbatches=tuple(microbatches)), tuple(outputs)
 
     def _publish_update(self, claim: Claim, previous: str, seconds: float) -> str:
@@ -180,26 +169,21 @@ class Run:
             self._next_log_time = time.monotonic() + _LOG_SECONDS
             job = self._session.view.job
             log.info("Job %d: a step takes %.1f s; %d steps are recorded.", job.number, seconds, job.recorded_steps)
-        return self._session.publish(message, label=self._label(), blobs=[blob]).digest
+        return self._session.publish(message, label=self._step(), blobs=[blob]).digest
 
-    def _send(self, direction: Direction, index: int, claim: Claim) -> MicrobatchOutput:
-        """Hand a microbatch to a neighbour. Return the outputs that count. After a restart they may be older."""
-        microbatch, output = claim.batch.microbatches[0], claim.update.outputs[0]
-        earlier = self._session.feed.step_message(
-            TensorMessage, self._worker, self._replica.run, cursor=self._cursor, part=(direction, index)
-        )
-        if earlier is not None:
-            blob = self._download(earlier.message.blob, max_output_bytes(self._model, microbatch))
-            self._session.outbox.add(self._label(), blobs=[blob], envelope=earlier.envelope)
-            return replace(output, **present_tensors(decode_output(blob, self._model, microbatch)))
+    def _send(self, direction: Direction, index: int, claim: Claim) -> None:
+        """Hand a microbatch to a neighbour.
 
+        A tensor in the feed from before a restart is never taken in its place. It may stem from other weights, and a
+        worker must sign only what it has computed from the weights that it signs.
+        """
+        (output,) = claim.update.outputs
         blob = encode_output(output if direction == "forward" else replace(output, activation=None))
         digests = digest_claim(self._model, claim, self._config)
         message = TensorMessage(
             **self._step_fields(), direction=direction, microbatch=index, claim=digests, blob=digest_of(blob)
         )
-        self._session.publish(message, label=self._label(), blobs=[blob])
-        return output
+        self._session.publish(message, label=self._step(), blobs=[blob])
 
     def _receive(self, direction: Direction, index: int, microbatch: Microbatch) -> torch.Tensor:
         """Wait for a neighbour's activation or gradient: fp32, shape [B, T, D]."""
@@ -207,7 +191,7 @@ class Run:
         feed, run, part = self._session.feed, self._replica.run, (direction, index)
         start = time.monotonic()
         while (signed := feed.step_message(TensorMessage, sender, run, cursor=self._cursor, part=part)) is None:
-            self._wait(since=start)
+            self._wait()
         try:
             blob = self._download(signed.message.blob, max_output_bytes(self._model, microbatch))
             output = decode_output(blob, self._model, microbatch)
@@ -216,17 +200,17 @@ class Run:
             return require_tensor(tensor, "the tensor", shape, dtype=torch.float32)
         except MalformedError as error:
             log.warning("The worker in %s sent a bad tensor: %s. The verifiers will drop it.", sender.id, error)
-            self._wait_for_next_run()
+            self._wait_until_run_is_over()
         finally:
             self._waited_seconds += time.monotonic() - start
 
     def _load_checkpoint(self) -> Checkpoint:
         spec, model = self._session.spec, self._model
-        if self._plan.recorded_steps == 0 and not spec.start.checkpoint:
+        if self._round.recorded_steps == 0 and not spec.start.checkpoint:  # That is faster than a download.
             return Checkpoint.initial(model, spec.seed)
-        assert self._plan.checkpoint is not None
+        assert self._round.checkpoint is not None
         manifest = CheckpointManifest.for_stages(
-            self._download(self._plan.checkpoint, MAX_INDEX_BYTES), model.num_stages
+            self._download(self._round.checkpoint, MAX_INDEX_BYTES), model.num_stages
         )
         blob = self._download(manifest.stages[model.stage], max_checkpoint_bytes(model.size))
         return Checkpoint.from_bytes(blob, size=model.size)
@@ -238,57 +222,44 @@ class Run:
         if signed is None:
             return None
         blob = self._download(signed.message.blob, max_update_bytes(self._model, self._config))
-        session.outbox.add(self._label(), blobs=[blob], envelope=signed.envelope, sent_to=session.feed.id)
+        session.outbox.add(self._step(), blobs=[blob], envelope=signed.envelope, sent_to=session.feed.id)
+        self._account.add_step(self._step(), signed.message.compute_ms / 1000)
         gradient = decode_update(blob, self._model, batch, config=self._config).gradient
         assert gradient is not None
         return signed.digest, gradient
 
     def _wait_until_step_is_due(self) -> None:
         """Wait while the plan has no further step, or while too much work is unrecorded."""
-        spec = self._session.spec
+        spec, outbox = self._session.spec, self._session.outbox
         runs_on = spec.parallelism.replicas == 1
         end = spec.training.steps if runs_on else self._replica.cursor + self._replica.steps
-        start = time.monotonic()
         while True:
-            recorded = self._require_running().cursor
-            self._release_recorded(recorded)
-            if (
-                self._cursor < min(end, recorded + max_unrecorded_steps(spec))
-                and sum(self._unrecorded_seconds.values()) < MAX_UNRECORDED_SECONDS
-            ):
+            self._require_running()
+            if finished := {step for step in outbox.labels() if not self._account.is_unrecorded(step)}:
+                outbox.release(finished)
+            if self._cursor < end and self._account.may_do_another_step():
                 return
-            self._wait(since=start)
-
-    def _release_recorded(self, recorded: int) -> None:
-        self._unrecorded_seconds = {
-            cursor: seconds for cursor, seconds in self._unrecorded_seconds.items() if cursor >= recorded
-        }
-        outbox, run = self._session.outbox, self._replica.run
-        steps = (label for label in outbox.labels() if isinstance(label, _StepLabel))
-        if finished := {step for step in steps if step.run != run or step.cursor < recorded}:
-            outbox.release(finished)
+            self._wait()
 
     def _download(self, digest: str, max_bytes: int) -> bytes:
-        start = time.monotonic()
         while True:
             with suppress(CoordinatorUnavailable):
                 if (blob := self._session.fetch_blob(digest, max_bytes=max_bytes)) is not None:
                     return blob
-            self._wait(since=start)
+            self._wait()
 
-    def _wait_for_next_run(self) -> NoReturn:
-        start = time.monotonic()
+    def _wait_until_run_is_over(self) -> NoReturn:
+        """This ends only by an exception. It is RunOver once the verifiers have made a record."""
         while True:
-            self._wait(since=start)
+            self._wait()
 
-    def _wait(self, *, since: float) -> None:
+    def _wait(self) -> None:
         self._require_running()
-        if time.monotonic() - since > PATIENCE_SECONDS:
-            raise JobStalled
+        self._account.require_progress()
         self._session.wait()
 
-    def _require_running(self) -> ReplicaPlan:
-        """Return this replica's plan by the newest record. Raise RunOver if that is not a plan of this run."""
+    def _require_running(self) -> None:
+        """Bring the account up to date with the newest record. Raise RunOver unless its plan continues this run."""
         view = self._session.view
         replica = view.plan.replica_of(self._worker.id)
         if replica is None or replica.run != self._replica.run or is_over(self._session, view, self._worker):
@@ -296,14 +267,14 @@ class Run:
         # A record can be ahead of a worker that has restarted. The chain can also undo the record of this run's start.
         if not self._replica.cursor <= replica.cursor <= self._cursor:
             raise RunOver
-        return replica
+        self._account.close_steps(view)
 
-    def _label(self) -> _StepLabel:
-        return _StepLabel(self._replica.run, self._cursor)
+    def _step(self) -> Step:
+        return Step(self._replica.run, self._cursor)
 
     def _step_fields(self) -> dict[str, Any]:
         return {
-            "job": self._plan.job,
+            "job": self._round.job,
             "worker": self._worker.id,
             "run": self._replica.run,
             "replica": self._replica.replica,

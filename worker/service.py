@@ -5,11 +5,9 @@ from __future__ import annotations
 import itertools
 import logging
 import random
-import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
 
 from sentinel_market.amounts import show_amount
 from sentinel_market.config.job import JobSpec
@@ -37,12 +35,11 @@ from sentinel_market.runtime.session import JobSession
 from sentinel_market.runtime.stages import build_stages, require_room
 from sentinel_market.training.job import read_corpus, training_config
 from sentinel_market.training.memory import worker_bytes
-from worker.loop import PATIENCE_SECONDS, JobStalled, Run, is_over
+from worker.account import JobNotWorthwhile, WorkAccount
+from worker.loop import Run, is_over
 from worker.trainer import StageTrainer, require_self_audit
 
 log = logging.getLogger(__name__)
-
-_FLUSH_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +103,7 @@ class _Worker:
             try:
                 if self._serve_job(job):
                     return True
-            except (ConfigError, JobSpecError, MalformedError, JobStalled, MemoryError, RuntimeError) as error:
+            except (ConfigError, JobSpecError, MalformedError, JobNotWorthwhile, MemoryError, RuntimeError) as error:
                 # torch raises RuntimeError when a device is out of memory.
                 self._skipped.add(job, error)
                 self._leave_slot(job.id)
@@ -136,7 +133,7 @@ class _Worker:
                 _work_in_slot(session, generation, trainer)
             finally:
                 if generation.id in session.view.job.holders:
-                    session.flush(_FLUSH_SECONDS)
+                    session.flush()
         self._leave_slot(job.id)
         self._trainer = None
         log.info("Job %d: the work in slot %d is over.", job.number, slot)
@@ -192,24 +189,23 @@ def _work_in_slot(session: JobSession, generation: Generation, trainer: StageTra
     """Train in each run that a record gives to this generation, until its work in the job is over.
 
     Raises:
-        JobStalled: Nothing has come for a long time.
+        JobNotWorthwhile: The job stands still, or does not pay.
         ConfigError, MalformedError: The job's data or checkpoint cannot be used.
     """
     spec = session.spec
+    account = WorkAccount(spec, generation.id)
     corpus: Corpus | None = None
     warnings = WarningLog(log)
-    waiting_since = time.monotonic()
     while not is_over(session, view := session.view, generation):
+        account.close_steps(view)
         try:
             if corpus is None:
                 corpus = read_corpus(spec, session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size))
             if view.plan.replica_of(generation.id) is not None:
                 session.feed.poll()
-                Run(session, view, worker=generation, trainer=trainer, corpus=corpus).train()
-                waiting_since = time.monotonic()
+                Run(session, view, worker=generation, trainer=trainer, corpus=corpus, account=account).train()
                 continue
         except CoordinatorUnavailable as error:
             warnings.warn(error)
-        if time.monotonic() - waiting_since > PATIENCE_SECONDS:
-            raise JobStalled
+        account.require_progress()
         session.wait()

@@ -23,20 +23,17 @@ class StageTrainer:
     """The parts of `training.gradient.compute_gradient`, for a stage whose microbatches arrive one by one.
 
     Attributes:
-        cursor: The batch of the present step.
-        steps_done: The steps that this object has begun before the present one.
+        cursor: That of the present step. Only the laboratory's subclasses, which cheat, read it.
     """
 
     def __init__(self, model: StageModel, config: TrainingConfig) -> None:
         self.model = model
         self.config = config
         self.cursor = 0
-        self.steps_done = -1
 
     def begin_step(self, weights: Tensor, cursor: int) -> None:
         """Load the weights [N], and forget the gradient."""
         self.cursor = cursor
-        self.steps_done += 1
         self.model.load_weights(weights)
 
     def compute_output(self, microbatch: Microbatch, num_targets: int | None) -> MicrobatchOutput:

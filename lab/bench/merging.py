@@ -9,8 +9,9 @@ from statistics import mean
 import torch
 
 from lab.workloads import Workload, tiny_workload
+from sentinel_market.protocol.rounds import schedule_position
 from sentinel_market.training.batches import batch_index, load_batch
-from sentinel_market.training.checkpoint import Checkpoint, merge_replicas, schedule_position
+from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.step import evaluate_loss, train_step
 

@@ -26,7 +26,7 @@ def worker() -> None:
 def start(app: App, name: str, *, attack: str, from_step: int, slot: int | None, device: str) -> None:
     """Run `sentinel worker start` with a trainer that cheats."""
     if not app.network.local:
-        raise ConfigError("attacks are only for local test chains; start one with `sentinel net up`")
+        raise ConfigError("attacks are only for local test chains; start one with `sentinel network up`")
     from lab.cheats import CHEATS, cheating_trainer
     from sentinel_market.runtime.node import open_node
     from worker.service import WorkerOptions, serve

@@ -14,8 +14,9 @@ from lab.replica import apply_claims, build_stages
 from lab.sim.verifier import Finding, Verifier
 from lab.workloads import tiny_workload
 from sentinel_market.errors import ConfigError
+from sentinel_market.protocol.rounds import schedule_position
 from sentinel_market.training.batches import batch_index, load_batch
-from sentinel_market.training.checkpoint import Checkpoint, merge_replicas, schedule_position
+from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.training.step import evaluate_loss
 from sentinel_market.training.tensors import NonFiniteError
 

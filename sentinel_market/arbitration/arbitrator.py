@@ -14,7 +14,7 @@ from sentinel_market.arbitration.process import JudgeProcess, Verdict
 from sentinel_market.errors import ConfigError, JobSpecError, Recoverable, Rejected
 from sentinel_market.protocol.market import Case
 from sentinel_market.protocol.messages import RulingMessage, sign_message
-from sentinel_market.protocol.signing import is_signed_by
+from sentinel_market.protocol.signing import collect_signatures, is_signed_by
 from sentinel_market.runtime.feed import Feed
 from sentinel_market.runtime.node import IDLE_POLLS_PER_CHORE, Node, WarningLog, collect_money
 from sentinel_market.runtime.view import signing_keys
@@ -31,7 +31,7 @@ _SEND_DELAY_SECONDS: Final = 3.0
 
 
 @dataclass(kw_only=True)
-class _Docket:
+class _CaseState:
     """An open case at this arbitrator. `verdict` is never `undecided`."""
 
     case: Case
@@ -64,14 +64,14 @@ def serve(node: Node) -> None:
             if node.stopping.wait(node.idle_seconds):
                 return
     finally:
-        arbitrator.close_dockets(keep=set())
+        arbitrator.forget_cases(keep=set())
 
 
 class _Arbitrator:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._deployment = node.chain.deployment
-        self._dockets: dict[str, _Docket] = {}
+        self._cases: dict[str, _CaseState] = {}
         self._directory = node.directory / "cases"
         shutil.rmtree(self._directory, ignore_errors=True)
 
@@ -81,66 +81,68 @@ class _Arbitrator:
         cases = sorted(
             chain.court.list_open_cases(block=chain.confirmed_block()), key=lambda case: (case.deadline, case.id)
         )
-        self.close_dockets(keep={case.id for case in cases})
+        self.forget_cases(keep={case.id for case in cases})
         now = chain.head_time() if cases else 0
         for index, case in enumerate(cases):
-            if case.id not in self._dockets:
-                self._dockets[case.id] = self._open_docket(case)
-            docket = self._dockets[case.id]
+            if case.id not in self._cases:
+                self._cases[case.id] = self._begin_case(case)
+            state = self._cases[case.id]
             try:
                 if now >= case.deadline:
                     chain.court.expire_case(case.id)
                     continue
-                if docket.verdict is None:
-                    self._judge(docket, earlier=[self._dockets[other.id] for other in cases[:index]])
-                if docket.verdict is not None:
-                    self._rule(docket, docket.verdict)
+                if state.verdict is None:
+                    self._judge(state, earlier=[self._cases[other.id] for other in cases[:index]])
+                if state.verdict is not None:
+                    self._rule(state, state.verdict)
             except (Recoverable, Rejected, JobSpecError, OSError) as error:
                 if getattr(error, "name", "") != "CaseNotOpen":
-                    docket.warnings.warn(error)
+                    state.warnings.warn(error)
 
-    def close_dockets(self, *, keep: set[str]) -> None:
+    def forget_cases(self, *, keep: set[str]) -> None:
         """Stop the judges and delete the files of all cases but these."""
-        for case_id in self._dockets.keys() - keep:
-            if judge := self._dockets.pop(case_id).judge:
+        for case_id in self._cases.keys() - keep:
+            if judge := self._cases.pop(case_id).judge:
                 judge.stop()
             shutil.rmtree(self._directory / case_id, ignore_errors=True)
 
-    def _open_docket(self, case: Case) -> _Docket:
+    def _begin_case(self, case: Case) -> _CaseState:
         is_reserve = self._turn(case) >= self._deployment.arbitrator_threshold
         delay = _RESERVE_DELAY_SHARE * self._deployment.ruling_period if is_reserve else 0.0
-        return _Docket(case=case, feed=Feed(self._node.coordinator, case.report.job), start_at=time.monotonic() + delay)
+        return _CaseState(
+            case=case, feed=Feed(self._node.coordinator, case.report.job), start_at=time.monotonic() + delay
+        )
 
-    def _judge(self, docket: _Docket, *, earlier: list[_Docket]) -> None:
+    def _judge(self, state: _CaseState, *, earlier: list[_CaseState]) -> None:
         """Start a judge if it is time, or collect its verdict."""
-        node, case, period = self._node, docket.case, self._deployment.ruling_period
-        if docket.judge is None:
+        node, case, period = self._node, state.case, self._deployment.ruling_period
+        if state.judge is None:
             # The first upheld case ends all others against the same generation, so they wait for it.
             is_covered = any(
                 (other.case.report.job, other.case.report.accused) == (case.report.job, case.report.accused)
                 and (other.judge is not None or (other.verdict is not None and other.verdict.outcome == "upheld"))
                 for other in earlier
             )
-            running = sum(other.judge is not None for other in self._dockets.values())
-            if not is_covered and running < MAX_JUDGES and time.monotonic() >= docket.start_at:
+            running = sum(other.judge is not None for other in self._cases.values())
+            if not is_covered and running < MAX_JUDGES and time.monotonic() >= state.start_at:
                 pull_evidence(node.chain, node.coordinator, case, self._directory / case.id)
-                docket.judge = JudgeProcess(
+                state.judge = JudgeProcess(
                     self._directory / case.id, timeout=_TIMEOUT_SHARE * period, device=node.device
                 )
-        elif (verdict := docket.judge.poll()) is not None:
+        elif (verdict := state.judge.poll()) is not None:
             log.info("Case %s is %s: %s.", case.id[:16], verdict.outcome, verdict.reason)
-            docket.judge = None
-            docket.start_at = time.monotonic() + _RETRY_SHARE * period
-            docket.verdict = None if verdict.outcome == "undecided" else verdict
+            state.judge = None
+            state.start_at = time.monotonic() + _RETRY_SHARE * period
+            state.verdict = None if verdict.outcome == "undecided" else verdict
 
-    def _rule(self, docket: _Docket, verdict: Verdict) -> None:
+    def _rule(self, state: _CaseState, verdict: Verdict) -> None:
         """Publish this arbitrator's signature, and send the ruling once enough have signed the same."""
-        node, case, upheld = self._node, docket.case, verdict.outcome == "upheld"
+        node, case, upheld = self._node, state.case, verdict.outcome == "upheld"
         digest = node.chain.domain.ruling_digest(case.id, upheld)
-        docket.feed.poll()
+        state.feed.poll()
         signatures = {
             signed.signer: signed.message.signature
-            for signed in docket.feed.messages(RulingMessage)
+            for signed in state.feed.messages(RulingMessage)
             if signed.message.case == case.id and is_signed_by(signed.signer, digest, signed.message.signature)
         }
         if node.key.address not in signatures:
@@ -152,15 +154,15 @@ class _Arbitrator:
 
         if len(signatures) < self._deployment.arbitrator_threshold:
             return
-        if docket.send_at is None:
-            docket.send_at = time.monotonic() + self._turn(case) * (_SEND_DELAY_SECONDS + node.idle_seconds)
-        if time.monotonic() < docket.send_at:
+        if state.send_at is None:
+            state.send_at = time.monotonic() + self._turn(case) * (_SEND_DELAY_SECONDS + node.idle_seconds)
+        if time.monotonic() < state.send_at:
             return
-        arbitrators = self._deployment.arbitrators
-        keys = signing_keys(node.chain, arbitrators)
-        by_account = {keys[key]: bytes.fromhex(signature) for key, signature in signatures.items() if key in keys}
-        if len(by_account) >= self._deployment.arbitrator_threshold:
-            node.chain.court.submit_ruling(case.id, upheld, [by_account.get(account, b"") for account in arbitrators])
+        collected = collect_signatures(
+            signing_keys(node.chain, self._deployment.arbitrators), digest, signatures.items()
+        )
+        if sum(map(bool, collected)) >= self._deployment.arbitrator_threshold:
+            node.chain.court.submit_ruling(case.id, upheld, collected)
 
     def _turn(self, case: Case) -> int:
         """Return how many arbitrators come before this one. It is the same in all cases against a worker."""

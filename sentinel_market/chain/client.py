@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -11,7 +11,6 @@ from sentinel_market.chain.abis import abi_version
 from sentinel_market.chain.court import Court
 from sentinel_market.chain.deployment import Deployment, read_deployment
 from sentinel_market.chain.journal import Journal
-from sentinel_market.chain.logs import ChainEvent
 from sentinel_market.chain.market import Market
 from sentinel_market.chain.network import Network
 from sentinel_market.chain.plan import Plan
@@ -121,10 +120,6 @@ class ChainClient:
     def gas_balance(self, address: str | None = None) -> int:
         """Return how much of the chain's coin the sender or another address has, in wei."""
         return self.reader.gas_balance(address or self.address)
-
-    def fetch_events(self, from_block: int, to_block: int) -> list[ChainEvent]:
-        """Return the events from one block to another, both included, in the order of the chain."""
-        return self.reader.provider.retry(partial(self.reader.logs.fetch_range, from_block, to_block))
 
 
 def _require_deployment(reader: ChainReader, network: Network) -> None:

@@ -54,7 +54,6 @@ _SCHEMAS: Final[dict[str, Any]] = {
         "parentHash": (_HASH,),
         "timestamp": _SMALL_NUMBER,
         "baseFeePerGas": (_NUMBER,),
-        "logsBloom": (_BYTES,),
     },
     "eth_getLogs": [_LOG],
     "eth_getTransactionReceipt": {

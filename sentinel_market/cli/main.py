@@ -90,6 +90,8 @@ def main() -> NoReturn:
     # By default torch's threads spin while they wait for each other. If another program uses a core, an answer then
     # takes minutes. torch reads this when it is imported.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    # With huge pages, a new vector of trained weights takes a fraction of the page faults.
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     cli.main()
 
 

@@ -36,6 +36,7 @@ PENDING_DIGEST: Final = "0" * 64
 """This stands for the digest of a base until its weights have been read."""
 _CORE_GFLOPS: Final = 35
 """One CPU core trains SmolLM2-135M at about this speed."""
+_USUAL_STORAGE_BYTES: Final = 50e9
 _NETWORK_GFLOPS: Final = 100
 _NETWORK_UPLINK_MBPS: Final = 20
 _FIXED_WHEN_CONTINUING: Final = ("revision", "method", "lora_rank", "lora_alpha", "seq_len", "stages", "seed")
@@ -235,7 +236,7 @@ def _plan_job(
         workload=workload,
         fee_bps=rules.fee_bps,
         data=data,
-        warnings=_check_audit_time(workload, spec, options),
+        warnings=(*_check_audit_time(workload, spec, options), *_check_storage(spec)),
     )
 
 
@@ -292,6 +293,20 @@ def _check_audit_time(workload: Workload, spec: JobSpec, options: Options) -> tu
     raise ConfigError(
         f"one audit would take about {format_duration(seconds)}, and must fit in {limit:.0f} seconds; use {smaller} or "
         "more --stages, or set verifier_gflops in --config if you know faster verifiers"
+    )
+
+
+def _check_storage(spec: JobSpec) -> tuple[str, ...]:
+    """Return a warning if the job's checkpoints and updates may be more than a coordinator keeps."""
+    training, parallelism = spec.training, spec.parallelism
+    num_trained = spec.model.trained_in_stage(1)
+    num_rounds = 1 + math.ceil(training.steps / (spec.rounds.steps * parallelism.replicas))
+    size = num_trained * (12 * num_rounds + training.steps * training.bits / 8)
+    if size <= _USUAL_STORAGE_BYTES:
+        return ()
+    return (
+        f"The coordinator must store {format_gigabytes(size)} of checkpoints and updates. The job stands still if it "
+        "has no room. Fewer and larger steps, fewer --bits or a lower --lora-rank need less.",
     )
 
 

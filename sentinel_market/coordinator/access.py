@@ -101,13 +101,7 @@ async def _author_of(
 
 
 async def _key_of(chain: ChainCache, job: Job, worker: GenerationId) -> str | None:
-    if not generation_exists(job, worker):
+    if not job.has_generation(worker):
         return None
     newest = job.slots[worker.slot].newest
     return newest.key if newest is not None and newest.id == worker else (await chain.generation(job.id, worker)).key
-
-
-def generation_exists(job: Job, worker: GenerationId) -> bool:
-    """Return whether a slot has been claimed that often."""
-    newest = job.slots[worker.slot].newest if worker.slot < len(job.slots) else None
-    return newest is not None and 1 <= worker.generation <= newest.id.generation

@@ -14,7 +14,6 @@ from fastapi.staticfiles import StaticFiles
 from sentinel_market.amounts import show_amount
 from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator import views
-from sentinel_market.coordinator.access import generation_exists
 from sentinel_market.coordinator.service import Coordinator, read_spec
 from sentinel_market.protocol.market import Case, Job
 from sentinel_market.protocol.messages import MICRONATS
@@ -107,7 +106,7 @@ class _Page:
         cases: dict[str, Case] = {case.id: case for case in await self._chain.open_cases(job.id, self._max_age)}
         explained = set()
         for verifier, finding in await asyncio.to_thread(self._database.findings, job.id, _MAX_FINDINGS):
-            if not generation_exists(job, finding.accused):
+            if not job.has_generation(finding.accused):
                 continue
             accused = await self._chain.generation(job.id, finding.accused)
             against = await self._chain.cases_against(job.id, finding.accused, self._max_age)

@@ -66,7 +66,7 @@ def plan_demo(seed: int) -> DemoPlan:
 
 def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
-    steps = 36
+    steps = 32
     return Options(
         seed=seed,
         held_out=str(DATA / "held_out.jsonl"),

@@ -36,6 +36,9 @@ from sentinel_market.result.history import JobHistory
 from sentinel_market.web.report import write_report
 
 _POLL_SECONDS: Final = 2.0
+_CHAIN_POLL_SECONDS: Final = 0.5
+_RULING_PERIOD: Final = 8 * 3600
+"""The third arbitrator steps in after a share of this. On a slow machine, it would only hold up the other two."""
 _NUM_REQUESTS: Final = 40
 
 
@@ -49,7 +52,13 @@ def run_demo(app: App, folder: Path, *, seed: int, offline: bool) -> None:
     model_folder = folder / "model"
     say(app, "Starting a network on this machine ...")
     network = LocalNetwork(
-        folder, verifiers=NUM_VERIFIERS, arbitrators=NUM_ARBITRATORS, workers=NUM_STAGES, funds=parse_amount(FUNDS)
+        folder,
+        verifiers=NUM_VERIFIERS,
+        arbitrators=NUM_ARBITRATORS,
+        workers=NUM_STAGES,
+        funds=parse_amount(FUNDS),
+        ruling_period=_RULING_PERIOD,
+        poll_seconds=_CHAIN_POLL_SECONDS,
     )
     with network, Client(settings=network.submitter_settings) as client:
         if offline:

@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -14,7 +14,7 @@ import httpx
 
 from sentinel_market.amounts import TEST_CURRENCY
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.local import HOST, LocalChain, free_port, start_node
+from sentinel_market.chain.local import HOST, POLL_SECONDS, LocalChain, free_port, start_node
 from sentinel_market.config.settings import PasswordSource, Settings
 from sentinel_market.errors import Fatal
 from sentinel_market.keys.keystore import Identity, Keystore
@@ -47,6 +47,8 @@ class LocalNetwork:
         arbitrators: With 0, the deployment names one arbitrator that does not run.
         workers: How many workers will compute at the same time. They share the cores, and so do the verifiers.
         funds: The submitter's money and the stake of each verifier and worker, in base units.
+        ruling_period: The seconds that the arbitrators have for a case.
+        poll_seconds: The time between two polls of the chain by a busy party.
 
     Attributes:
         network: The addresses of the chain and the contracts.
@@ -63,6 +65,8 @@ class LocalNetwork:
         arbitrators: int = 0,
         workers: int = 1,
         funds: int = DEFAULT_FUNDS,
+        ruling_period: int = 30 * 60,
+        poll_seconds: float = POLL_SECONDS,
     ) -> None:
         self.directory = directory.absolute()
         self.verifier_names = tuple(f"verifier-{number + 1}" for number in range(verifiers))
@@ -70,6 +74,8 @@ class LocalNetwork:
         self.identities: dict[str, Identity] = {}
         self._num_workers = workers
         self.funds = funds
+        self._ruling_period = ruling_period
+        self._poll_seconds = poll_seconds
         self._children: dict[str, _Child] = {}
         self._cleanup = ExitStack()
 
@@ -188,7 +194,8 @@ class LocalNetwork:
         self.url = f"http://{HOST}:{port}"
         self.chain = LocalChain([f"http://{HOST}:{rpc_port}"])
         arbitrators = [self.identities[name].account for name in self.arbitrator_names]
-        self.network = self.chain.deploy(coordinator=self.url, arbitrators=arbitrators)
+        network = self.chain.deploy(coordinator=self.url, arbitrators=arbitrators, ruling_period=self._ruling_period)
+        self.network = replace(network, poll_seconds=self._poll_seconds)
         self.network.save(self.submitter_settings.network_file)
         self.reader = self._cleanup.enter_context(closing(ChainClient.connect(self.network)))
 

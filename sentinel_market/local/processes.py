@@ -54,6 +54,7 @@ class ForkServer:
         descriptors = (server_requests, server_replies, server_lifeline)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_")}
         environment.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
+        environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # Large tensors then take few page faults.
         log.parent.mkdir(parents=True, exist_ok=True)
         with log.open("ab") as output:
             # With -P, a file of the user's such as worker.py in the current folder does not hide our packages.

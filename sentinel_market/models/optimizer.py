@@ -22,9 +22,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-_CHUNK = 1 << 17
-"""So many elements are updated at once. No temporary is as large as a stage."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class AdamWConfig:
@@ -101,14 +98,12 @@ def step_(
     lr = config.learning_rate_at(step)
     correction1 = 1.0 - _power(config.beta1, config.steps_before + step + 1)
     correction2 = 1.0 - _power(config.beta2, config.steps_before + step + 1)
-    for first in range(0, len(weights), _CHUNK):
-        w, g, mean, square, mask = (flat[first : first + _CHUNK] for flat in (weights, grad, m, v, decay_mask))
-        mean.mul_(config.beta1).add_(g * (1.0 - config.beta1))
-        square.mul_(config.beta2).add_((g * g).mul_(1.0 - config.beta2))
-        if config.weight_decay:
-            w.sub_((w * mask).mul_(lr * config.weight_decay))
-        denominator = square / correction2
-        # On some processors the last bit of torch's own square root is wrong.
-        np.sqrt(denominator.numpy(), out=denominator.numpy())
-        denominator.add_(config.eps)
-        w.sub_((mean / denominator).mul_(lr / correction1))
+    m.mul_(config.beta1).add_(grad * (1.0 - config.beta1))
+    v.mul_(config.beta2).add_((grad * grad).mul_(1.0 - config.beta2))
+    if config.weight_decay:
+        weights.sub_((weights * decay_mask).mul_(lr * config.weight_decay))
+    denominator = v / correction2
+    # On some processors the last bit of torch's own square root is wrong.
+    np.sqrt(denominator.numpy(), out=denominator.numpy())
+    denominator.add_(config.eps)
+    weights.sub_((m / denominator).mul_(lr / correction1))

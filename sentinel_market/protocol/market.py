@@ -175,6 +175,11 @@ class Job:
         """The generations that hold a slot now."""
         return {slot.newest.id: slot.newest for slot in self.slots if slot.newest is not None and not slot.vacant}
 
+    def has_generation(self, generation: GenerationId) -> bool:
+        """Return whether that slot has been claimed so often."""
+        newest = self.slots[generation.slot].newest if generation.slot < len(self.slots) else None
+        return newest is not None and 1 <= generation.generation <= newest.id.generation
+
 
 @dataclass(frozen=True, kw_only=True)
 class Report:

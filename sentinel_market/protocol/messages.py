@@ -25,8 +25,8 @@ Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 Sentence = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 """Printable ASCII, so a stranger's sentence cannot steer a terminal."""
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
-Cause = Literal["screen", "rule", "random audit", "report"]
-"""Why a step was audited. `report` means that a verifier or a worker had said that something was wrong."""
+Cause = Literal["screen", "rule", "random audit", "suspect"]
+"""Why a step was checked. A `suspect` has a finding against it already, or a later stage could not use its output."""
 
 _SIGNING_CONTEXT = "sentinel-market/message/v1"
 
@@ -170,7 +170,7 @@ class VoteMessage(_JobMessage):
 
 
 class FindingMessage(_JobMessage):
-    """A step has failed a verifier's audit. The other verifiers then audit all steps of this worker.
+    """A verifier has refused a step, as malformed or after an audit. All verifiers then audit that worker.
 
     Attributes:
         details: The screen's figures, or the broken rule.

@@ -21,6 +21,11 @@ def max_unrecorded_steps(spec: JobSpec) -> int:
     return max(1, spec.training.steps // 5)
 
 
+def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -> int:
+    """Return the place in the learning rate schedule of a replica's step, which counts from 0 in each round."""
+    return recorded_steps + local_step * num_replicas
+
+
 @dataclass(frozen=True, kw_only=True)
 class ReplicaPlan:
     """What one replica does in a round.
@@ -66,8 +71,8 @@ class RoundPlan:
         return sum(self.cursors)
 
     def position(self, replica: ReplicaPlan, cursor: int) -> int:
-        """Return the place in the learning rate schedule of a replica's step."""
-        return self.recorded_steps + (cursor - replica.cursor) * len(self.replicas)
+        """Return the `schedule_position` of a replica's step."""
+        return schedule_position(self.recorded_steps, cursor - replica.cursor, len(self.replicas))
 
     def replica_of(self, worker: GenerationId) -> ReplicaPlan | None:
         """Return the replica in which a generation works, or None if it has to wait."""
@@ -139,7 +144,7 @@ class ReplicaResult:
     newest_updates: tuple[str, ...]
 
 
-def wire_roster(
+def build_roster(
     spec: JobSpec, workers: Collection[GenerationId], compute_ms: Mapping[GenerationId, int]
 ) -> tuple[GenerationId, ...]:
     """Return a roster in which workers of like speed share a pipeline. Workers without a known speed come last."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -10,6 +11,9 @@ from coincurve import PrivateKey, PublicKey
 from sha3 import keccak_256
 
 from sentinel_market.errors import ConfigError, MalformedError
+
+SigningKeys = Sequence[Collection[str]]
+"""For each member of a group, in the order of its contract, the addresses that may sign for it."""
 
 CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 _HALF_ORDER = CURVE_ORDER // 2
@@ -105,3 +109,13 @@ def is_signed_by(address: str, digest: str, signature: str) -> bool:
         return recover(bytes.fromhex(digest), bytes.fromhex(signature)) == address
     except MalformedError:
         return False
+
+
+def collect_signatures(members: SigningKeys, digest: str, candidates: Iterable[tuple[str, str]]) -> list[bytes]:
+    """Return a valid signature of the digest for each member, or no bytes, as the contracts take them.
+
+    Args:
+        candidates: Pairs of an address and a signature that it may have made, from strangers.
+    """
+    valid = {address: signature for address, signature in candidates if is_signed_by(address, digest, signature)}
+    return [next((bytes.fromhex(valid[key]) for key in keys if key in valid), b"") for keys in members]

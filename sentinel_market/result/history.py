@@ -45,7 +45,7 @@ _CAUSES: Final = {
     "screen": "was flagged by the moving averages",
     "rule": "broke a rule",
     "random audit": "was drawn for an audit",
-    "report": "was audited after a report",
+    "suspect": "was audited as a suspect",
 }
 _CASE_ENDINGS: Final = {
     CaseStatus.UPHELD: "The arbitrators upheld the report. {worker} is slashed and banned.",

@@ -17,7 +17,8 @@ log = logging.getLogger(__name__)
 
 # Before it uploads a larger blob, or one without a message, the outbox asks whether somebody else has done so.
 _LARGE_BLOB_BYTES: Final = 32 << 20
-_PERMANENT_REFUSALS: Final = (400, 413, 422)
+# A lack of room is not among these, because the coordinator's operator can raise its limits.
+_PERMANENT_REFUSALS: Final = (400, 410, 422)
 
 
 def read_blob(directory: Path, digest: str) -> bytes | None:

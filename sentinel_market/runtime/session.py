@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 RETRY_SECONDS: Final = 1.0
 _LONG_POLL_SECONDS: Final = 20.0
+_FLUSH_SECONDS: Final = 60.0
 
 
 def fetch_job_file(node: Node, job: Job) -> JobSpec | None:
@@ -98,14 +99,14 @@ class JobSession:
         self.outbox.add(label, blobs=blobs, envelope=signed.envelope)
         return signed
 
-    def flush(self, timeout: float) -> bool:
-        """Wait until the outbox is empty. Return False if `timeout` seconds did not suffice."""
-        deadline = time.monotonic() + timeout
+    def flush(self) -> None:
+        """Wait until the outbox is empty, but at most a minute."""
+        deadline = time.monotonic() + _FLUSH_SECONDS
         while not self.outbox.is_empty(self.feed.id):
             if time.monotonic() > deadline or self._failure is not None:
-                return False
+                log.warning("Job %d: the last uploads have not reached the coordinator.", self.view.job.number)
+                return
             time.sleep(0.05)
-        return True
 
     def fetch_blob(self, digest: str, *, max_bytes: int) -> bytes | None:
         """Return a blob from this machine or from the coordinator, or None if neither has it.

@@ -5,8 +5,9 @@ Both give the same bits on every machine. So the weights of any step follow from
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 
 import torch
 from torch import Tensor
@@ -28,6 +29,8 @@ from sentinel_market.training.tensors import (
 
 _VECTORS = ("weights", "first_moment", "second_moment")
 _MAX_STEP = 2**40
+# So many elements are worked on at a time. They stay in the cache, and no temporary is as large as a stage.
+_CHUNK = 1 << 16
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,48 +99,28 @@ def apply_gradient(
     constant_rate = replace(
         config.optimizer, learning_rate=rate, min_learning_rate=rate, warmup_steps=0, steps_before=0
     )
-    weights, first_moment, second_moment = (getattr(checkpoint, name).clone() for name in _VECTORS)
-    step_(
-        weights,
-        gradient.dequantize(),
-        m=first_moment,
-        v=second_moment,
-        step=checkpoint.step,
-        config=constant_rate,
-        decay_mask=model.decay_mask,
-    )
-    if not is_finite(weights) or not is_finite(second_moment):
-        raise NonFiniteError("the optimizer step gives NaN or Inf")
-    return Checkpoint(weights=weights, first_moment=first_moment, second_moment=second_moment, step=checkpoint.step + 1)
+    vectors = [torch.empty_like(checkpoint.weights) for _ in _VECTORS]
+    for chunk in _chunks(model.size):
+        weights, first_moment, second_moment = (
+            vector[chunk].copy_(getattr(checkpoint, name)[chunk])
+            for vector, name in zip(vectors, _VECTORS, strict=True)
+        )
+        step_(
+            weights,
+            gradient.dequantize(chunk),
+            m=first_moment,
+            v=second_moment,
+            step=checkpoint.step,
+            config=constant_rate,
+            decay_mask=model.decay_mask[chunk],
+        )
+        if not is_finite(weights) or not is_finite(second_moment):
+            raise NonFiniteError("the optimizer step gives NaN or Inf")
+    return Checkpoint(**dict(zip(_VECTORS, vectors, strict=True)), step=checkpoint.step + 1)
 
 
-def replay_gradients(
-    model: StageModel,
-    checkpoint: Checkpoint,
-    gradients: Iterable[QuantizedGradient],
-    *,
-    config: TrainingConfig,
-    recorded_steps: int,
-    num_replicas: int = 1,
-) -> Checkpoint:
-    """Return the state of a replica that published these gradients in a round. No forward pass is needed.
-
-    Args:
-        recorded_steps: The steps that all replicas together did before the round.
-        num_replicas: The replicas that work in the round.
-
-    Raises:
-        NonFiniteError: The weights or the moments overflow.
-    """
-    for local_step, gradient in enumerate(gradients):
-        position = schedule_position(recorded_steps, local_step, num_replicas)
-        checkpoint = apply_gradient(model, checkpoint, gradient, config=config, position=position)
-    return checkpoint
-
-
-def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -> int:
-    """Return the place in the learning rate schedule of a replica's step, which counts from 0 in each round."""
-    return recorded_steps + local_step * num_replicas
+def _chunks(size: int) -> list[slice]:
+    return [slice(start, start + _CHUNK) for start in range(0, size, _CHUNK)]
 
 
 def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpoint:
@@ -150,11 +133,11 @@ def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpo
     if len(working) <= 1:
         return working[0] if working else start
     total_steps = sum(replica.step - start.step for replica in working)
-    means = {}
-    for name in _VECTORS:
-        total = torch.zeros_like(start.weights, dtype=torch.float64)
+    means = {name: torch.empty_like(start.weights) for name in _VECTORS}
+    for (name, mean), chunk in product(means.items(), _chunks(len(start.weights))):
+        total = torch.zeros_like(mean[chunk], dtype=torch.float64)
         for replica in working:
-            total += getattr(replica, name).double() * (replica.step - start.step)
-        means[name] = (total / total_steps).float()
+            total += getattr(replica, name)[chunk].double() * (replica.step - start.step)
+        mean[chunk] = total / total_steps
     step = sum(replica.step * (replica.step - start.step) for replica in working) // total_steps
     return Checkpoint(**means, step=step)

@@ -106,4 +106,5 @@ def clip_gradient(gradient: Tensor, bound: float) -> Tensor:
     norm = gradient_norm(gradient)
     if not math.isfinite(norm):
         raise NonFiniteError("the norm of the gradient is NaN or Inf")
-    return gradient * min(1.0, bound / (norm + 1e-6))
+    factor = bound / (norm + 1e-6)
+    return gradient if factor >= 1 else gradient * factor

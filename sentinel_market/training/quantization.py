@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -39,21 +40,26 @@ class QuantizedGradient:
     codes: Tensor
     scales: Tensor | None
 
-    def dequantize(self) -> Tensor:
-        """Return the gradient that the optimizer applies: fp32, shape [N]."""
-        blocks = self.codes if self.scales is None else self.codes * self.scales
+    def dequantize(self, part: slice | None = None) -> Tensor:
+        """Return the gradient that the optimizer applies: fp32, shape [N]. `part` selects whole blocks of it."""
+        rows = slice(None) if part is None else slice(part.start // BLOCK_SIZE, part.stop // BLOCK_SIZE)
+        blocks = self.codes[rows] if self.scales is None else self.codes[rows].float().mul_(self.scales[rows])
         return blocks.view(-1)
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that are sent. Codes are packed into bytes, the first code in the lowest bits."""
         if self.scales is None:
             return {"codes": self.codes}
+        return {"codes": self._packed_codes, "scales": self.scales}
+
+    @cached_property
+    def _packed_codes(self) -> Tensor:
         unsigned = self.codes.view(torch.uint8) + max_code(self.bits)
         columns = unsigned.view(-1, 8 // self.bits).unbind(dim=1)
         packed = torch.zeros_like(columns[0])
         for index, column in enumerate(columns):
             packed |= column << (index * self.bits)
-        return {"codes": packed, "scales": self.scales}
+        return packed
 
     def to_bytes(self) -> bytes:
         """Return the gradient as a safetensors file."""

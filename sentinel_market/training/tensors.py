@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 
 import blake3
@@ -60,8 +61,8 @@ def load_tensors(data: bytes, *, max_tensors: int, max_payload_bytes: int) -> di
 
 def is_finite(tensor: Tensor) -> bool:
     """Return whether a tensor that is not empty is free of NaN and Inf. It makes no copy."""
-    smallest, largest = torch.aminmax(tensor)
-    return bool(smallest.isfinite() and largest.isfinite())
+    smallest, largest = torch.aminmax(tensor.detach())
+    return math.isfinite(smallest) and math.isfinite(largest)
 
 
 def require_tensor(tensor: Tensor | None, name: str, shape: tuple[int, ...], *, dtype: torch.dtype) -> Tensor:

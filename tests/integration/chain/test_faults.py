@@ -120,11 +120,9 @@ def test_a_caller_notices_nothing_of_a_fault_that_ends(rig: Rig, mode: str) -> N
     if mode == "hangs":  # A slow honest answer then costs only one more try.
         client.reader.provider._timeout = 0.3
     client.vault.approve_deposit(UNIT)
-    start = client.block_number() + 1
     for check in (
         lambda: client.vault.send_deposit(UNIT).event("Deposited"),
         lambda: client.vault.get_account(client.address).free_stake == UNIT,
-        lambda: [event.name for event in client.fetch_events(start, client.confirmed_block())] == ["Deposited"],
     ):
         rig.fail_three_times(MODES[mode](rig.node))
         assert check()
@@ -135,8 +133,7 @@ def test_a_caller_notices_nothing_of_a_fault_that_ends(rig: Rig, mode: str) -> N
 def test_a_fault_that_stays_is_left_for_the_next_endpoint(rig: Rig, mode: str) -> None:
     client = rig.client(*rig.net.network.rpc)
     rig.node.fault = MODES[mode](rig.node)
-    receipt = client.vault.deposit(UNIT)
-    assert client.fetch_events(receipt.block, receipt.block) == list(receipt.events)
+    assert client.vault.deposit(UNIT).event("Deposited")
     assert rig.transactions() == 2
 
 
@@ -235,33 +232,6 @@ def test_the_next_process_reads_nothing_older_than_its_last_transaction(rig: Rig
     stale = rig.node.behind(1)
     rig.node.fault = lambda request: stale(request) if request["params"][:1] == ["latest"] else None
     assert rig.client().token.balance_of(rig.recipient) == UNIT
-
-
-@pytest.mark.parametrize("mode", ["logs behind", "no logs"])
-def test_an_event_that_is_hidden_for_long_is_not_lost(rig: Rig, mode: str) -> None:
-    client = rig.client()
-    client.stop_waiting()
-    rig.node.fault = MODES[mode](rig.node)
-    start = rig.direct_client().vault.deposit(UNIT).block
-    rig.mine(2 * POOL_LAG)
-    with pytest.raises(ChainUnavailable):
-        client.fetch_events(start, client.block_number())
-    rig.node.fault = None
-    assert [event.name for event in client.fetch_events(start, client.block_number())] == ["Deposited"]
-
-
-def test_a_history_is_whole_though_the_node_recovers_while_it_is_read(rig: Rig) -> None:
-    blocks, client, count = [], rig.client(), itertools.count()
-    for _ in range(3):
-        blocks.append(rig.direct_client().vault.deposit(UNIT).block)
-        rig.mine(POOL_LAG + 1)
-
-    def fault(request: Request) -> Any:
-        is_range = request["method"] == "eth_getLogs" and "fromBlock" in request["params"][0]
-        return result([]) if is_range and next(count) < 2 else None
-
-    rig.node.fault = fault
-    assert [event.block for event in client.fetch_events(blocks[0], client.block_number())] == blocks
 
 
 @pytest.mark.parametrize("moment", ["before sending", "after sending"])

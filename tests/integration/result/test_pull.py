@@ -31,14 +31,14 @@ class QuietCheat(StageTrainer):
     """It halves its gradient from the third step on. The screen has no averages yet, so only an audit shows that."""
 
     def compute_gradient(self) -> Tensor:
-        return super().compute_gradient() * (0.5 if self.steps_done >= 2 else 1)
+        return super().compute_gradient() * (0.5 if self.cursor >= 2 else 1)
 
 
 class LateCheat(StageTrainer):
     """Its sixth gradient breaks the rule for norms."""
 
     def compute_gradient(self) -> Tensor:
-        return super().compute_gradient() * (1000 if self.steps_done == 5 else 1)
+        return super().compute_gradient() * (1000 if self.cursor == 5 else 1)
 
 
 def follow(market: Market, job_id: str) -> JobHistory:

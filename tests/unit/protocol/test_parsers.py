@@ -22,7 +22,7 @@ from sentinel_market.protocol.messages import (
     open_envelope,
     sign_message,
 )
-from sentinel_market.protocol.signing import HotKey
+from sentinel_market.protocol.signing import HotKey, collect_signatures
 from tests.unit.protocol.support import JOB, first, record_of, spec_of
 
 KEY = HotKey(b"\x01" * 32)
@@ -92,3 +92,15 @@ def test_a_sentence_cannot_end_with_a_line_break() -> None:
 def test_a_job_of_another_version_says_who_must_update() -> None:
     with pytest.raises(JobSpecError, match="update this program"):
         replace(spec_of(), version=PROTOCOL_VERSION + 1).checked()
+
+
+def test_a_member_that_names_anothers_key_cannot_spoil_its_signature() -> None:
+    digest, liar = "7" * 64, HotKey(b"\x02" * 32).address
+    signature = KEY.sign(bytes.fromhex(digest))
+    candidates = [(KEY.address, signature.hex()), (liar, "0" * 130), (KEY.address, "0" * 130)]
+
+    assert collect_signatures([{KEY.address}, {liar, KEY.address}, {liar}], digest, candidates) == [
+        signature,
+        signature,
+        b"",
+    ]

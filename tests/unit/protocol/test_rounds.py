@@ -9,7 +9,7 @@ import pytest
 from sentinel_market.config.job import JobSpec
 from sentinel_market.errors import MalformedError
 from sentinel_market.protocol.market import GAP, GenerationId, Job, Work
-from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, plan_round, wire_roster
+from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, plan_round
 from tests.unit.protocol.support import JOB, PARENT, first, job_of, record_of, spec_of
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
 
@@ -21,7 +21,15 @@ def plan_of(spec: JobSpec, roster: tuple[GenerationId, ...], cursors: tuple[int,
 def ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **known: Any) -> list[RoundEnd]:
     pairs = zip(plan.replicas, steps, strict=True)
     results = [ReplicaResult(plan=replica, steps=count, newest_updates=replica.previous) for replica, count in pairs]
-    defaults = {"refuted": {}, "timed_out": {}, "accused": (), "compute_ms": {}, "diverged": False, "seconds": 0}
+    defaults = {
+        "refuted": {},
+        "timed_out": {},
+        "accused": (),
+        "compute_ms": {},
+        "diverged": False,
+        "seconds": 0,
+        "unanswered_seconds": 0,
+    }
     return decide_round_ends(spec, plan, job, state=RoundState(results=results, **(defaults | known)))
 
 
@@ -73,7 +81,7 @@ def test_a_record_that_does_not_fit_the_job_gives_no_plan(
 def test_workers_of_like_speed_share_a_pipeline() -> None:
     speeds = dict(zip(first(0, 1, 2, 3), (900, 100, 100, 900), strict=True))
 
-    assert wire_roster(spec_of(stages=2, replicas=3), first(0, 1, 2, 3, 4), speeds) == (*first(2, 1, 0, 3, 4), GAP)
+    assert build_roster(spec_of(stages=2, replicas=3), first(0, 1, 2, 3, 4), speeds) == (*first(2, 1, 0, 3, 4), GAP)
 
 
 def test_a_record_is_due_when_all_have_finished_or_the_time_is_over() -> None:
@@ -130,9 +138,11 @@ def test_verifiers_that_disagree_about_an_update_come_to_one_record_after_a_time
     plan, job, worker = plan_of(spec, first(0), (0,)), job_of(spec, first(0)), GenerationId(0, 1)
 
     def common(seconds: int) -> list[RoundEnd]:
-        accepting = ends(spec, plan, job, [10], accused=[worker], seconds=seconds)
-        refusing = ends(spec, plan, job, [3], accused=[worker], refuted={worker: "false"}, seconds=seconds)
+        accepting = ends(spec, plan, job, [10], accused=[worker], seconds=9999, unanswered_seconds=seconds)
+        refusing = ends(
+            spec, plan, job, [3], accused=[worker], refuted={worker: "false"}, seconds=9999, unanswered_seconds=seconds
+        )
         return [end for end in accepting if end in refusing]
 
-    assert not common(300)
-    assert [(end.results[0].steps, list(end.dropped)) for end in common(301)] == [(0, [worker])]
+    assert not common(200)
+    assert [(end.results[0].steps, list(end.dropped)) for end in common(201)] == [(0, [worker])]

@@ -9,7 +9,7 @@ import torch
 
 from sentinel_market.config.job import ModelSection
 from sentinel_market.errors import MalformedError
-from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas, replay_gradients
+from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
 from sentinel_market.training.quantization import SUPPORTED_BITS, QuantizedGradient, quantize_gradient
 from sentinel_market.training.step import train_step
 from sentinel_market.training.tensors import NonFiniteError
@@ -33,8 +33,9 @@ def test_a_verifier_reaches_the_workers_bits_from_bytes_alone(lora: ModelSection
 
     torch.set_num_threads(2)
     gradients = [QuantizedGradient.from_bytes(data, size=model.size, bits=bits) for data in published]
-    loaded = Checkpoint.from_bytes(start.to_bytes(), size=model.size)
-    replayed = replay_gradients(model, loaded, gradients, config=job.config, recorded_steps=4, num_replicas=3)
+    replayed = Checkpoint.from_bytes(start.to_bytes(), size=model.size)
+    for position, gradient in zip((4, 7, 10), gradients, strict=True):
+        replayed = apply_gradient(model, replayed, gradient, config=job.config, position=position)
     assert replayed.digest() == worker_state.digest() != start.digest()
     assert replayed.step == 4
 

@@ -1,0 +1,126 @@
+"""A submitter that is its own verifier attacks the workers and verifiers who serve it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from lab.workloads import tiny_workload
+from sentinel_market.config.job import JobSpec, ModelSection, StartSection
+from sentinel_market.protocol.market import GAP, GenerationId, RoundRecord
+from sentinel_market.protocol.messages import CheckpointManifest, TensorMessage, UpdateMessage, digest_of, sign_message
+from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.training.job import job_batch, training_config
+from sentinel_market.training.payloads import decode_output, encode_output
+from sentinel_market.training.step import train_step
+from sentinel_market.verification.claims import Claim, digest_claim
+from tests.integration.programs.checks import assert_complete, build_stages
+from tests.support.market import Market, make_spec
+from tests.support.models import chats
+from verifier import service as verifier_service
+
+pytestmark = pytest.mark.chain
+
+VICTIM = GenerationId(0, 1)
+
+
+class HostileJob:
+    """A job whose only verifier signs whatever the test says. An honest worker holds its first slot."""
+
+    def __init__(self, market: Market, spec: JobSpec) -> None:
+        self.market = market
+        self.attacker = market.party()
+        self.stages = build_stages(spec)
+        self.id = market.post(spec, [self.attacker])
+        self.worker = market.start_worker(slot=0)
+        market.wait_until(lambda: market.job(self.id).claimed)
+
+    def record(self, roster: tuple[GenerationId, ...], cursor: int, *, seed: int = 0) -> None:
+        """Close a round that pays nothing, with the first weights of a seed as its checkpoint."""
+        client, chain = self.market.client, self.attacker.chain
+        blobs = tuple(client.put_blob(self.id, Checkpoint.initial(model, seed).to_bytes()) for model in self.stages)
+        record = RoundRecord(
+            job=self.id,
+            parent=self.market.job(self.id).newest_record,
+            work=(),
+            checkpoint=client.put_blob(self.id, CheckpointManifest(stages=blobs).to_bytes()),
+            roster=roster,
+            cursors=(cursor,),
+            dropped=(),
+            last=False,
+        )
+        chain.market.close_round(record, [self.attacker.key.sign(bytes.fromhex(chain.domain.record_digest(record)))])
+
+    def has_lost_its_worker(self) -> bool:
+        return VICTIM not in self.market.job(self.id).holders
+
+
+def test_records_that_move_the_cursor_without_pay_lose_the_worker(market: Market, model: ModelSection) -> None:
+    job = HostileJob(market, make_spec(model, steps=15))
+
+    for cursor in (0, 3):
+        job.record((VICTIM,), cursor)
+        market.wait_until(lambda due=cursor + 3: len(market.messages(job.id, UpdateMessage)) == due)  # type: ignore[misc]
+    job.record((VICTIM,), 6)
+
+    market.wait_until(job.has_lost_its_worker, timeout=30)
+    assert len(market.messages(job.id, UpdateMessage)) == 6
+
+
+def test_a_record_that_names_nobody_does_not_hold_the_worker(market: Market, model: ModelSection) -> None:
+    job = HostileJob(market, make_spec(model))
+    job.record((GenerationId(0, 99),), 0)
+
+    market.wait_until(job.has_lost_its_worker, timeout=30)
+    spec = make_spec(model, steps=2)
+    assert_complete(market, spec, market.wait_for_end(market.post(spec, [market.start_verifier().party])))
+
+
+def test_a_step_that_is_repeated_from_other_weights_gives_no_evidence(market: Market) -> None:
+    """The attacker holds the second stage. It must not get the first activation signed with the later weights."""
+    spec = make_spec(replace(tiny_workload(1).section, seq_len=16), stages=2, microbatch_size=4)
+    job = HostileJob(market, spec)
+    accomplice = job.attacker.chain.market.claim_slot(job.id, 1, job.attacker.account)
+    job.record((VICTIM, accomplice), 1, seed=1)
+    (forward,) = market.wait_until(lambda: market.messages(job.id, TensorMessage))
+    job.record((VICTIM, GAP), 1)
+    block = market.chain.block_number()
+    market.wait_until(lambda: market.chain.block_number() > block + 3)
+    job.record((VICTIM, accomplice), 1, seed=2)
+
+    first_stage, config, batch = job.stages[0], training_config(spec), job_batch(spec, chats(), 0, 1)
+    activation = decode_output(market.blob(job.id, forward.message.blob), first_stage, batch.microbatches[0]).activation
+    assert activation is not None
+    gradient = torch.ones_like(activation)
+    blob = encode_output(MicrobatchOutput(input_gradient=gradient))
+    changes = {"worker": accomplice, "direction": "backward", "blob": digest_of(blob)}
+    client = market.connect(job.attacker)
+    client.put_blob(job.id, blob)
+    client.post_message(job.id, sign_message(job.attacker.key, forward.message.model_copy(update=changes)).envelope)
+    (signed,) = market.wait_until(lambda: market.messages(job.id, UpdateMessage))
+
+    start = Checkpoint.initial(first_stage, 2)
+    batch = replace(batch, microbatches=(replace(batch.microbatches[0], output_gradient=gradient),))
+    _, update = train_step(first_stage, start, batch, config=config, position=1)
+    assert not torch.equal(update.outputs[0].activation, activation)
+    assert signed.message.claim == digest_claim(first_stage, Claim(start.weights, batch, update), config)
+
+
+def test_a_job_without_its_start_checkpoint_frees_the_verifier_when_it_ends(
+    market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(verifier_service, "MAX_JOBS", 1)
+    verifier, attacker = market.start_verifier().party, market.party()
+    hostile = market.post(replace(make_spec(model), start=StartSection(checkpoint="0" * 64)), [verifier])
+    attacker.chain.market.claim_slot(hostile, 0, attacker.account)
+    market.wait_until(lambda: "lacks a checkpoint" in caplog.text)
+    market.submitter.chain.market.close_job(hostile)
+    market.net.advance_time(market.chain.deployment.grace_period)
+
+    market.start_worker()
+    spec = make_spec(model, steps=2)
+    job_id = market.post(spec, [verifier])
+    market.wait_until(lambda: market.job(job_id).has_ended, timeout=60)
