@@ -116,7 +116,7 @@ class Inspector:
             self._strikes[worker] = self._strikes[worker].after_step(flagged=flagged)
             self._accepted_steps[worker] += 1
         for flag in screening.flags[:1]:
-            log.info("Step %d has passed its audit, though the %s.", updates[0].signed.message.cursor, flag)
+            log.info("Step %d has passed its audit, though the %s.", updates[0].signed.message.cursor + 1, flag)
 
     def _find_guilty(self, failed: Sequence[SignedClaim], tensors: Sequence[SignedClaim]) -> SignedClaim:
         """Return the claim of the stage that is dropped, of which at least one update has failed its audit.

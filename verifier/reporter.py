@@ -38,7 +38,7 @@ class Reporter:
             return
         self.accused.add(worker)
         details, reason = to_sentence(fault.details), to_sentence(fault.reason)
-        log.warning("Step %d of %s is refused: %s. Cause: %s. %s", cursor, worker, reason, fault.cause, details)
+        log.warning("Step %d of %s is refused: %s. Cause: %s. %s", cursor + 1, worker, reason, fault.cause, details)
 
         blobs, evidence = [], None
         if fault.violation is not None:

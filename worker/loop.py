@@ -114,7 +114,7 @@ class Run:
                     gradient = quantize_gradient(self._trainer.compute_gradient(), config.bits)
                     next_state = apply_gradient(model, state, gradient, config=config, position=position)
                 except NonFiniteError as error:
-                    log.warning("Training has diverged in step %d: %s.", self._cursor, error)
+                    log.warning("Training has diverged in step %d: %s.", self._cursor + 1, error)
                     self._session.publish(DivergedMessage(**self._step_fields()), label=self._step())
                     self._wait_until_run_is_over()
                 seconds = time.monotonic() - start - self._waited_seconds

@@ -66,10 +66,16 @@ def serve(node: Node, options: WorkerOptions, trainer_class: type[StageTrainer] 
             if has_worked or poll % IDLE_POLLS_PER_CHORE == 0:
                 collect_money(node)
                 remove_old_files(node)
+                _require_not_banned(node)
         except (Recoverable, Rejected) as error:
             warnings.warn(error)
         if node.stopping.wait(node.idle_seconds):
             return
+
+
+def _require_not_banned(node: Node) -> None:
+    if node.chain.vault.get_account(node.account).banned:
+        raise Fatal(f"{node.account} is banned; `sentinel stake unbond` and `stake withdraw` return its other money")
 
 
 def choose_slot(job: Job, options: WorkerOptions) -> int | None:
@@ -127,6 +133,7 @@ class _Worker:
             generation = node.chain.market.get_generation(job.id, claimed)
             price, stake = show_amount(generation.price), show_amount(job.terms.stake)
             log.info("Job %d: claimed slot %d at %s a step, and locked %s.", job.number, slot, price, stake)
+            log.info("Waiting for the job's verifiers to put this worker on the roster.")
 
         with JobSession(node, job.id, spec) as session:
             try:
@@ -140,18 +147,13 @@ class _Worker:
         return True
 
     def _choose_slot(self, job: Job) -> int | None:
-        """Return a slot that this account can claim now.
-
-        Raises:
-            ConfigError: The job is not for this account.
-            Fatal: The account is banned.
-        """
+        """Return a slot that this account can claim now. Raises ConfigError if the job is not for this account."""
         node, terms = self._node, job.terms
         if self._options.job not in (None, job.number) or (slot := choose_slot(job, self._options)) is None:
             return None
         account = node.chain.vault.get_account(node.account)
         if account.banned:
-            raise Fatal(f"{node.account} is banned and can claim no slots; `sentinel stake withdraw` returns its money")
+            return None
         if terms.allowed_workers and node.account not in terms.allowed_workers:
             raise ConfigError("it is open only to other workers")
         if node.chain.market.was_dropped(job.id, node.account):

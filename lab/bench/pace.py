@@ -13,7 +13,7 @@ from functools import partial
 from itertools import pairwise
 
 from lab.bench.link import Link
-from lab.bench.programs import make_model, run_job
+from lab.bench.programs import VERIFIER, make_model, run_job
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,13 +51,14 @@ def measure(case: Case) -> str:
     ) as running:
         job = running.wait_until(lambda job: job.has_ended)
         times = [running.step_times(worker) for worker in running.workers]
+        flags = running.network.log_of(VERIFIER).read_text().count("has passed its audit, though")
         uploaded = statistics.mean(running.links[worker].up.total_bytes for worker in running.workers)
     share = statistics.mean((len(starts) - 1) * case.pace / (starts[-1] - starts[0]) for starts in times)
     usual_step = statistics.median(later - start for starts in times for start, later in pairwise(starts))
     return (
         f"{model.trained_in_stage(1) / 1e6:.1f} M trained, {case.replicas} x {measured_steps} steps, "
         f"{job.rounds} records: {share:.3f} of the pace. The median step keeps {case.pace / usual_step:.3f}, "
-        f"and uploads {uploaded / (measured_steps + 1) / 1e6:.2f} MB."
+        f"and uploads {uploaded / (measured_steps + 1) / 1e6:.2f} MB. The screen flagged {flags} steps."
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from sentinel_market.cli.common import DEVICE_HELP, App, subcommand
+from sentinel_market.cli.programs import running_node
 from sentinel_market.errors import ConfigError
 
 
@@ -28,10 +29,9 @@ def start(app: App, name: str, *, attack: str, from_step: int, slot: int | None,
     if not app.network.local:
         raise ConfigError("attacks are only for local test chains; start one with `sentinel network up`")
     from lab.cheats import CHEATS, cheating_trainer
-    from sentinel_market.runtime.node import open_node
     from worker.service import WorkerOptions, serve
 
     if attack not in CHEATS:
         raise ConfigError(f"there is no attack {attack!r}; choose one of {', '.join(CHEATS)}")
-    with open_node(app.settings, name, app.password(name), device=device) as node:
+    with running_node(app, name, device) as node:
         serve(node, WorkerOptions(slot=slot), trainer_class=cheating_trainer(attack, from_step))

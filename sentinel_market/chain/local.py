@@ -33,7 +33,7 @@ from sentinel_market.protocol.signing import HotKey
 from sentinel_market.text import escape_controls
 
 HOST: Final = "127.0.0.1"
-POLL_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 1.0
 READY_SECONDS: Final = 120.0
 GAS_GIFT_WEI: Final = 10 * 10**18
 

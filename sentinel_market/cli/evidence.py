@@ -23,21 +23,21 @@ def evidence() -> None:
 @click.argument("case_id", metavar="CASE")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 def pull(app: App, name: str, case_id: str, folder: Path) -> None:
-    """Download the evidence of a case. It holds a batch of the data, so NAME must be a party of the job."""
+    """Download the evidence of a case into a new folder. NAME must be the job's submitter or one of its verifiers."""
     from sentinel_market.arbitration.evidence_folder import pull_evidence
     from sentinel_market.transport.client import CoordinatorClient
 
+    if folder.exists() and any(folder.iterdir()):
+        raise ConfigError(f"{folder} is not empty; name a new folder")
     case = app.reader.court.find_case(case_id)
-    account, key = app.keystore.get(name).account, app.keystore.open_hot(name, app.password(name))
-    with CoordinatorClient(app.network.require_coordinator(), app.reader.domain, key, account=account) as coordinator:
+    key = app.keystore.open_cold(name, app.password(name))
+    with CoordinatorClient(app.network.require_coordinator(), app.reader.domain, key) as coordinator:
         pull_evidence(app.reader, coordinator, case, folder)
-    app.emit(
-        {"folder": str(folder)}, f"The evidence is in {folder}. Judge it with `sentinel evidence replay {folder}`."
-    )
+    app.emit({"folder": str(folder)}, f"Judge the evidence with: sentinel evidence replay {folder}")
 
 
 @subcommand(evidence, "replay", example="sentinel evidence replay evidence/")
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 @click.option(
     "--timeout", default=1800, show_default=True, type=click.IntRange(min=1), help="Give up after so many seconds."

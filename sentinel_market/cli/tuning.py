@@ -177,6 +177,8 @@ def show_result(app: App, folder: Path, receipt: Receipt, *, comparisons: Sequen
     ):
         if known := [f"{loss:.3f} {when}" for when, loss in losses.items() if loss is not None]:
             say(app, f"{name}: {', '.join(known)}.")
+    if held_out_before is not None and (receipt.held_out_loss or 0) > held_out_before:
+        say(app, "The model got worse. Train again with a lower --learning-rate, or fewer --epochs.")
     for warning in receipt.warnings():
         say(app, wrapped(warning))
     steps_before = receipt.spec.start.steps

@@ -169,7 +169,7 @@ class Client:
             job = self._post(quote, spec)
         elif job.is_closed or self.coordinator.get_job_file(job) is not None:
             raise ConfigError(
-                f"you have paid for the same job already: see `sentinel job watch {job.number}`, then "
+                f"you have paid for the same training already: see `sentinel job watch {job.number}`, then "
                 f"`sentinel job pull {job.number} FOLDER`. To pay for a second one, give another `name` in --config"
             )
         self._start_blobs[job.id] = quote.start_blobs

@@ -70,7 +70,7 @@ class Options:
     bits: Literal[2, 4, 8, 32] | None = None
     objective: Literal["cross_entropy"] | None = None
     precision: Literal["fp32"] | None = None
-    learning_rate: Positive | None = None
+    learning_rate: Annotated[float, Field(ge=1e-9, le=10)] | None = None
     min_learning_rate: NonNegative | None = None
     warmup_steps: CountOrZero | None = None
     beta1: NonNegative | None = None

@@ -63,7 +63,7 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:
     """Return the start of a job that goes on from the newest record, and its blobs with the manifest last."""
     job = history.job
     if not history.records:
-        raise ConfigError(f"job {job.number} has no checkpoint yet; see `sentinel job watch {job.number}`")
+        raise ConfigError(f"job {job.number} has no checkpoint; if it never began, post it again with `sentinel tune`")
 
     def download(digest: str, max_bytes: int) -> bytes:
         if (blob := history.coordinator.get_blob(job.id, digest, max_bytes=max_bytes)) is None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.amounts import TEST_CURRENCY, format_amount, parse_amount, show_amount
+from sentinel_market.chain.abis import ZERO_ADDRESS
 from sentinel_market.chain.deployer import MAX_JOB_SLOTS
 from sentinel_market.chain.deployment import Bounds, Deployment
 from sentinel_market.client.options import SELF, Options
@@ -153,7 +154,7 @@ def _require_within_bounds(terms: Terms, rules: NetworkRules) -> None:
         "the number of verifiers": (num_verifiers, 1, _MAX_VERIFIERS),
         "threshold": (terms.threshold, num_verifiers // 2 + 1, num_verifiers),
         "the number of allowed workers": (len(terms.allowed_workers), 0, bounds.max_allowed_workers),
-        "the deadline in seconds": (terms.deadline, 1, bounds.max_duration),
+        "the deadline in seconds": (terms.deadline, 60, bounds.max_duration),
         "auction_seconds": (terms.auction_period, 0, bounds.max_duration),
     }
     amounts = {
@@ -162,10 +163,12 @@ def _require_within_bounds(terms: Terms, rules: NetworkRules) -> None:
         "verifier_price": (terms.verifier_price, 0, bounds.max_price),
         "stake": (terms.stake, rules.min_stake, bounds.max_stake),
     }
+    limited_by = {"threshold": "the number of verifiers allows", "opening_price": "highest_price allows"}
     for name, (value, lowest, highest) in (numbers | amounts).items():
         if not lowest <= value <= highest:
             show = format_amount if name in amounts else str
-            raise ConfigError(f"{name} is {show(value)}; this network takes {show(lowest)} to {show(highest)}")
+            source = limited_by.get(name, "this network takes")
+            raise ConfigError(f"{name} is {show(value)}; {source} {show(lowest)} to {show(highest)}")
 
 
 def _amount(options: Options, name: str) -> int | None:
@@ -178,6 +181,8 @@ def _amount(options: Options, name: str) -> int | None:
 
 def _accounts(name: str, texts: Sequence[str]) -> tuple[str, ...]:
     accounts = tuple(text if text == SELF else parse_address(text) for text in texts)
+    if ZERO_ADDRESS in accounts:
+        raise ConfigError(f"{name} names the zero address, whose key nobody has; name an account")
     if len(set(accounts)) < len(accounts):
         raise ConfigError(f"{name} names an account twice; name each once")
     return accounts

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from sentinel_market.client.summary import format_duration
+from sentinel_market.protocol.market import Job
 from sentinel_market.result.history import JobHistory
 
 
@@ -64,4 +65,10 @@ def _waiting_for(history: JobHistory) -> list[str]:
     stages = job.terms.stages
     if missing := stages - len({holder.slot % stages for holder in job.holders}):
         return ["Waiting for a worker." if missing == 1 else "Waiting for a worker in each stage."]
-    return [] if job.rounds else ["Waiting for the verifiers to begin."]
+    return [] if job.rounds else [_waiting_for_verifiers(job)]
+
+
+def _waiting_for_verifiers(job: Job) -> str:
+    if job.submitter not in job.terms.verifiers:
+        return "Waiting for the verifiers to begin."
+    return "You are a verifier of this job. Run `sentinel stake deposit NAME 1`, then `sentinel verifier start NAME`."

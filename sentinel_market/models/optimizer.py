@@ -19,7 +19,6 @@ import math
 from dataclasses import dataclass
 
 import numpy as np
-import torch
 from torch import Tensor
 
 
@@ -90,7 +89,6 @@ def _power(base: float, exponent: int) -> float:
     return result
 
 
-@torch.no_grad()
 def step_(
     weights: Tensor, grad: Tensor, m: Tensor, v: Tensor, step: int, config: AdamWConfig, decay_mask: Tensor
 ) -> None:
@@ -98,12 +96,24 @@ def step_(
     lr = config.learning_rate_at(step)
     correction1 = 1.0 - _power(config.beta1, config.steps_before + step + 1)
     correction2 = 1.0 - _power(config.beta2, config.steps_before + step + 1)
-    m.mul_(config.beta1).add_(grad * (1.0 - config.beta1))
-    v.mul_(config.beta2).add_((grad * grad).mul_(1.0 - config.beta2))
-    if config.weight_decay:
-        weights.sub_((weights * decay_mask).mul_(lr * config.weight_decay))
-    denominator = v / correction2
-    # On some processors the last bit of torch's own square root is wrong.
-    np.sqrt(denominator.numpy(), out=denominator.numpy())
-    denominator.add_(config.eps)
-    weights.sub_((m / denominator).mul_(lr / correction1))
+    # numpy takes half the time of torch here. And on some processors the last bit of torch's square root is wrong.
+    values, gradient, first, second, mask = (tensor.detach().numpy() for tensor in (weights, grad, m, v, decay_mask))
+    fp32 = np.float32
+    with np.errstate(all="ignore"):
+        term = gradient * fp32(1.0 - config.beta1)
+        first *= fp32(config.beta1)
+        first += term
+        np.multiply(gradient, gradient, out=term)
+        term *= fp32(1.0 - config.beta2)
+        second *= fp32(config.beta2)
+        second += term
+        if config.weight_decay:
+            np.multiply(values, mask, out=term)
+            term *= fp32(lr * config.weight_decay)
+            values -= term
+        np.divide(second, fp32(correction2), out=term)
+        np.sqrt(term, out=term)
+        term += fp32(config.eps)
+        np.divide(first, term, out=term)
+        term *= fp32(lr / correction1)
+        values -= term

@@ -215,7 +215,7 @@ class JobHistory:
             details = f" ({finding.details})" if finding.details else ""
             notes.append(
                 f"{self._name(finding.accused)} {_CAUSES[finding.cause]} in {step}{details}. "
-                f"The audit refuted the step: {finding.reason}."
+                f"The step was refused: {finding.reason}."
             )
         for round_ in self.rounds:
             for index, worker in enumerate(round_.record.dropped):
@@ -223,11 +223,11 @@ class JobHistory:
                 notes.append(f"{self._name(worker)} was dropped{': ' if reason else ''}{reason}.")
         for case in self.cases:
             name = self._name(case.report.accused)
-            notes.append(f"{name} was reported to the arbitrators, in case {case.id[:12]}.")
+            notes.append(f"{name} was reported to the arbitrators, in case {case.id}.")
             if case.status in _CASE_ENDINGS:
                 notes.append(_CASE_ENDINGS[case.status].format(worker=name))
         if self.diverged:
-            notes.append(f"Training diverged after {self.steps_seen} steps: {self._divergence_reason()}.")
+            notes.append(f"Training diverged after {self.steps_seen} steps: the next one gives NaN or Inf.")
         if self._open_plan is None or not self._open_plan.replicas or self.job.has_ended:
             notes += [steps.describe(self.job.number, replicas) for steps in self.unaudited]
         return list(dict.fromkeys(notes))

@@ -103,10 +103,11 @@ def _draft_receipt(history: JobHistory, record: int, source: Source) -> Receipt:
 def _write_best(history: JobHistory, folder: Path, last: Receipt, *, source: Source, base_folder: Path) -> int | None:
     """Write the checkpoint with the lowest held-out loss, and return the number of its record.
 
-    Nothing is written if that is the last checkpoint, or if the coordinator no longer has it.
+    Nothing is written if that is the first or the last checkpoint, if the last one has no loss to compare with yet,
+    or if the coordinator no longer has it.
     """
     best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
-    if best is None or best.checkpoint == last.checkpoint:
+    if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or last.held_out_loss is None:
         return None
     number = [record.checkpoint for record in last.records].index(best.checkpoint) + 1
     with suppress(BlobMissing):

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -21,7 +22,6 @@ from sentinel_market.training.tensors import (
     NonFiniteError,
     digest_tensors,
     file_limit,
-    is_finite,
     load_tensors,
     require_tensor,
     save_tensors,
@@ -114,7 +114,7 @@ def apply_gradient(
             config=constant_rate,
             decay_mask=model.decay_mask[chunk],
         )
-        if not is_finite(weights) or not is_finite(second_moment):
+        if not np.isfinite(weights.numpy()).all() or not np.isfinite(second_moment.numpy()).all():
             raise NonFiniteError("the optimizer step gives NaN or Inf")
     return Checkpoint(**dict(zip(_VECTORS, vectors, strict=True)), step=checkpoint.step + 1)
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 import blake3
 import safetensors
+import safetensors.numpy
 import safetensors.torch
 import torch
 from torch import Tensor
@@ -33,9 +34,8 @@ def digest_tensors(tensors: Mapping[str, Tensor]) -> str:
 
 def save_tensors(tensors: Mapping[str, Tensor]) -> bytes:
     """Return the tensors as a safetensors file."""
-    # The library refuses tensors that share memory, such as two slices of one batch.
-    copies = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in tensors.items()}
-    return bytes(safetensors.torch.save(copies))
+    # The library's writer for torch refuses tensors that share memory, such as two slices of one batch.
+    return bytes(safetensors.numpy.save({name: tensor.contiguous().numpy() for name, tensor in tensors.items()}))
 
 
 def file_limit(max_tensors: int, max_payload_bytes: int) -> int:

@@ -108,7 +108,7 @@ def judge_evidence(data: bytes, model: StageModel, signed: ClaimDigests, *, conf
         claim, _ = decode_evidence(data, model, config)
         require_signed_claim(model, claim, signed, config=config)
     except MalformedError as error:
-        return Ruling(upheld=False, reason=str(error))
+        return Ruling(upheld=False, reason=f"malformed evidence: {error}")
     result = audit_claim(model, claim, config)
     return Ruling(upheld=result.outcome is Outcome.VIOLATION, reason=result.reason)
 

@@ -38,7 +38,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     model = model_of(write_model(tmp_path / "model"))
     spec = make_spec(model, steps=60, stages=stages, replicas=replicas, audit="all", rounds=RoundsSection(steps=4))
 
-    with LocalNetwork(tmp_path / "network", verifiers=3, arbitrators=1) as network:
+    with LocalNetwork(tmp_path / "network", verifiers=3, arbitrators=1, poll_seconds=0.25) as network:
         market, court = network.reader.market, network.reader.court
         job_id = post_job(network, spec, chats().to_bytes())
 

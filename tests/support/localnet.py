@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -82,7 +82,7 @@ class LocalNet:
         """Deploy new contracts. The options are those of `LocalChain.deploy`, such as `grace_period`."""
         keys = [new_key() for _ in range(arbitrators)]
         network = self.chain.deploy(arbitrators=[key.address for key in keys], threshold=threshold, **options)
-        return TestNetwork(self.chain, network, keys)
+        return TestNetwork(self.chain, replace(network, poll_seconds=0.25), keys)
 
 
 @contextmanager

@@ -83,7 +83,7 @@ def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch
     sam.client.require_funds(quote)
     assert sam.client.tune(quote) == 1
     assert sam.client.coordinator.get_job_file(sam.client.history(1).job) == quote.spec
-    with pytest.raises(ConfigError, match="paid for the same job already"):
+    with pytest.raises(ConfigError, match="paid for the same training already"):
         sam.client.tune(quote)
     assert sam.wallet() == FUNDS - quote.budget < quote.budget
 

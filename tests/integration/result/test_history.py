@@ -213,3 +213,16 @@ def test_the_best_checkpoint_is_a_result_of_its_own(script: Script, base: ModelS
         assert verify_result(path, script.market.chain).confirmed_by_chain
     (folder / "receipt.json").write_bytes(receipt.model_copy(update={"best_record": 1}).to_bytes())
     assert verify_result(folder, None).problems == ("best is not the checkpoint of record 1",)
+
+
+@pytest.mark.parametrize("losses", [(5, 3), (3, 4, 5)], ids=["the last is not measured yet", "the first is the best"])
+def test_no_best_checkpoint_is_claimed_without_reason(
+    script: Script, base: ModelSection, tmp_path: Path, losses: tuple[int, ...]
+) -> None:
+    script.record(2)
+    script.record(2)
+    for index, loss in enumerate(losses):
+        script.held_out(script.verifiers[0], index + 1, 2 * index, loss)
+    script.history.refresh()
+
+    assert pull(script.history, tmp_path / "result", source=Source(model=base.name)).best_record is None
