@@ -22,6 +22,7 @@ from sentinel_market.errors import (
     Recoverable,
     Rejected,
 )
+from sentinel_market.heap import keep_free_memory, release_free_memory
 from sentinel_market.protocol.market import Generation, Job
 from sentinel_market.runtime.node import (
     IDLE_POLLS_PER_CHORE,
@@ -57,6 +58,7 @@ def serve(node: Node, options: WorkerOptions, trainer_class: type[StageTrainer] 
     Raises:
         Fatal: The account is banned.
     """
+    keep_free_memory()
     worker = _Worker(node, options, trainer_class)
     warnings = WarningLog(log)
     log.info("Waiting for a job as %s.", node.account)
@@ -143,6 +145,8 @@ class _Worker:
                     session.flush()
         self._leave_slot(job.id)
         self._trainer = None
+        del trainer
+        release_free_memory()
         log.info("Job %d: the work in slot %d is over.", job.number, slot)
         return True
 
