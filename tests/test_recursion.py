@@ -23,7 +23,7 @@ for bracket in "[", '{{"a":':
 
 @pytest.mark.parametrize(
     "module",
-    ["sentinel_market.protocol.signing", "sentinel_market.keys", "sentinel_market.chain.client", "worker.worker"],
+    ["sentinel_market.protocol.signing", "sentinel_market.keys", "sentinel_market.chain.client", "worker.service"],
 )
 def test_no_library_raises_the_limit_of_recursion(module: str) -> None:
     done = subprocess.run(

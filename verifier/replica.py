@@ -139,8 +139,7 @@ class ReplicaTracker:
         return StepStatus.REFUSED
 
     def _check_divergence(self, stage: int) -> StepStatus:
-        if self.check_inputs_of_awaited() is StepStatus.REFUSED:
-            return StepStatus.REFUSED
+        """Compute the step here first. If it does overflow, the audit of an honest input could overflow too."""
         position = self._round_plan.position(self.replica_plan, self.cursor)
         try:
             train_pipeline_step(
@@ -149,6 +148,8 @@ class ReplicaTracker:
         except NonFiniteError:
             self.has_diverged = True
             return StepStatus.DIVERGED
+        if self.check_inputs_of_awaited() is StepStatus.REFUSED:
+            return StepStatus.REFUSED
         return self._refuse(Fault(stage=stage, reason="it said that training has diverged, but the step is finite"))
 
     def _begin_step(self) -> StepCollector:

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from lab.cli.main import cli as lab
 from sentinel_market.cli.main import cli
-from sentinel_market.cli.reference import commands
+from sentinel_market.cli.reference import list_commands
 from sentinel_market.client.options import Options
 from sentinel_market.config.settings import SETTINGS
 from sentinel_market.protocol.messages import Message
@@ -131,7 +131,7 @@ def resolve_names(cli: click.Group, words: list[str]) -> None:
 def test_every_verb_is_in_the_reference(page: str) -> None:
     text = (ROOT / "docs" / page).read_text(encoding="utf-8")
     named = re.findall(r"^### `([^`]+)`$", text, re.MULTILINE)
-    assert named and named == [name for name, _ in commands(REFERENCES[page])]
+    assert named and named == [name for name, _ in list_commands(REFERENCES[page])]
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda s: s.name)

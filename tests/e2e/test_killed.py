@@ -6,9 +6,11 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 
 from lab.bench.programs import post_job
 from sentinel_market.config.job import RoundsSection
@@ -31,9 +33,17 @@ SOAK = [(seed, 1 + seed % 2, 1 + seed // 2 % 2) for seed in range(1, 9)]
     ("seed", "stages", "replicas"), [(0, 2, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in SOAK)]
 )
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, stages: int, replicas: int
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    request: pytest.FixtureRequest,
+    seed: int,
+    stages: int,
+    replicas: int,
 ) -> None:
+    # Gradients have the same bits only with the same number of threads.
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(1)
     chance = random.Random(seed)
     model = model_of(write_model(tmp_path / "model"))
     spec = make_spec(model, steps=60, stages=stages, replicas=replicas, audit="all", rounds=RoundsSection(steps=4))

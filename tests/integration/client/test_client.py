@@ -61,13 +61,13 @@ def sentinel(*arguments: str, code: int = 0) -> str:
 def test_the_chain_takes_the_quoted_budget_and_returns_it_at_the_deadline(sam: Submitter) -> None:
     assert NetworkRules.from_deployment(sam.network.reader.deployment, local=True) == LOCAL_RULES
     others = ["0x" + "f" * 40, "0x" + "0" * 39 + "1"]
-    quote = sam.quote(Options(verifiers=[*others, "self"], highest_price="0.0123456789", stages=2, deadline_hours=0.01))
+    quote = sam.quote(Options(verifiers=[*others, "self"], highest_price="0.0123456789", stages=2, deadline_hours=0.02))
     number = sam.client.tune(quote)
     assert sam.wallet() == FUNDS - quote.budget
     progress = sam.client.follow(number, interval=0.1)
     assert next(progress).notes == ("Waiting for a worker in each stage.",)
     assert sam.client.history(number).job.terms.verifiers[1] == sam.client.identity.account
-    sam.network.advance_time(60)
+    sam.network.advance_time(100)
     with pytest.raises(Fatal, match="ended after 0 of"):
         list(progress)
     assert sam.wallet() == FUNDS
@@ -125,7 +125,7 @@ def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, monkeypatch: p
         assert f"sentinel job {command} --key sam\n" in output
     assert "sentinel job watch 1" in sentinel(*tune, code=2)
     assert "Waiting for a worker." in sentinel("job", "watch", "1", "--once")
-    assert "no checkpoint yet" in sentinel("job", "continue", "1", code=2)
+    assert "has no checkpoint" in sentinel("job", "continue", "1", code=2)
     assert "no checkpoint yet" in sentinel("job", "pull", "1", "model", code=2)
     assert "there is no job 2" in sentinel("job", "show", "2", code=2)
     assert "1, waiting" in sentinel("job", "show", "1")

@@ -6,6 +6,7 @@ import json
 from contextlib import suppress
 
 import pytest
+import safetensors.torch
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -72,7 +73,7 @@ def test_a_gradient_that_is_not_finite_is_neither_sent_nor_read(value: float) ->
     ],
 )
 def test_forbidden_tensors_are_refused(change: dict[str, torch.Tensor]) -> None:
-    data = save_tensors(quantize_gradient(heavy_tailed(), 4).to_tensors() | change)
+    data = safetensors.torch.save(quantize_gradient(heavy_tailed(), 4).to_tensors() | change)
     with pytest.raises(MalformedError):
         QuantizedGradient.from_bytes(data, size=SIZE, bits=4)
 
