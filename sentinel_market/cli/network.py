@@ -113,7 +113,7 @@ def status(app: App) -> None:
 @subcommand(
     network,
     "join",
-    example="sentinel network join testnet.json\nsentinel network join https://operator.example/main.json --digest $SHA256",
+    example="sentinel network join testnet.json\nsentinel network join https://ops.example/main.json --digest $SHA256",
 )
 @click.argument("source", metavar="FILE|URL")
 @click.option("--name", help="What to call it here. The default is the name of the file.")
