@@ -67,7 +67,9 @@ class RunningJob:
 
 def cpu_seconds(pids: Mapping[str, int]) -> dict[str, float]:
     """Return the CPU time that each of these processes has used, with all its threads."""
-    return {name: sum(psutil.Process(pid).cpu_times()[:2]) for name, pid in pids.items()}
+    processes = {name: [psutil.Process(pid)] for name, pid in pids.items()}
+    processes["chain"] += processes["chain"][0].children(recursive=True)  # The node runs below its guard.
+    return {name: sum(sum(process.cpu_times()[:2]) for process in group) for name, group in processes.items()}
 
 
 def make_model(trained: int) -> ModelSection:

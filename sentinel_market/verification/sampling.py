@@ -6,7 +6,8 @@ import hmac
 from dataclasses import dataclass
 
 CLEAN_STEPS_TO_FORGIVE = 8
-_MAX_STRIKES = 8
+# The screen flags about a tenth of honest steps. With 8 strikes, an honest job of 100 steps had 76 audits.
+_MAX_STRIKES = 1
 _MIN_SECRET_BYTES = 16
 
 
@@ -18,7 +19,7 @@ class Strikes:
     clean_steps: int = 0
 
     def after_step(self, *, flagged: bool) -> Strikes:
-        """Return the strikes after one more step. A flag adds one, and a run of clean steps forgives one."""
+        """Return the strikes after one more step. A flag adds one, up to a limit. A run of clean steps forgives one."""
         if flagged:
             return Strikes(min(self.count + 1, _MAX_STRIKES))
         if self.clean_steps + 1 >= CLEAN_STEPS_TO_FORGIVE:

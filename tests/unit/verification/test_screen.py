@@ -113,13 +113,13 @@ def test_a_lie_between_the_rows_of_one_offset_is_flagged_with_the_others(offset:
     assert bool(screen_step(baselines, gradient_step(lie), offset=offset).flags) == (offset != 0)
 
 
-def test_strikes_raise_the_audit_rate_and_clean_steps_forgive_them() -> None:
+def test_strikes_at_most_double_the_audit_rate_and_clean_steps_forgive_them() -> None:
     strikes = Strikes().after_step(flagged=True).after_step(flagged=True)
     rates = []
     for _ in range(3 * CLEAN_STEPS_TO_FORGIVE + 1):
         rates.append(audit_rate(10, 100, strikes.count))
         strikes = strikes.after_step(flagged=False)
-    assert rates[::CLEAN_STEPS_TO_FORGIVE] == pytest.approx([0.3, 0.2, 0.1, 0.1])
+    assert rates[::CLEAN_STEPS_TO_FORGIVE] == pytest.approx([0.2, 0.1, 0.1, 0.1])
 
 
 def test_false_steps_are_drawn_with_the_stated_probability() -> None:
