@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Literal
 
+from sentinel_market.config.settings import environment_without_settings
 from sentinel_market.errors import MalformedError
 from sentinel_market.protocol.messages import JsonModel, Sentence
 
@@ -24,7 +24,7 @@ class JudgeProcess:
     """A running judge. It ends with this process, and gets none of its secrets. It limits its own memory and disk."""
 
     def __init__(self, folder: Path, *, timeout: float, device: str = "cpu") -> None:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_")}
+        environment = environment_without_settings()
         self._timeout = timeout
         self._deadline = time.monotonic() + timeout
         self._process = subprocess.Popen(

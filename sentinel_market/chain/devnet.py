@@ -18,7 +18,7 @@ from typing import Final
 from sentinel_market.chain.joining import coordinator_answers, require_replaceable
 from sentinel_market.chain.local import HOST, READY_SECONDS, Child, LocalChain, start_node, when_ready
 from sentinel_market.chain.network import Network
-from sentinel_market.config.settings import Settings, child_environment
+from sentinel_market.config.settings import Settings, child_environment, environment_without_settings
 from sentinel_market.errors import ConfigError, Fatal
 from sentinel_market.machine import require_free_port
 
@@ -156,7 +156,7 @@ def _temporary_network_file(network: Network, path: Path) -> Iterator[None]:
 
 def _start_coordinator(settings: Settings, port: int, storage: str) -> Child:
     options = ["--host", HOST, "--port", str(port), "--dir", storage]
-    environment = {name: value for name, value in child_environment().items() if not name.startswith("SENTINEL_")}
+    environment = environment_without_settings()
     environment |= {"SENTINEL_HOME": str(settings.home), "SENTINEL_NETWORK": str(settings.network_file)}
     child = Child(
         [sys.executable, "-u", "-m", "sentinel_market", "coordinator", "start", *options],

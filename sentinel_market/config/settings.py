@@ -109,6 +109,11 @@ def child_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_PASSWORD")}
 
 
+def environment_without_settings() -> dict[str, str]:
+    """Return this process's environment without any of our variables, for a child that must not inherit them."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("SENTINEL_")}
+
+
 def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
     """Read the settings from `environ`, or from the process's environment. The ConfigError lists all problems."""
     env = {**_hidden, **os.environ} if environ is None else environ
