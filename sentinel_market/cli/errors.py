@@ -43,9 +43,6 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
     args = list(sys.argv[1:] if args is None else args)
     try:
         result = click.Group.main(root, args=args, prog_name=prog_name or root.name, standalone_mode=False)
-    except BrokenPipeError:
-        sys.stderr.close()  # The reader of the pipe has gone, so Python must not complain at exit.
-        sys.exit(1)
     except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - This is the last place to turn it into a message.
         report = _describe_error(error)
         if _is_debugging():
@@ -58,7 +55,8 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
             else:
                 click.echo(f"Error: {report['message']}", err=True)
         except BrokenPipeError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes it again at exit.
+            # click handles a closed pipe only while the command runs. Python would flush stdout again at exit.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(report["exit_code"])
     sys.exit(result if isinstance(result, int) else 0)
 

@@ -135,9 +135,6 @@ def tune(context: CommandContext, *, model: str, data: str, offline: bool, **fla
 
     MODEL is a name on the Hugging Face hub, or a folder. DATA is a file or a folder of chats, tables or texts.
     """
-    objective = flags["objective"] or DEFAULT_OBJECTIVE
-    if offline and OBJECTIVES[objective].uses_reference_model:
-        raise click.UsageError(f"--objective {objective} needs a pretrained model; leave out --offline")
     context.print_note("Reading the model and the data ...")
     from sentinel_market.cli import tuning
     from sentinel_market.cli.job_output import print_line

@@ -26,6 +26,7 @@ from sentinel_market.client.quoting.quote import EarlierJob
 from sentinel_market.client.quoting.summary import LABEL_COLUMNS
 from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.client.trackers import CurveReporter, read_curves, require_trackers
+from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.local.processes import interruptible
 from sentinel_market.membership.identity import choose_submitter
 from sentinel_market.models.hub import HubUnreachableError
@@ -115,6 +116,8 @@ def unlocked_client(context: CommandContext, key: str) -> Client:
 
 def quote_or_advise(client: Client, model: str | None, data: str, *, options: Options) -> Quote:
     """Return the quote for a model, or with None for a tiny random one. If the hub is down, advise --offline."""
+    if model is None and OBJECTIVES[options.objective or DEFAULT_OBJECTIVE].uses_reference_model:
+        raise ConfigError(f"the objective {options.objective} needs a pretrained model; leave out --offline")
     try:
         return client.quote(tiny_model() if model is None else model, data, options)
     except HubUnreachableError as error:

@@ -46,6 +46,12 @@ def test_a_mistake_has_code_2_and_no_traceback(sentinel: CommandLine, args: list
     assert part in sentinel.json(*args, code=2)["error"]["message"]
 
 
+def test_offline_refuses_dpo_from_a_config_file(sentinel: CommandLine, tmp_path: Path) -> None:
+    config = tmp_path / "job.toml"
+    config.write_text('objective = "dpo"\n')
+    assert "leave out --offline" in sentinel("tune", "a", "b", "--offline", "--config", config, code=2).output
+
+
 def test_a_home_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     output = CommandLine(tmp_path / "file" / "home")("key", "new", "alice", "--light", code=2).output
@@ -77,11 +83,12 @@ def test_a_missing_password_is_named(sentinel: CommandLine) -> None:
     assert "SENTINEL_PASSWORD" in sentinel("key", "new", "alice", code=2, SENTINEL_PASSWORD=None).output
 
 
-def test_an_error_in_a_closed_pipe_shows_no_traceback(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("args", "code"), [(["key", "list", "--json"], 1), (["key", "new", "--json"], 2)])
+def test_a_closed_pipe_shows_no_traceback(tmp_path: Path, args: list[str], code: int) -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    command = [sys.executable, "-m", "sentinel_market", "key", "new", "--json"]
+    command = [sys.executable, "-m", "sentinel_market", *args]
     environment = os.environ | {"SENTINEL_HOME": str(tmp_path)}
     result = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, env=environment, check=False)
     os.close(writer)
-    assert (result.returncode, result.stderr) == (2, b"")
+    assert (result.returncode, result.stderr) == (code, b"")
