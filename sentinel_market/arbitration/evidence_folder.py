@@ -31,6 +31,7 @@ JOB_FILE: Final = "job.json"
 INDEX_FILE: Final = "index.json"
 TENSORS_FILE: Final = "claim.safetensors"
 
+_MAX_CASE_FILE_BYTES: Final = 1 << 16
 _SLACK_BYTES: Final = 256 << 20
 
 
@@ -41,7 +42,7 @@ class CaseFile(JsonModel):
         case: The id of the case.
         job: The id of the job.
         job_file: The digest of the job file.
-        accused: The worker's slot (its place in the job), and which claim of that slot it held.
+        accused: The worker's slot (its place in the job), and its generation, which counts the holders of that slot.
         worker: The account of the accused worker.
         key: The address with which it signed its steps.
         violation: The digest of the signed message that is reported as false.
@@ -71,25 +72,25 @@ def read_file(path: Path, max_bytes: int, digest: str | None = None) -> bytes:
 def read_case_file(folder: Path) -> CaseFile:
     """Return the case that a folder of evidence belongs to. Raises ConfigError."""
     try:
-        return CaseFile.from_bytes(read_file(folder / CASE_FILE, MAX_INDEX_BYTES))
+        return CaseFile.from_bytes(read_file(folder / CASE_FILE, _MAX_CASE_FILE_BYTES))
     except MalformedError:
         raise ConfigError(f"{folder / CASE_FILE} does not describe a case; pull the evidence again") from None
 
 
 def max_tensors_bytes(spec: JobSpec) -> int:
     """Return a bound on the size of honest evidence, without building the model."""
-    # A parameter has a weight and a gradient of at most 4 bytes each, and the other 4 bytes are a margin.
-    # A token has at most four fp32 vectors of the model's width, and an id and a target in int64.
-    parameter_bytes = 12 * spec.model.trained_in_stage(spec.parallelism.stages)
-    token_bytes = 16 * spec.training.batch_size * spec.model.seq_len * (spec.model.dim + 1)
-    return parameter_bytes + token_bytes + _SLACK_BYTES
+    bytes_per_parameter = 4 + 4 + 4  # These are a weight, a gradient, and a margin.
+    bytes_per_token = 4 * 4 * spec.model.dim + 2 * 8  # These are four fp32 vectors, and an id and a target in int64.
+    num_parameters = spec.model.trained_in_stage(spec.parallelism.stages)
+    num_tokens = spec.training.batch_size * spec.model.seq_len
+    return num_parameters * bytes_per_parameter + num_tokens * bytes_per_token + _SLACK_BYTES
 
 
 def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, case: Case, folder: Path) -> None:
     """Download the evidence of a case into a folder. Evidence that is malformed is written as far as it can be read.
 
     Raises:
-        RecoverableError: A part is missing or too large, or a server does not answer. That decides nothing.
+        RecoverableError: A part is missing or too large, or a server does not answer. The case stays undecided.
         JobSpecError: The job file is not one of this version.
     """
     report = case.report
@@ -103,7 +104,7 @@ def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, case: Case
         pass  # The judge finds that too, and dismisses the report.
     else:
         # The download is held in memory, so it may take at most half of what is free.
-        limit = min(max_tensors_bytes(spec), (free_memory() or 2**62) // 2)
+        limit = min(max_tensors_bytes(spec), free_memory() // 2)
         write_atomically(folder / TENSORS_FILE, _download(coordinator, report.job, tensors_digest, max_bytes=limit))
 
     case_file = CaseFile(

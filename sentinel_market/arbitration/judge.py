@@ -78,8 +78,8 @@ def _make_decision(outcome: Literal["upheld", "dismissed", "undecided"], reason:
 
 def _limit_this_process(device: str) -> None:
     """Limit this process's memory and file sizes, and make it exit when its parent does."""
-    if is_cpu(device) and (free := free_memory()) is not None:  # CUDA reserves far more addresses than it uses.
-        limit = psutil.Process().memory_info().data + free
+    if is_cpu(device):  # CUDA reserves far more addresses than it uses.
+        limit = psutil.Process().memory_info().data + free_memory()
         resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.getrlimit(resource.RLIMIT_DATA)[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, (_MAX_FILE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[1]))
 

@@ -53,7 +53,8 @@ def load_artifact(name: str) -> Artifact:
 def load_contract(name: str, address: str) -> Contract:
     """Return the web3.py object of one of `CONTRACTS` at an address."""
     web3 = Web3(middleware=[])
-    web3.strict_bytes_type_checking = False  # An id that is too short is padded, and the contract does not find it.
+    # A short id is then padded, so a user gets the contract's "not found" and not an error of web3.py.
+    web3.strict_bytes_type_checking = False
     return web3.eth.contract(Web3.to_checksum_address(address), abi=load_artifact(name).abi)
 
 
@@ -72,7 +73,8 @@ def abi_version() -> str:
 
 def encode_call(call: ContractFunction) -> HexBytes:
     """Return the calldata of a function with bound arguments."""
-    return HexBytes(HexBytes(call.selector) + _encode_arguments(call.abi, call.args))
+    selector = HexBytes(call.selector)
+    return HexBytes(selector + _encode_arguments(call.abi, call.args))
 
 
 def encode_creation(name: str, args: Sequence[Any]) -> bytes:

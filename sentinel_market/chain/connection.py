@@ -15,9 +15,8 @@ from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
-from urllib.request import getproxies, proxy_bypass
 
-from sentinel_market.config.settings import is_loopback
+from sentinel_market.config.proxy import find_proxy, host_and_port
 from sentinel_market.config.tls import client_context
 
 FAILURES: Final = (OSError, HTTPException, ValueError, zlib.error)
@@ -38,18 +37,22 @@ class Connection:
 
     def __init__(self, url: str, certificate: str | None = None) -> None:
         target = urlsplit(url)
-        proxy = _find_proxy(target)
         self._path = (target.path or "/") + (f"?{target.query}" if target.query else "")
         self._headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip", "User-Agent": "sentinel"}
         self._headers |= _build_auth_header(target, "Authorization")
-        host = _host_and_port(proxy or target)
-        is_tls = target.scheme == "https"
-        self._http = HTTPSConnection(host, context=client_context(certificate)) if is_tls else HTTPConnection(host)
-        if proxy is not None and is_tls:
-            self._http.set_tunnel(_host_and_port(target), headers=_build_auth_header(proxy, "Proxy-Authorization"))
-        elif proxy is not None:
-            self._path = f"http://{_host_and_port(target)}{self._path}"
-            self._headers |= _build_auth_header(proxy, "Proxy-Authorization")
+
+        proxy = find_proxy(target)
+        host = host_and_port(proxy or target)
+        self._http: HTTPConnection
+        if target.scheme == "https":
+            self._http = HTTPSConnection(host, context=client_context(certificate))
+            if proxy is not None:  # The proxy opens a tunnel (CONNECT), and TLS runs through it to the endpoint.
+                self._http.set_tunnel(host_and_port(target), headers=_build_auth_header(proxy, "Proxy-Authorization"))
+        else:
+            self._http = HTTPConnection(host)
+            if proxy is not None:  # The proxy forwards each request, so it needs the whole URL.
+                self._path = f"http://{host_and_port(target)}{self._path}"
+                self._headers |= _build_auth_header(proxy, "Proxy-Authorization")
         weakref.finalize(self, self._http.close)
 
     def post(self, body: bytes, timeout: float) -> tuple[int, bytes]:
@@ -62,14 +65,15 @@ class Connection:
             return self._exchange(body, timeout)
         except BaseException as error:
             self._http.close()  # Otherwise the next request would get this answer.
-            if was_open and isinstance(error, (ConnectionError, ssl.SSLError)):  # Servers close idle connections.
+            # Servers close idle connections. The retry opens a new connection, so there is at most one retry.
+            if was_open and isinstance(error, (ConnectionError, ssl.SSLError)):
                 return self.post(body, timeout)
             raise
 
     def _connect(self) -> None:
         try:
             self._http.connect()
-        except TimeoutError:  # TimeoutError is kept for a server that is there and does not answer.
+        except TimeoutError:  # TimeoutError is reserved for a server that connects and does not answer.
             raise ConnectionError("timed out") from None
 
     def _exchange(self, body: bytes, timeout: float) -> tuple[int, bytes]:
@@ -97,19 +101,8 @@ class Connection:
 def _interrupt(connection: socket.socket, expired: threading.Event) -> None:
     expired.set()
     with suppress(OSError):
-        socket.socket.shutdown(connection, socket.SHUT_RDWR)  # The method of a TLS socket is not thread-safe.
-
-
-def _find_proxy(target: SplitResult) -> SplitResult | None:
-    proxies = getproxies()
-    proxy = proxies.get(target.scheme) or proxies.get("all")
-    if not proxy or is_loopback(target.hostname or "") or proxy_bypass(_host_and_port(target)):
-        return None
-    return urlsplit(proxy if "://" in proxy else f"http://{proxy}")
-
-
-def _host_and_port(url: SplitResult) -> str:
-    return url.netloc.rpartition("@")[2]
+        # Bypass `SSLSocket.shutdown`, which is not thread-safe.
+        socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
 
 def _build_auth_header(url: SplitResult, header: str) -> dict[str, str]:

@@ -60,10 +60,10 @@ class Earnings:
         return reader.logs.fetch([credited, job_refunded], first_block=first_block, last_block=last_block)
 
     def _add_credits(self, events: Iterable[ChainEvent]) -> None:
-        is_refund = False
+        # The market emits JobRefunded just before the vault credits the refund. A refund of zero is not credited.
+        follows_refund = False
         for event in events:
-            if event.name == "Credited" and not is_refund:
+            if event.name == "Credited" and not follows_refund:
                 amounts = self._amounts.setdefault(event.args["account"], Counter())
                 amounts[event.args["job"].hex()] += event.args["amount"]
-            # The market announces a refund just before the vault credits it. A refund of zero is not credited.
-            is_refund = event.name == "JobRefunded" and event.args["refund"] > 0
+            follows_refund = event.name == "JobRefunded" and event.args["refund"] > 0

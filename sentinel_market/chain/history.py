@@ -1,7 +1,8 @@
 """Reads what accounts have done in the newest jobs, for the commands and the web page.
 
 `read_recent_jobs` reads the jobs through the contracts' views, and `summarize_account` picks one account's part.
-A *generation* is one worker's claim of a *slot*, its place in a job. A *case* is a report of cheating before the court.
+A *slot* is a worker's place in a job. Each worker that takes a slot starts a new *generation* of it, numbered from 1.
+A *case* is a report of cheating before the court.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.protocol.market import Case, CaseStatus, Generation, GenerationId, Job
+from sentinel_market.protocol.market import Case, CaseStatus, GenerationId, Job
 
 MAX_READS: Final = 300
-"""This many requests are enough for 100 jobs with one claim each."""
+"""This many requests are enough for 100 jobs with one worker each."""
 
 
 @dataclass(frozen=True)
 class RecentJob:
-    """A job with all claims of its slots, and all cases against them."""
+    """A job, the accounts of all workers that have held its slots, and all cases against them."""
 
     job: Job
-    generations: tuple[Generation, ...]
+    workers: frozenset[str]
     cases: tuple[Case, ...]
 
 
@@ -33,7 +34,7 @@ class AccountHistory:
     Attributes:
         submitted: The jobs that it has posted.
         worked: The jobs in which it has claimed a slot.
-        verified: The jobs that name it as a verifier and have paid steps.
+        verified: The jobs that name it as a verifier and have recorded steps.
         reports: The cases that it has opened.
         accusations: The cases against it.
     """
@@ -46,7 +47,7 @@ class AccountHistory:
 
     @property
     def verified_steps(self) -> int:
-        """The steps for which it was paid as a verifier."""
+        """The recorded steps of the jobs that it has verified."""
         return sum(job.recorded_steps for job in self.verified)
 
     def count_reports(self, status: CaseStatus) -> int:
@@ -55,9 +56,9 @@ class AccountHistory:
 
 
 def read_recent_jobs(chain: ChainClient, *, max_reads: int = MAX_READS) -> list[RecentJob]:
-    """Return the newest jobs, newest first. It takes about `max_reads` requests at most, and one for each case.
+    """Return the newest jobs, newest first. It stops after about `max_reads` requests to the node.
 
-    A job whose claims do not fit into the remaining requests is left out.
+    A job whose generations do not fit into the remaining requests is left out.
     """
     block = chain.block_number()
     recent_jobs = []
@@ -67,20 +68,33 @@ def read_recent_jobs(chain: ChainClient, *, max_reads: int = MAX_READS) -> list[
         if reads_left < 0 or (job_id := chain.market.find_job_id(number, block=block)) is None:
             break
         job = chain.market.get_job(job_id, block=block)
-        newest_claims = [slot.newest for slot in job.slots if slot.newest is not None]
-        # A slot with n claims takes n - 1 requests for the earlier claims, and n for their lists of cases.
-        claim_reads = sum(2 * claim.id.generation - 1 for claim in newest_claims)
-        if claim_reads > reads_left:
+        generation_reads = _count_generation_reads(job)
+        if generation_reads > reads_left:
             continue
-        earlier_claims = [
-            chain.market.get_generation(job_id, GenerationId(claim.id.slot, generation), block=block)
-            for claim in newest_claims
-            for generation in range(1, claim.id.generation)
-        ]
+        workers = _read_workers(chain, job, block=block)
         cases = chain.court.list_cases_of_job(job)
-        reads_left -= claim_reads + len(cases)
-        recent_jobs.append(RecentJob(job, (*earlier_claims, *newest_claims), tuple(cases)))
+        reads_left -= generation_reads + len(cases)
+        recent_jobs.append(RecentJob(job, workers, tuple(cases)))
     return recent_jobs
+
+
+def _count_generation_reads(job: Job) -> int:
+    """Return the requests that it takes to read a job's workers, and to list the cases against them."""
+    # A slot with n generations takes n - 1 requests for the earlier ones, and n for their lists of cases.
+    return sum(2 * slot.newest.id.generation - 1 for slot in job.slots if slot.newest is not None)
+
+
+def _read_workers(chain: ChainClient, job: Job, *, block: int) -> frozenset[str]:
+    """Return the accounts that have held a slot. `job` has only the newest generation of each, so the rest is read."""
+    workers = set()
+    for slot in job.slots:
+        if slot.newest is None:
+            continue
+        workers.add(slot.newest.worker)
+        for number in range(1, slot.newest.id.generation):
+            earlier = chain.market.get_generation(job.id, GenerationId(slot.newest.id.slot, number), block=block)
+            workers.add(earlier.worker)
+    return frozenset(workers)
 
 
 def summarize_account(account: str, recent_jobs: Sequence[RecentJob]) -> AccountHistory:
@@ -89,7 +103,7 @@ def summarize_account(account: str, recent_jobs: Sequence[RecentJob]) -> Account
     cases = [case for recent in recent_jobs for case in recent.cases]
     return AccountHistory(
         submitted=tuple(job for job in jobs if job.submitter == account),
-        worked=tuple(recent.job for recent in recent_jobs if account in {claim.worker for claim in recent.generations}),
+        worked=tuple(recent.job for recent in recent_jobs if account in recent.workers),
         verified=tuple(job for job in jobs if account in job.terms.verifiers and job.recorded_steps),
         reports=tuple(case for case in cases if case.report.reporter == account),
         accusations=tuple(case for case in cases if case.worker == account),

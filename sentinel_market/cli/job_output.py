@@ -156,7 +156,7 @@ def quote_json(quote: Quote) -> dict[str, Any]:
 
 def _describe_held_out(steps: int, loss: float, accuracy: float | None) -> str:
     when = f"after step {steps}" if steps else "before training"
-    ranked = "" if accuracy is None else f", {100 * accuracy:.0f} % of the pairs ranked rightly"
+    ranked = "" if accuracy is None else f", {100 * accuracy:.0f} % of the pairs ranked correctly"
     return f"held-out loss {loss:.3f} {when}{ranked}"
 
 
@@ -172,7 +172,7 @@ def _describe_losses(receipt: ResultReceipt) -> list[str]:
         if known:
             lines.append(f"{name}: {', '.join(known)}.")
     if receipt.accuracy is not None:
-        lines.append(f"Held-out pairs ranked rightly: {100 * receipt.accuracy:.0f} %. Chance is 50 %.")
+        lines.append(f"Held-out pairs ranked correctly: {100 * receipt.accuracy:.0f} %. Chance is 50 %.")
     if before is not None and after is not None and after > before:
         lines.append("The model got worse. Train again with a lower --learning-rate, or fewer --epochs.")
     return lines

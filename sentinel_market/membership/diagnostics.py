@@ -136,10 +136,9 @@ def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
         yield Check("job file", "missing", "wait until the submitter has uploaded it")
         return
     memory = free_memory()
-    if memory is not None:
-        fix = "end other programs, raise the container's limit, or choose a smaller job"
-        yield _check_bytes("memory of a worker", memory, needed=worker_bytes(spec), fix=fix)
-        yield _check_bytes("memory of a verifier", memory, needed=verifier_bytes(spec), fix=fix)
+    fix = "end other programs, raise the container's limit, or choose a smaller job"
+    yield _check_bytes("memory of a worker", memory, needed=worker_bytes(spec), fix=fix)
+    yield _check_bytes("memory of a verifier", memory, needed=verifier_bytes(spec), fix=fix)
     fix = "make room, or set XDG_CACHE_HOME to a folder on another disk"
     yield _check_bytes("disk for the model", _free_disk(store_folder()), needed=missing_disk_bytes(spec.model), fix=fix)
 

@@ -2,7 +2,7 @@
 
 A job holds its model's `config.json` as one line of text, `model.architecture`. That text is not trusted. So only the
 families below are built, and only from the settings that their configuration class declares. Any other setting could
-make the library fetch code.
+make the library fetch code, so `architecture.py` refuses those that `declared_settings` leaves out.
 """
 
 from __future__ import annotations
@@ -16,9 +16,29 @@ from sentinel_market.config.job import MAX_LAYERS
 from sentinel_market.utils.errors import ConfigError
 
 FAMILIES: Final = (
-    *("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi", "phi3"),
-    *("olmo", "olmo2", "olmo3", "granite", "smollm3", "cohere", "cohere2", "exaone4", "glm4", "stablelm"),
-    *("starcoder2", "gpt_neox", "gpt2"),
+    "llama",
+    "mistral",
+    "ministral",
+    "qwen2",
+    "qwen3",
+    "gemma",
+    "gemma2",
+    "gemma3_text",
+    "phi",
+    "phi3",
+    "olmo",
+    "olmo2",
+    "olmo3",
+    "granite",
+    "smollm3",
+    "cohere",
+    "cohere2",
+    "exaone4",
+    "glm4",
+    "stablelm",
+    "starcoder2",
+    "gpt_neox",
+    "gpt2",
 )
 """The values of `model_type`. A family is added here once `tests/unit/models/test_families.py` passes for it."""
 WIDTH_SETTINGS: Final = ("hidden_size", "n_embd", "head_dim")
@@ -40,12 +60,12 @@ def parse_config(settings: Mapping[str, Any]) -> Any:
     Raises:
         ConfigError: The model is too large, or has a feature that cannot be trained here.
     """
-    family = _get_config_class(settings)
+    config_class = _get_config_class(settings)
     for name, limit in _MAX_SIZES.items():
         if (size := settings.get(name)) is not None and not (type(size) is int and 1 <= size <= limit):
             raise ConfigError(f"the model has {name} = {size!r:.40}; it must be from 1 to {limit}")
     try:
-        config = family.from_dict(copy.deepcopy(dict(settings)))  # It writes into the rotary settings.
+        config = config_class.from_dict(copy.deepcopy(dict(settings)))  # `from_dict` changes its argument.
         feature = next(_unsupported_features(config, settings), "")
     except Exception as error:
         raise make_build_error(error) from error
@@ -81,12 +101,12 @@ def _get_config_class(settings: Mapping[str, Any]) -> Any:
     return CONFIG_MAPPING[model_type]
 
 
-def _own_fields(family: Any) -> set[str]:
+def _own_fields(config_class: Any) -> set[str]:
     """Return the fields that a configuration class adds to `PreTrainedConfig`."""
     from transformers import PreTrainedConfig
 
     common = {field.name for field in dataclasses.fields(PreTrainedConfig)}
-    return {field.name for field in dataclasses.fields(family)} - common
+    return {field.name for field in dataclasses.fields(config_class)} - common
 
 
 def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[str]:
@@ -100,27 +120,32 @@ def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[
     if settings.get("per_layer_config"):
         yield "layers of different sizes"
 
-    queries = config.num_attention_heads
-    keys = getattr(config, "num_key_value_heads", queries)
-    if min(keys, queries) < 1 or queries % keys:
-        yield f"{keys} key heads for {queries} query heads"
-    if queries * config.num_hidden_layers > _MAX_TOTAL_HEADS:
+    num_heads = config.num_attention_heads
+    num_kv_heads = getattr(config, "num_key_value_heads", num_heads)
+    if min(num_kv_heads, num_heads) < 1 or num_heads % num_kv_heads:
+        yield f"{num_kv_heads} key heads for {num_heads} query heads"
+    if num_heads * config.num_hidden_layers > _MAX_TOTAL_HEADS:
         yield f"more than {_MAX_TOTAL_HEADS} heads in all layers together"
-    head_width = getattr(config, "head_dim", None) or config.hidden_size // queries
-    # Such a family may take the width from `head_dim` in some places, and from `hidden_size` in others.
-    if "head_dim" not in _own_fields(type(config)) and head_width * queries != config.hidden_size:
-        yield f"{queries} heads of width {head_width} for a hidden_size of {config.hidden_size}"
+    head_dim = getattr(config, "head_dim", None) or config.hidden_size // num_heads
+    # A family that does not declare `head_dim` may read it in some places, and derive it from `hidden_size` in others.
+    if "head_dim" not in _own_fields(type(config)) and head_dim * num_heads != config.hidden_size:
+        yield f"{num_heads} heads of width {head_dim} for a hidden_size of {config.hidden_size}"
+    yield from _unsupported_rope_features(config, settings, head_dim)
 
+
+def _unsupported_rope_features(config: Any, settings: Mapping[str, Any], head_dim: int) -> Iterator[str]:
+    """Yield the settings of the rotary position embedding (RoPE) that keep a model from being trained."""
     rope = getattr(config, "rope_parameters", None) or {}
     for group in get_rope_groups(rope):
         share = group.get(ROTARY_FACTOR_KEY, 1)
         if not 0 < share <= 1:
             yield f"{ROTARY_FACTOR_KEY} = {share!r:.40}"
-        if head_width % 2 or int(head_width * share) % 2:
+        if head_dim % 2 or int(head_dim * share) % 2:
             yield "rotary positions of odd width"
         if group.get("rope_type") == "longrope" and config.model_type != "phi3":
             yield f"rotary positions of type longrope in a {config.model_type}"
-        # transformers lets this setting outside of the rotary parameters overrule the setting inside.
+        # In transformers, a value at the top of config.json overrides the one in `rope_parameters`.
+        # It is allowed only if it repeats the value at the top of `rope_parameters`.
         if _ORIGINAL_LENGTH in group and settings.get(_ORIGINAL_LENGTH) not in (None, rope.get(_ORIGINAL_LENGTH)):
             yield f"two different values of {_ORIGINAL_LENGTH}"
     if (rope.get("sliding_attention") or {}).get("rope_type", "default") != "default":

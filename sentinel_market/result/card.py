@@ -6,13 +6,24 @@ All its facts come from the folder's receipt, which says how the model was train
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.config.objectives import OBJECTIVES
 from sentinel_market.result.receipt import BEST_FOLDER, JobSources, ResultReceipt
 
-_USAGE: Final = """To use it, install {packages}. Then, in this folder:
+_TEMPLATE: Final = """\
+---
+{metadata}
+---
+# {name}
+
+Trained on Sentinel Market in job {job_number}.{licence}
+
+{warnings}
+
+To use it, install {packages}. Then, in this folder:
 
 ```python
 from transformers import GenerationConfig, pipeline
@@ -21,10 +32,26 @@ model = pipeline("text-generation", ".", dtype="float32")
 settings = GenerationConfig.from_pretrained(".", max_new_tokens=64)
 print(model({prompt!r}, generation_config=settings))
 ```
+
+{adapter_note}
+
+![The loss curve](loss.svg)
+
+{best_note}
+
+| the run | |
+|---|---|
+{table}
+
+`sentinel model verify .` checks these files against `receipt.json` and the chain.
 """
+_LICENCE_NOTE: Final = " The licence of the base model applies to this model too."
 _ADAPTER_NOTE: Final = (
-    "If the base was saved by transformers 5, then version 4 misreads it without a warning. "
-    "In that case use the result of `sentinel model merge`.\n"
+    "If the base model was saved by transformers 5, then version 4 misreads it without a warning. "
+    "In that case use the result of `sentinel model merge`."
+)
+_BEST_NOTE: Final = (
+    f"The folder `{BEST_FOLDER}` has an earlier checkpoint, whose held-out loss is lower than this model's."
 )
 
 
@@ -32,31 +59,26 @@ def model_card(receipt: ResultReceipt) -> str:
     """Return Markdown that says how to use the model, with the figures of its run."""
     model = receipt.spec.model
     is_adapter = model.method == "lora" and not receipt.merged
-    lines = ["---", f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
-    if model.revision:
-        lines.append(f"base_model: {json.dumps(model.name)}")
-    lines += [
-        "---",
-        f"# {receipt.spec.name}\n",
-        f"Trained on Sentinel Market in job {receipt.job_number}. The licence of the base applies to this model too.\n",
-    ]
-    lines += [f"**Warning.** {warning}\n" for warning in receipt.warnings()]
+    is_pretrained = bool(model.digest)
+    is_on_hub = bool(model.revision)
 
-    packages = "`torch`, `peft` and `transformers`" if is_adapter else "`torch` and `transformers`"
-    lines.append(_USAGE.format(packages=packages, prompt=_example_prompt(receipt.source)))
-    if is_adapter:
-        lines.append(_ADAPTER_NOTE)
-
-    lines.append("![The loss curve](loss.svg)\n")
-    if receipt.best_record is not None:
-        lines.append(
-            f"The folder `{BEST_FOLDER}` has the checkpoint of record {receipt.best_record}. "
-            "Its held-out loss is lower.\n"
-        )
-    lines.append("| the run | |\n|---|---|")
-    lines += [f"| {name} | {value} |" for name, value in (_settings(receipt) | _outcomes(receipt)).items()]
-    lines.append("\n`sentinel model verify .` checks these files against `receipt.json` and the chain.\n")
-    return "\n".join(lines)
+    metadata = [f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
+    if is_on_hub:
+        metadata.append(f"base_model: {json.dumps(model.name)}")
+    rows = _settings(receipt) | _outcomes(receipt)
+    card = _TEMPLATE.format(
+        metadata="\n".join(metadata),
+        name=receipt.spec.name,
+        job_number=receipt.job_number,
+        licence=_LICENCE_NOTE if is_pretrained else "",
+        warnings="\n\n".join(f"**Warning.** {warning}" for warning in receipt.warnings()),
+        packages="`torch`, `peft` and `transformers`" if is_adapter else "`torch` and `transformers`",
+        prompt=_example_prompt(receipt.source),
+        adapter_note=_ADAPTER_NOTE if is_adapter else "",
+        best_note="" if receipt.best_record is None else _BEST_NOTE,
+        table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
+    )
+    return re.sub(r"\n{3,}", "\n\n", card)  # An empty note leaves no gap.
 
 
 def _example_prompt(source: JobSources) -> str | list[dict[str, str]]:
@@ -84,7 +106,7 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
     if spec.verification.audit == "all":
         rows["audits"] = "every step"
     else:
-        rows["audits"] = f"suspects, and about {spec.verification.num_audits} random steps"
+        rows["audits"] = f"suspect steps, and about {spec.verification.num_audits} random steps"
     return rows
 
 
@@ -97,7 +119,7 @@ def _outcomes(receipt: ResultReceipt) -> dict[str, str]:
     }
     rows = {name: f"{loss:.4f}" for name, loss in losses.items() if loss is not None}
     if receipt.accuracy is not None:
-        rows["held-out pairs ranked rightly"] = f"{100 * receipt.accuracy:.0f} %"
+        rows["held-out pairs ranked correctly"] = f"{100 * receipt.accuracy:.0f} %"
     steps_by_account = receipt.steps_by_account()
     for account, steps in steps_by_account.items():
         rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"

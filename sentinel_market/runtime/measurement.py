@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-import psutil
 import torch
 
 from sentinel_market.config.job import ModelSection, ParallelismSection, Precision
@@ -75,7 +74,7 @@ def measure_machine(participant: Participant, *, reuse: bool = False, devices: i
     machine = Machine(
         device=name,
         gpu_bytes=0 if free_on_gpu is None else devices * free_on_gpu + GPU_RUNTIME_BYTES,
-        host_bytes=PROGRAM_BYTES + (free_memory() or psutil.virtual_memory().available),
+        host_bytes=PROGRAM_BYTES + free_memory(),
         fp32_flops=fp32_flops,
         half_flops=half_flops,
         uplink=_measure_uplink(participant.coordinator),

@@ -79,7 +79,7 @@ def require_host_resources(spec: JobSpec, estimate_memory: Callable[[JobSpec], i
         require_valid_architecture(spec.model)
         needed = estimate_memory(spec) - PROGRAM_BYTES  # Python and its libraries are loaded already.
         free = free_memory()
-    if free is not None and needed > free:
+    if needed > free:
         raise JobUnavailableError(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")
     if needed := missing_disk_bytes(spec.model):
         store_folder().mkdir(parents=True, exist_ok=True)

@@ -76,7 +76,7 @@ def ranking_accuracy(losses: Tensor) -> float:
     Args:
         losses: The result of `dpo_loss`: fp32, shape [n].
     """
-    gains = math.log(2) - losses.double()
+    gains = math.log(2) - losses.double()  # The loss is below ln 2 exactly if the margin is positive.
     scores = torch.where(gains.abs() <= _TIE_NATS, 0.5, (gains > 0).double())
     return float(scores.mean())
 
@@ -95,7 +95,8 @@ def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
     """Return the negative log-probability of each target in nats: fp32, shape [n].
 
     The usual formula rounds a probability near 1, and keeps few digits of a small loss and of its gradient. Honest
-    machines would then disagree on examples that the model knows by heart. So this one starts from the other tokens.
+    machines would then disagree on examples that the model knows by heart.
+    So this computes the same value as `softplus(logsumexp(other logits) - target logit)`.
 
     Args:
         logits: fp32, shape [n, V].
@@ -136,7 +137,7 @@ def compute_preference_margins(model: StageModel, microbatch: Microbatch) -> Ten
     The log-ratio of an answer is log p(answer) - log p_reference(answer). The reference is the model without its
     adapters, so the objective needs `uses_reference_model`. Each row has two documents; see `data.corpus.are_pairs`.
     """
-    # The reference comes first. What the backward pass computes again must see the state of the last forward pass.
+    # The reference runs first, because activation checkpointing recomputes with the state of the last forward pass.
     with torch.no_grad(), _adapters_off(model):
         reference_losses = compute_token_losses(model, microbatch, cross_entropy)
     # Each token is compared before the sum. The difference of two long sums would keep fewer digits.
@@ -145,7 +146,7 @@ def compute_preference_margins(model: StageModel, microbatch: Microbatch) -> Ten
     tokens = microbatch.tokens
     indices = _target_indices(microbatch).to(model.device)
     log_ratios = log_ratios.new_zeros(tokens.numel()).index_copy(0, indices, log_ratios).view_as(tokens)  # [B, T]
-    is_rejected = (tokens < 0).cumsum(dim=1) > 0
+    is_rejected = (tokens < 0).cumsum(dim=1) > 0  # A negative id starts the second document, which is the rejected one.
     return torch.where(is_rejected, -log_ratios, log_ratios).sum(dim=1)
 
 

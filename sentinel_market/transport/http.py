@@ -13,7 +13,6 @@ import socket
 import ssl
 import threading
 import time
-import urllib.request
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -22,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 import httpcore
 
 from sentinel_market.config.job import PROTOCOL_VERSION
-from sentinel_market.config.settings import is_loopback
+from sentinel_market.config.proxy import find_proxy, host_and_port
 from sentinel_market.config.tls import client_context
 from sentinel_market.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND, VERSION_HEADER
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProtocolMismatchError
@@ -137,7 +136,7 @@ class HttpClient:
         self._host = _build_host_header(self.url)
         self._pool = httpcore.ConnectionPool(
             ssl_context=tls or (client_context(None) if self.url.startswith("https") else None),
-            proxy=_find_proxy(self.url),
+            proxy=_build_proxy(self.url),
             max_connections=None,
             max_keepalive_connections=16,
             keepalive_expiry=KEEP_ALIVE_SECONDS - 10,
@@ -211,21 +210,13 @@ def _build_host_header(url: str) -> str:
     with contextlib.suppress(ValueError):
         parts = urlsplit(url)
         if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isascii():
-            return parts.netloc.rpartition("@")[2]
+            return host_and_port(parts)
     raise ConfigError(f"the coordinator's address is {url!r}; write it like https://host:8700")
 
 
-def _find_proxy(url: str) -> httpcore.Proxy | None:
-    """Return the proxy that the environment names for a URL. Loopback always goes direct."""
-    parts = urlsplit(url)
-    if is_loopback(parts.hostname or "") or urllib.request.proxy_bypass(parts.netloc):
+def _build_proxy(url: str) -> httpcore.Proxy | None:
+    proxy = find_proxy(urlsplit(url))
+    if proxy is None:
         return None
-    proxies = urllib.request.getproxies()
-    address = proxies.get(parts.scheme) or proxies.get("all")
-    if not address:
-        return None
-    proxy = urlsplit(address if "://" in address else f"http://{address}")
-    if proxy.scheme not in ("http", "https"):
-        raise ConfigError(f"a {proxy.scheme} proxy cannot be used; set {parts.scheme}_proxy to an HTTP proxy")
     auth = (unquote(proxy.username), unquote(proxy.password or "")) if proxy.username else None
-    return httpcore.Proxy(f"{proxy.scheme}://{proxy.netloc.rpartition('@')[2]}", auth=auth)
+    return httpcore.Proxy(f"http://{host_and_port(proxy)}", auth=auth)

@@ -17,12 +17,9 @@ _TRIM_THRESHOLD = -1
 _MMAP_MAX = -4
 
 
-def free_memory() -> int | None:
-    """Return the free bytes of the machine, within its container's limits (cgroup v2), or None if it is unknown."""
-    try:
-        free: int = psutil.virtual_memory().available
-    except OSError:
-        return None
+def free_memory() -> int:
+    """Return the free bytes of the machine, within its container's limits (cgroup v2)."""
+    free: int = psutil.virtual_memory().available
     # psutil reports the host's memory and knows no cgroups. The limit of each enclosing group applies too.
     own_group = CGROUP
     with contextlib.suppress(OSError, IndexError):

@@ -65,7 +65,7 @@ def local_machines(options: Options, num_workers: int) -> JobMachines:
         return replace(
             hardware,
             gpu_bytes=gpu_bytes or hardware.gpu_bytes,
-            host_bytes=free_memory() or math.inf,
+            host_bytes=free_memory(),
             fp32_flops=hardware.fp32_flops / num_workers,
             half_flops=hardware.half_flops / num_workers,
             hourly_price=hardware.hourly_price / num_workers,

@@ -60,7 +60,7 @@ async def post_faucet(request: Request) -> Response:
     gateway.charge_address(context, _FAUCET_COST)
     recipients = await read_json_body(request, FaucetRequest, _MAX_FAUCET_REQUEST_BYTES)
     await gateway.faucet.pay_in_thread(recipients, context.client)
-    gateway.relay.clear_shared_reads()
+    gateway.relay.clear_shared_reads()  # The cached balances are out of date now.
     return Response(status_code=204)
 
 
@@ -68,6 +68,7 @@ async def get_health(request: Request) -> Response:
     """Answer with status 200 while the chain, the database and the blob store can be read."""
     coordinator = get_coordinator(request)
     get_gateway(request).charge_address(get_context(request), _HEALTH_COST)
+    # The results do not matter. Each call raises an error if its service is down.
     await coordinator.chain.count_jobs(FRESH)
     await asyncio.to_thread(coordinator.database.jobs.get_file, _ABSENT_DIGEST)
     await coordinator.blobs.get_size(_ABSENT_DIGEST, _ABSENT_DIGEST)

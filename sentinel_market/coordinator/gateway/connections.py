@@ -235,7 +235,7 @@ class Listener:
             return None
         if len(self._by_address.get(client.ip, ())) >= self._settings.max_address_connections:
             return "address_connections"
-        if self._limiter.acquire(client.ip, 1, now=time.monotonic()):
+        if self._limiter.acquire(client.ip, 1, now=time.monotonic()) > 0:
             return "connection_rate"
         return None
 

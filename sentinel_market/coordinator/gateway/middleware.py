@@ -92,7 +92,7 @@ class GatewayMiddleware:
         # A request goes on when its client hangs up, so the limit on connections does not bound the requests.
         if self._active_requests[client.ip] >= self._settings.max_address_connections:
             return "address_requests"
-        if self._gateway.address_limiter.acquire(client.ip, 1, now=time.monotonic()):
+        if self._gateway.address_limiter.acquire(client.ip, 1, now=time.monotonic()) > 0:
             return "address_rate"
         return None
 

@@ -35,6 +35,7 @@ class RateLimiter:
 
     def charge(self, key: str, cost: float, *, now: float) -> None:
         """Take credit for what has happened already, even if that leaves a debt. A negative cost gives credit back."""
-        self._full_at[key] = max(now, self._full_at.pop(key, now)) + cost / self._rate
+        self._full_at[key] = max(now, self._full_at.get(key, now)) + cost / self._rate
+        self._full_at.move_to_end(key)
         if len(self._full_at) > _MAX_BUCKETS:
             self._full_at.popitem(last=False)

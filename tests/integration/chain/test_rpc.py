@@ -180,6 +180,16 @@ def test_size_and_time_of_an_answer_are_bounded(attack: str, monkeypatch: pytest
             )
 
 
+@pytest.mark.parametrize("scheme", ["socks5", "https"])
+def test_a_proxy_that_does_not_speak_plain_http_is_refused(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with faulty_node() as proxy:
+        proxy.fault = lambda _: result("0x2")
+        monkeypatch.setenv("http_proxy", f"{scheme}://user:secret@127.0.0.1:{proxy.port}")
+        monkeypatch.setenv("no_proxy", "")
+        with pytest.raises(ConfigError, match=f"^a {scheme}:// proxy cannot be used; set http_proxy to an http://"):
+            FallbackProvider(["http://rpc.invalid/v2"]).request("eth_chainId")
+
+
 def test_a_proxy_is_used_for_all_hosts_but_this_machine(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
     node.fault = lambda _: result("0x1")
     with faulty_node() as proxy:

@@ -129,11 +129,11 @@ def test_microbatches_shrink_until_the_job_fits_the_memory(base: Path, monkeypat
 
 
 def test_a_local_job_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.client.quoting.hardware.free_memory", lambda: 10**8)
+    monkeypatch.setattr("sentinel_market.client.quoting.hardware.free_memory", lambda: 0)
     quote()
     with pytest.raises(
         UserError,
-        match=r"together need [\d.]+ GB of main memory, and this machine has 0\.1 GB free; use a smaller model",
+        match=r"together need [\d.]+ GB of main memory, and this machine has 0\.0 GB free; use a smaller model",
     ):
         quote(local=True)
 

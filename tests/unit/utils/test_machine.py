@@ -67,8 +67,7 @@ def test_a_journal_on_a_full_disk_is_not_called_damaged(tmp_path: Path, monkeypa
 
 
 def test_a_container_has_no_more_memory_than_its_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    virtual_memory = Mock(return_value=Mock(available=8000 << 10))
-    monkeypatch.setattr("psutil.virtual_memory", virtual_memory)
+    monkeypatch.setattr("psutil.virtual_memory", lambda: Mock(available=8000 << 10))
     monkeypatch.setattr(memory, "CGROUP", tmp_path)
     (tmp_path / "memory.max").write_text("max\n")
     assert free_memory() == 8000 << 10
@@ -76,5 +75,3 @@ def test_a_container_has_no_more_memory_than_its_limit(tmp_path: Path, monkeypat
     (tmp_path / "memory.current").write_text("4000000\n")
     (tmp_path / "memory.stat").write_text("anon 1\ninactive_file 1500000\n")
     assert free_memory() == 2_500_000, "cached files make room"
-    virtual_memory.side_effect = FileNotFoundError
-    assert free_memory() is None
