@@ -76,6 +76,8 @@ def parse_flags(flags: Mapping[str, Any]) -> tuple[RunFlags, Options]:
     options = read_options(config) if config else Options()
     if "epochs" in given:
         options = replace(options, steps=None)  # Otherwise the file's steps would override the flag.
+    if "objective_args" in given:
+        given["objective_args"] = (options.objective_args or {}) | given["objective_args"]
     return run, replace(options, **given)
 
 

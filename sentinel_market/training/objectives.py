@@ -38,7 +38,7 @@ AccuracyFunction = Callable[[Tensor], float]
 
 @dataclass(frozen=True)
 class Loss:
-    """The code of an objective. If it has `accuracy`, that is computed from the held-out losses [n] and reported."""
+    """The code of an objective. `accuracy` turns the held-out losses [n] of pairs into the share ranked correctly."""
 
     compute: LossFunction
     accuracy: AccuracyFunction | None

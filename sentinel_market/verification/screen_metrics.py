@@ -35,8 +35,9 @@ class TensorSummary:
     """What the metrics read of one tensor.
 
     Attributes:
-        rows: fp64, shape [at most 1024, width]. A row is a token, or a block of the gradient. For losses it holds
-            all of them, shape [num_losses].
+        rows: fp64, shape [at most 1024, width]. A row is a token, or a block of the gradient. A larger tensor gives
+            every n-th row. Tokens that are all zero are left out, and the norms of outlier tokens are clipped.
+            For losses it holds all of them, shape [num_losses].
         peak: The largest absolute element of the whole tensor, a scalar.
         mean: fp64. It is the mean token, shape [width], or all `rows` of a gradient, flattened. It is empty for losses.
         quantiles: fp64, shape [9, 8]: the deciles of `rows` along 8 random directions. It is empty for losses.
@@ -72,6 +73,7 @@ class Metric:
         kinds: The kinds of tensor to which the metric applies.
         uses_baseline: Whether `compute` reads the baseline. Such a metric skips the first tensor of a stream.
         is_logarithm: Whether the screen takes the natural logarithm. Then thresholds follow a gradient that shrinks.
+            A metric that can be negative must set this to False.
         min_range: The smallest interquartile range that the thresholds assume, after the logarithm. A short window
             can be tighter than the next honest value.
     """

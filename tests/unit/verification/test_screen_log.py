@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 import torch
+from torch import Tensor
 
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, to_millionths
 from sentinel_market.training.gradient import MicrobatchOutput
@@ -78,11 +79,13 @@ def test_the_log_keeps_the_last_steps_and_forgets_those_that_are_done_again() ->
 
 @pytest.mark.parametrize("name", METRICS)
 @pytest.mark.parametrize("scale", [0.0, 1.0, 3e38])
-def test_each_metric_is_finite_and_fits_into_a_finding(name: str, scale: float) -> None:
+@pytest.mark.parametrize("activation", [ACTIVATION, ACTIVATION[:1, :1]], ids=["many tokens", "one token"])
+def test_each_metric_is_finite_and_fits_into_a_finding(name: str, scale: float, activation: Tensor) -> None:
     metric = METRICS[name]
-    tensor = scale * ACTIVATION
+    tensor = scale * activation
     output = MicrobatchOutput(activation=tensor, losses=tensor.abs().flatten(), input_gradient=tensor)
-    log, _ = log_steps([[Update((output,), quantize_gradient(tensor.flatten(), 32))]] * 2)
+    gradient = quantize_gradient(scale * ACTIVATION.flatten(), 32)
+    log, _ = log_steps([[Update((output,), gradient)]] * 2)
 
     for kind in metric.kinds:
         stream = TensorStream(0, kind)
