@@ -30,11 +30,10 @@ log = logging.getLogger(__name__)
 
 MAX_JUDGES: Final = 2
 """An arbitrator judges at most this many cases at a time."""
-# These are shares of the ruling period, the time that the court allows for a case. They give the time limit of a judge,
-# the pause before an undecided case is judged again, and the delay of a reserve arbitrator.
-_TIMEOUT_SHARE: Final = 1 / 3
-_RETRY_SHARE: Final = 1 / 10
-_RESERVE_DELAY_SHARE: Final = 1 / 40
+# These are shares of the ruling period, the time that the court allows for a case.
+_TIMEOUT_SHARE: Final = 1 / 3  # A judge may run this long.
+_RETRY_SHARE: Final = 1 / 10  # An undecided case is judged again after this pause.
+_RESERVE_DELAY_SHARE: Final = 1 / 40  # A reserve arbitrator starts this much later.
 # Arbitrators take turns to send a ruling. Each waits this long, plus one idle interval, for the one before it.
 _SEND_DELAY_SECONDS: Final = 3.0
 
@@ -59,7 +58,7 @@ class _CaseState:
     warnings: WarningLog = field(default_factory=lambda: WarningLog(log))
 
     def may_convict(self, report: Report) -> bool:
-        """Return whether this case accuses the same claim of a slot as `report`, and is being judged or upheld."""
+        """Return whether this case accuses the same generation as `report`, and is being judged or was upheld."""
         if (self.case.report.job, self.case.report.accused) != (report.job, report.accused):
             return False
         return self.judge is not None or (self.decision is not None and self.decision.outcome == "upheld")
@@ -126,11 +125,12 @@ class _Arbitrator:
                     signatures = self._sign_ruling(state, state.decision)
                     self._send_ruling(state, state.decision, signatures)
             except (RecoverableError, TransactionRejectedError, JobSpecError, OSError) as error:
+                # The court reverts with CaseNotOpen if another arbitrator has ended the case first.
                 if getattr(error, "name", "") != "CaseNotOpen":
                     state.warnings.warn(error)
 
     def forget_cases(self, *, keep: set[str]) -> None:
-        """Stop the judges and delete the files of all cases but these."""
+        """Stop the judges and delete the files of all cases whose ids are not in `keep`."""
         for case_id in self._cases.keys() - keep:
             if judge := self._cases.pop(case_id).judge:
                 judge.stop()
@@ -147,7 +147,8 @@ class _Arbitrator:
     def _start_judge(self, state: _CaseState, *, earlier: list[_CaseState]) -> None:
         """Download the evidence and start a child process, unless the case has to wait."""
         participant, case = self._participant, state.case
-        # The first upheld case ends all others against the same claim of a slot, so they wait for it.
+        # An upheld case ends all others against the same generation (the time that one worker holds a slot).
+        # So a later case waits for the earlier ones.
         if any(other.may_convict(case.report) for other in earlier):
             return
         num_running = sum(other.judge is not None for other in self._cases.values())
@@ -204,10 +205,11 @@ class _Arbitrator:
         upheld = decision.outcome == "upheld"
         keys = read_signing_keys(chain, self._deployment.arbitrators)
         collected = collect_signatures(keys, chain.domain.ruling_digest(case.id, upheld), signatures.items())
-        if sum(map(bool, collected)) >= threshold:
+        num_signed = sum(signature != b"" for signature in collected)
+        if num_signed >= threshold:
             chain.court.submit_ruling(case.id, upheld, collected)
 
     def _turn(self, case: Case) -> int:
-        """Return how many arbitrators come before this one. It is the same in all cases against a worker."""
+        """Return how many arbitrators come before this one. The accused worker's address decides who is first."""
         arbitrators = self._deployment.arbitrators
         return (arbitrators.index(self._participant.account) - int(case.worker, 16)) % len(arbitrators)

@@ -79,7 +79,7 @@ def read_case_file(folder: Path) -> CaseFile:
 
 def max_tensors_bytes(spec: JobSpec) -> int:
     """Return a bound on the size of honest evidence, without building the model."""
-    bytes_per_parameter = 4 + 4 + 4  # These are a weight, a gradient, and a margin.
+    bytes_per_parameter = 4 + 4 + 4  # A weight and a gradient take 4 bytes each. The other 4 are spare.
     bytes_per_token = 4 * 4 * spec.model.dim + 2 * 8  # These are four fp32 vectors, and an id and a target in int64.
     num_parameters = spec.model.trained_in_stage(spec.parallelism.stages)
     num_tokens = spec.training.batch_size * spec.model.seq_len
@@ -101,7 +101,7 @@ def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, case: Case
     try:
         tensors_digest = EvidenceIndex.from_bytes(index).tensors
     except MalformedError:
-        pass  # The judge finds that too, and dismisses the report.
+        pass  # The judge cannot parse the index either, and dismisses the report.
     else:
         # The download is held in memory, so it may take at most half of what is free.
         limit = min(max_tensors_bytes(spec), free_memory() // 2)
@@ -126,8 +126,8 @@ def _download(coordinator: CoordinatorClient, job_id: str, digest: str, *, max_b
     try:
         blob = coordinator.get_blob(job_id, digest, max_bytes=max_bytes)
     except MalformedError as error:
-        # The blob is too large, and its digest is unchecked, so the coordinator may have made it up. That must not
-        # dismiss the report, which would cost the reporter its bond (the stake that it has locked for the report).
+        # The blob is too large, and its digest is unchecked, so the coordinator may have made it up. The case must
+        # stay undecided, because a dismissal costs the reporter its bond (the stake that it has locked).
         raise CoordinatorUnavailableError(str(error)) from None
     if blob is None:
         raise CoordinatorUnavailableError(f"the coordinator lacks the evidence {digest[:16]}")

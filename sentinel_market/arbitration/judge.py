@@ -67,7 +67,8 @@ def judge_folder(folder: Path, device: str = "cpu") -> CaseDecision:
 
     require_resources(spec, device, role="verifier")
     tensors = read_file(folder / TENSORS_FILE, max_tensors_bytes(spec), index.tensors)
-    (model,) = build_stages(spec, [case.accused.slot % spec.parallelism.stages], device)
+    stage = case.accused.slot % spec.parallelism.stages
+    (model,) = build_stages(spec, [stage], device)
     ruling = judge_evidence(tensors, model, message.claim, config=training_config(spec))
     return _make_decision("upheld" if ruling.upheld else "dismissed", ruling.reason)
 
@@ -78,13 +79,13 @@ def _make_decision(outcome: Literal["upheld", "dismissed", "undecided"], reason:
 
 def _limit_this_process(device: str) -> None:
     """Limit this process's memory and file sizes, and make it exit when its parent does."""
-    if is_cpu(device):  # CUDA reserves far more addresses than it uses.
+    if is_cpu(device):  # CUDA reserves far more address space than it uses, so it would exceed the limit.
         limit = psutil.Process().memory_info().data + free_memory()
         resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.getrlimit(resource.RLIMIT_DATA)[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, (_MAX_FILE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[1]))
 
     def end_with_parent() -> None:
-        os.read(0, 1)  # This blocks until the parent's end of the pipe is closed.
+        os.read(0, 1)  # Standard input is a pipe from the parent. This blocks until the parent closes it or exits.
         os._exit(1)
 
     threading.Thread(target=end_with_parent, daemon=True).start()
@@ -93,7 +94,7 @@ def _limit_this_process(device: str) -> None:
 def _main(folder: str, device: str) -> None:
     _limit_this_process(device)
     try:
-        with redirect_stdout(sys.stderr):
+        with redirect_stdout(sys.stderr):  # Standard output must hold nothing but the decision.
             decision = judge_folder(Path(folder), device)
     except (SentinelError, OSError, MemoryError, RuntimeError) as error:
         decision = _make_decision("undecided", str(error) or "there is not enough memory")

@@ -31,7 +31,8 @@ class CaseDecision(JsonModel):
 class JudgeProcess:
     """A child process that judges one folder of evidence.
 
-    It ends with this process, and gets none of its secrets. It limits its own memory and disk.
+    The child ends with its parent, and limits its own memory and file sizes. It inherits no SENTINEL_* variable,
+    because those can hold secrets.
     """
 
     def __init__(self, folder: Path, *, timeout: float, device: str = "cpu") -> None:

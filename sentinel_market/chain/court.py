@@ -1,7 +1,7 @@
 """The client of the Court contract, which punishes workers that cheat. Use it as `ChainClient.court`.
 
 A verifier or the submitter reports a false training step, and locks a *bond* from its own stake. That opens a *case*
-against a *generation*, which is one worker's claim of a slot in the job. Arbitrators recompute the step, and sign a
+against a *generation*, the time in which one worker holds a slot. Arbitrators recompute the step, and sign a
 *ruling*. If they uphold the report, the worker loses half of the slot's stake. If not, the reporter loses the bond.
 """
 
@@ -42,7 +42,7 @@ class Court(ContractClient):
         return [self.get_case(case_id.hex(), block=block) for case_id in case_ids]
 
     def list_cases_of_job(self, job: Job) -> list[Case]:
-        """Return all cases of a job. That takes one request for each claim that the job has had."""
+        """Return all cases of a job. That takes one request for each generation that the job has had."""
         cases = []
         for slot in job.slots:
             if slot.newest is None:

@@ -25,6 +25,7 @@ from sentinel_market.chain.plan import TransactionPlan
 from sentinel_market.chain.reader import ChainReader, read_chain_id
 from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.chain.transactor import Transactor
+from sentinel_market.protocol.rounds import MAX_UNRECORDED_SECONDS
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.amounts import TEST_CURRENCY, Currency
 from sentinel_market.utils.errors import ChainMismatchError, ConfigError
@@ -89,7 +90,7 @@ class DeploymentParameters:
 def require_safe_periods(parameters: DeploymentParameters) -> None:
     """Raise ConfigError for periods in which workers can lose their pay. The contracts do not check this."""
     grace, slashable = parameters.grace_period, parameters.slashable_period
-    if grace <= 15 * 60:  # A worker computes for up to 15 minutes before a round record pays it.
+    if grace <= MAX_UNRECORDED_SECONDS:  # A worker computes for up to this long before a round record pays it.
         raise ConfigError(f"a grace period of {grace} s does not outlast a worker's unrecorded work; choose over 900 s")
     if slashable < 2 * grace:
         raise ConfigError(

@@ -43,7 +43,7 @@ class Deployment:
         min_stake: The least stake that a job may ask for a slot.
         ruling_period: The time that the arbitrators have for a ruling, from the report on.
         grace_period: How long finished steps can still be paid after a job is closed.
-        slashable_period: How long a worker can still be reported after its claim has ended. Its stake stays locked.
+        slashable_period: How long a worker can still be reported after it has left its slot. Its stake stays locked.
         coordinator: The account that gets the fee of the coordinator, the server that passes on the jobs' data.
         coordinator_fee_bps: The fee in hundredths of a percent, on top of all pay.
     """

@@ -90,7 +90,7 @@ class Journal:
                 self._db.execute("PRAGMA journal_mode=WAL")
                 self._db.execute("PRAGMA synchronous=FULL")
                 self._db.executescript(_SCHEMA)
-                self.list_unfinished()  # This reads the pages that matter now, and so finds damage in them.
+                self.list_unfinished()  # SQLite finds a damaged page only when it reads it, so read them now.
         except sqlite3.Error as error:
             raise sqlite_os_error(error, path) or ConfigError(
                 f"the journal of transactions {path} is damaged ({error}). Move it away, check the account with "

@@ -68,9 +68,6 @@ class LogReader:
         web3_log: Any = {**log, "topics": [HexBytes(topic) for topic in log["topics"]], "transactionIndex": None}
         try:
             return ChainEvent(event.event_name, event.process_log(web3_log)["args"])
-        except (
-            DecodingError,
-            Web3Exception,
-            OverflowError,
-        ):  # The contracts emit no text, so this is the node's fault.
+        except (DecodingError, Web3Exception, OverflowError):
+            # The events have no strings, so no user can make one undecodable. The node is at fault.
             raise self._provider.reject_answer(f"its event {event.event_name} cannot be decoded") from None

@@ -1,8 +1,8 @@
 """The client of the Market contract, which keeps the training jobs and pays for them. Use it as `ChainClient.market`.
 
 A submitter posts a job with a budget. A worker locks stake to claim a *slot*, which is one pipeline stage of one
-replica. Each claim of a slot is a *generation*. The job's verifiers end each round of training with a signed *round
-record*, which pays for the steps. Each record names its parent, so the records form a list back to the job's id.
+replica. A *generation* is the time in which one worker holds a slot. The job's verifiers end each round of training
+with a signed *round record*, which pays for the steps. Each record names its parent, and the first names the job's id.
 """
 
 from __future__ import annotations
@@ -55,12 +55,12 @@ class Market(ContractClient):
         return [job_id.hex() for job_id in self._reader.call_paged(self.functions.listJobs, block=block)]
 
     def get_generation(self, job_id: str, generation: GenerationId, *, block: int | None = None) -> Generation:
-        """Return a claim of a slot. The contract reverts with UnknownGeneration if the block does not have it."""
+        """Return a generation. The contract reverts with UnknownGeneration if the block does not have it."""
         call = self.functions.getGeneration(bytes.fromhex(job_id), asdict(generation))
         return decode_generation(self._reader.call(call, block=block))
 
     def list_locked_generations(self, account: str, *, block: int | None = None) -> list[Generation]:
-        """Return the claims in which an account has stake locked."""
+        """Return the generations in which an account has stake locked."""
         structs = self._reader.call_paged(self.functions.listLockedGenerations, account, block=block)
         return [decode_generation(struct) for struct in structs]
 
@@ -137,7 +137,7 @@ class Market(ContractClient):
         return self._transactor.send(call, intent=f"leave slot {generation.slot}")
 
     def release_stake(self, job_id: str, generation: GenerationId) -> TransactionReceipt:
-        """Free the stake of a claim once it can no longer be reported, and no case against it is open."""
+        """Free the stake of a generation once it can no longer be reported, and no case against it is open."""
         call = self.functions.releaseStake(bytes.fromhex(job_id), asdict(generation))
         return self._transactor.send(call, intent=f"release the stake of {generation}")
 
@@ -145,7 +145,7 @@ class Market(ContractClient):
         """Append a round record to its job, which pays the workers, the verifiers and the coordinator.
 
         Args:
-            signatures: One for each verifier, in the order of the job's terms. It is empty if that one has not signed.
+            signatures: One for each verifier, in the order of the job's terms. A missing signature is `b""`.
         """
         call = self.functions.closeRound(record.to_struct(), list(signatures))
         return self._transactor.send(call, intent="close the round")

@@ -36,7 +36,7 @@ class ChainReader:
         self.provider = provider
         self.addresses = addresses
         self.logs = LogReader(provider, addresses)
-        self._cache: tuple[str | None, dict[Hashable, Any]] = (None, {})
+        self._cache: tuple[str | None, dict[Hashable, Any]] = (None, {})  # The head's hash, and the reads since then.
 
     def get_contract(self, name: str) -> Contract:
         """Return the web3.py object of a deployed contract."""

@@ -89,7 +89,7 @@ class FallbackProvider:
         self._pauses = tuple(pauses)
         self._sleep = sleep
         self._genesis = ""
-        self._headers: dict[int, Any] = {}  # They end at the highest block, and each is the parent of the next.
+        self._headers: dict[int, Any] = {}  # The newest block headers by number. Each is the parent of the next.
         self._head_endpoint = -1  # The index of the endpoint that has reported the highest block.
         self._head_lock = threading.Lock()
         self._node_is_listening = False  # Whether some node seems to be running, so that a retry can help.
@@ -103,7 +103,7 @@ class FallbackProvider:
 
     @property
     def head_hash(self) -> str | None:
-        """The hash of the highest block. It is None from a wrong answer until the next `head`."""
+        """The hash of the highest block. After `next_endpoint`, it is None until `head` is called."""
         header = self._headers.get(self.highest)
         return None if header is None else str(header["hash"])
 
@@ -119,7 +119,8 @@ class FallbackProvider:
 
         retrying = Retrying(
             retry=retry_if_exception(self._is_worth_retrying),
-            stop=lambda state: time.monotonic() - state.start_time >= self.retry_seconds,  # It may change meanwhile.
+            # `stop_after_delay` would not notice that another thread has lowered `retry_seconds`.
+            stop=lambda state: time.monotonic() - state.start_time >= self.retry_seconds,
             wait=wait_exponential(multiplier=0.1, max=1.0),
             before_sleep=warn_once,
             sleep=self._sleep,
@@ -154,7 +155,8 @@ class FallbackProvider:
         if number < known_height:  # A small lag is no error. The known height stays.
             self.next_endpoint()
             return self.highest
-        if number > known_height + POOL_LAG:  # One invented height would make every honest node seem behind.
+        # Check that a large jump is real, because one invented height would make every honest node seem behind.
+        if number > known_height + POOL_LAG:
             self._require_block(number, endpoint)
 
         # Cached headers stay only if the new block is their child. Otherwise a reorganization may have replaced them.
@@ -207,8 +209,9 @@ class FallbackProvider:
                     self._preferred_endpoint = endpoint
                 if refusal is None:
                     return result
+                # Stay with a node that refuses a transaction, because the caller next asks it for that hash.
                 if isinstance(refusal, RpcError) and method != "eth_sendRawTransaction":
-                    self.next_endpoint()  # After a transaction, the same node is asked what became of it.
+                    self.next_endpoint()
                 raise refusal
             if pause is not None:
                 self._sleep(pause)
@@ -273,15 +276,16 @@ def _parse_error(method: str, error: Any, url: str) -> RevertError | RpcError | 
     code = error.get("code")
     data = error.get("data")
     message = str(error.get("message", ""))
+    # Some nodes repeat the API key that they refuse. Any long word in the URL, outside its host, may be that key.
     for secret in re.findall(r"[\w-]{8,}", url.replace(host_of(url), "")):
-        message = message.replace(secret, "...")  # Some nodes repeat the API key that they refuse.
+        message = message.replace(secret, "...")
     message = escape_controls(message[:300])
     while isinstance(data, dict):  # Some nodes nest the revert data.
         data = data.get("data")
-    has_data = isinstance(data, str) and _HEX_DATA.fullmatch(data) is not None
+    has_revert_data = isinstance(data, str) and _HEX_DATA.fullmatch(data) is not None
     # Nodes mark a revert in different ways: with its data, with the error code 3, or only in the text.
-    if method in _METHODS_THAT_REVERT and (has_data or code == 3 or "revert" in message.lower()):
-        return RevertError(bytes.fromhex(data[2:]) if has_data else b"", message)
+    if method in _METHODS_THAT_REVERT and (has_revert_data or code == 3 or "revert" in message.lower()):
+        return RevertError(bytes.fromhex(data[2:]) if has_revert_data else b"", message)
     if not isinstance(code, int):
         raise BadAnswerError(f"{escape_controls(str(code or 'error')[:40])}: {message[:120]}")
     return RpcError(code, f"{host_of(url)}: {message}")

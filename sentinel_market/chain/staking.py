@@ -1,9 +1,9 @@
 """Deposits, releases and withdraws an account's stake and pay. A function may send several transactions.
 
 *Stake* is money that an account deposits as a security. A worker locks some when it claims a *slot* in a job. That part
-stays locked for the *slashable period* after the claim ends. A reporter of cheating locks a *bond* while its *case* is
-open. The *hot key* is the key on a running machine. It may lock the account's stake up to a limit.
-Amounts are in the smallest unit of the currency.
+stays locked during its *generation* (the time in which it holds the slot), and for the *slashable period* after that.
+A reporter of cheating locks a *bond* while its *case* is open. The *hot key* is the key on a running machine. It may
+lock the account's stake up to a limit. Amounts are in the smallest unit of the currency.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class StakeLock:
         kind: A slot locks the job's stake, and a report locks a bond.
         job: The job's number.
         slot: The slot that the account has claimed, or the slot of the worker that it has reported.
-        free_at: The Unix time from which it can be released. It comes earlier if the claim or a case ends earlier.
+        free_at: The Unix time from which it can be released. It moves up if the generation or a case ends early.
         open_cases: The ids of the open cases that keep it locked.
     """
 
@@ -115,7 +115,7 @@ def list_locks(chain: ChainClient, account: str, *, block: int) -> list[StakeLoc
 
 
 def release_due_stake(chain: ChainClient, account: str) -> None:
-    """Expire the account's overdue cases, and release the claims whose slashable period is over."""
+    """Expire the account's overdue cases, and release the generations whose slashable period is over."""
     block = chain.block_number()
     now = chain.reader.block_time(block)
     still_accused = set()

@@ -39,6 +39,7 @@ MAX_TRANSACTION_GAS: Final = 2**24
 """Ethereum refuses a higher limit (EIP-7825), so the margin stops here."""
 RECEIPT_TIMEOUT_SECONDS: Final = 60.0
 RESEND_SECONDS: Final = 5.0
+_MIN_TRANSACTION_GAS: Final = 21_000
 _NO_FUNDS_PHRASES: Final = ("insufficient funds", "enough funds", "enough balance")
 _INVALID_PHRASES: Final = (
     *_NO_FUNDS_PHRASES,
@@ -49,6 +50,7 @@ _INVALID_PHRASES: Final = (
     "nonce too high",
 )
 """Nodes use these phrases for a transaction that they did not take. After any other error it may be on its way."""
+_ALREADY_SENT_PHRASES: Final = ("already known", "alreadyknown", "already imported", "nonce too low")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -160,7 +162,7 @@ class Transactor:
     def was_sent(self, target: str, intent: str) -> bool:
         """Return whether `send` with `once` would wait for an earlier transaction to the contract at this address."""
         with self.journal.exclusive():
-            self._review_journal()
+            self._update_journal()
             return self.journal.find_unacknowledged(target, intent) is not None
 
     def gas_price(self) -> int:
@@ -171,7 +173,7 @@ class Transactor:
     def reconcile(self) -> None:
         """Bring the journal up to date with the chain, and send again what is not mined."""
         with self.journal.exclusive():
-            self._review_journal()
+            self._update_journal()
             self._resend_unfinished()
 
     def _transact(self, call: _Call, *, once: bool) -> TransactionReceipt:
@@ -196,7 +198,7 @@ class Transactor:
 
     def _find_earlier_attempt(self, call: _Call, *, once: bool) -> JournalEntry | None:
         """Return the transaction of the journal that makes this call already, if there is one."""
-        pending = self._review_journal()
+        pending = self._update_journal()
         if once:
             return self.journal.find_unacknowledged(call.target, call.intent)
         for entry in pending:
@@ -220,7 +222,8 @@ class Transactor:
         except TransactionRejectedError as error:
             if self._plan is None or not self._plan.transactions:
                 raise
-            self._add_to_plan(call, None, str(error))  # It may depend on an earlier transaction of the plan.
+            # The call may revert only because the plan's earlier transactions, such as an approval, were not sent.
+            self._add_to_plan(call, None, str(error))
         return TransactionReceipt()
 
     def _add_to_plan(self, call: _Call, gas: int | None, problem: str = "") -> None:
@@ -250,14 +253,15 @@ class Transactor:
         try:
             gas = int(self._provider.request("eth_estimateGas", request), 16)
         except RevertError as error:
-            try:  # A node that lags refuses a call that depends on our last transaction.
+            # A node that lags may lack our last transaction. So the revert counts only if the newest block repeats it.
+            try:
                 self._provider.request("eth_call", request, hex(self._provider.head()))
             except RevertError:
                 raise decode_revert(error.data, intent=call.intent, fallback=str(error)) from None
             raise self._provider.reject_answer(f"it refuses to {call.intent}, which the newest block allows") from None
         except RpcError as error:
             raise self._explain_refusal(error, call.intent) from None
-        if not 21_000 <= gas < 2**63:
+        if not _MIN_TRANSACTION_GAS <= gas < 2**63:
             raise self._provider.reject_answer(f"it cannot cost {gas} gas to {call.intent}")
         return gas
 
@@ -288,14 +292,14 @@ class Transactor:
 
         return self._provider.retry(read)
 
-    def _review_journal(self) -> list[JournalEntry]:
+    def _update_journal(self) -> list[JournalEntry]:
         """Record what became of our transactions. Return those that were unfinished and are not lost."""
-        # The journal has seen these in a block, but the chain does not count their nonces as used.
+        # If the chain does not count the nonce of a mined entry as used, a reorganization may have undone the entry.
         for entry in self.journal.list_mined(self._read_mined_nonce()):
             if self._find_receipt(entry) is None:
                 log.warning("transaction %s (%s) was undone by a reorganization", entry.hash, entry.intent)
                 self.journal.reopen(entry.hash)
-        alive = []
+        pending = []
         for entry in self.journal.list_unfinished():
             if (receipt := self._find_receipt(entry)) is not None:
                 self._record_result(entry, receipt)
@@ -303,8 +307,8 @@ class Transactor:
                 self.journal.finish(entry.hash, "dropped")
                 log.warning("the nonce of transaction %s (%s) was used by another one", entry.hash, entry.intent)
                 continue
-            alive.append(entry)
-        return alive
+            pending.append(entry)
+        return pending
 
     def _is_unknown_to_node(self, entry: JournalEntry) -> bool:
         versions = self.journal.list_versions(entry.hash)
@@ -323,7 +327,7 @@ class Transactor:
         base_fee, tip = self._read_fees()
         if fields["maxFeePerGas"] >= base_fee + tip and fields["maxPriorityFeePerGas"] >= tip:
             return entry
-        # Nodes take a replacement only if both numbers rise by a tenth or more.
+        # Nodes take a replacement only if both the tip and the price rise by a tenth. An eighth is safely above that.
         tip = max(tip, fields["maxPriorityFeePerGas"] * 9 // 8 + 1)
         price = max(2 * base_fee + tip, fields["maxFeePerGas"] * 9 // 8 + 1)
         if price * fields["gas"] > self._reader.gas_balance(self.address):
@@ -355,14 +359,16 @@ class Transactor:
             self._provider.request("eth_sendRawTransaction", "0x" + entry.raw.hex())
         except (RevertError, ChainUnavailableError) as error:
             if isinstance(error, RpcError) and _mentions(error, _INVALID_PHRASES) and self._is_unknown_to_node(entry):
-                if self.journal.next_nonce(0) == entry.nonce + 1:  # Otherwise later ones need this nonce to be used.
+                # Dropping an older entry would leave a gap in the nonces, which blocks all later transactions.
+                has_highest_nonce = self.journal.next_nonce(0) == entry.nonce + 1
+                if has_highest_nonce:
                     self.journal.finish(entry.hash, "dropped")
                 raise self._explain_refusal(error, entry.intent) from None
-            if not isinstance(error, RevertError) and not _mentions(error, ("known", "nonce too low")):
+            if not isinstance(error, RevertError) and not _mentions(error, _ALREADY_SENT_PHRASES):
                 log.warning("%s: %s; the same transaction is sent again until it is mined", entry.intent, error)
 
     def _find_receipt(self, entry: JournalEntry) -> dict[str, Any] | None:
-        """Return the receipt of the version that is in a block of the present chain."""
+        """Return the receipt of the entry or of a replacement with a higher fee, if the present chain has its block."""
         for tx_hash in self.journal.list_versions(entry.hash):
             if receipt := self._reader.request("eth_getTransactionReceipt", tx_hash):
                 block = int(receipt["blockNumber"], 16)
@@ -379,7 +385,7 @@ class Transactor:
             if receipt is not None and self._provider.highest - receipt["blockNumber"] >= self._confirmations:
                 return self._check_receipt(entry, receipt)
             timeout = self.receipt_timeout
-            if receipt is not None:  # It is mined, and each confirmation gets more time.
+            if receipt is not None:  # The transaction is mined. Allow one more timeout for each confirmation.
                 timeout *= 2 + self._confirmations
             if waited >= timeout:
                 raise ChainUnavailableError(
@@ -388,7 +394,7 @@ class Transactor:
                 )
             if receipt is None and waited - resent_at >= RESEND_SECONDS:
                 resent_at = waited
-                self._provider.next_endpoint()  # This one may take transactions and pass none on.
+                self._provider.next_endpoint()  # The current node may accept transactions and not relay them.
                 self.reconcile()
             self._sleep(pause)
             waited += pause
@@ -412,10 +418,11 @@ class Transactor:
         )
 
     def _explain_failure(self, entry: JournalEntry, block: int) -> TransactionRejectedError:
-        """Run a failed transaction again, before its block and after it. Another one in that block may be the cause."""
-        for state in (block - 1, block):
+        """Replay a failed transaction to learn why it reverted, because a receipt has no revert data."""
+        # If the call succeeds before its block, another transaction in that block may have made it fail.
+        for replay_block in (block - 1, block):
             try:
-                self._provider.request("eth_call", self._build_request(entry.target, entry.data), hex(state))
+                self._provider.request("eth_call", self._build_request(entry.target, entry.data), hex(replay_block))
             except RevertError as error:
                 return decode_revert(error.data, intent=entry.intent, fallback=str(error))
             except ChainUnavailableError:

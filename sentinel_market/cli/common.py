@@ -161,7 +161,8 @@ def command(
             if dry_run:
                 return _run_dry(context, partial(function, context, *args, **kwargs))
             result = function(context, *args, **kwargs)
-            if "plan" in vars(context):  # A command that sent nothing must not pay for importing the chain package.
+            has_used_plan = "plan" in vars(context)  # Reading `context.plan` would import the slow chain package.
+            if has_used_plan:
                 # The user has seen the result. From now on, the same command sends new transactions.
                 context.plan.acknowledge()
             return result

@@ -53,8 +53,10 @@ def _report_on_device(context: CommandContext, device: str, model: str) -> int:
     lines = [format_table(("", "PRECISION", "SPEED"), rows), ""]
     if failed := [check.precision for check in checks if not check.passed]:
         lines += [f"This device cannot work for jobs in {' or '.join(failed)} on this model.", ""]
-    lines += ["For a bug report:", "```", *(f"{name}: {value}" for name, value in setup.items())]
+    bug_report = [f"{name}: {value}" for name, value in setup.items()]
     for check in checks:
-        lines += [f"{check.precision} audit: {check.audit}", f"{check.precision} speed: {check.describe_speed()}"]
-    context.print_result({"ok": not failed, "setup": setup, "checks": checks}, "\n".join([*lines, "```"]))
+        bug_report.append(f"{check.precision} audit: {check.audit}")
+        bug_report.append(f"{check.precision} speed: {check.describe_speed()}")
+    lines += ["For a bug report:", "```", *bug_report, "```"]
+    context.print_result({"ok": not failed, "setup": setup, "checks": checks}, "\n".join(lines))
     return 2 if failed else 0

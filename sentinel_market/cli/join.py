@@ -88,14 +88,14 @@ def join(
     options = parse_role_options(context, role, device=device or choose_device(), **flags)
     identity = ensure_identity(context, key or role)
     if service:
-        read_service_password(context.settings)  # This fails before any money moves.
+        read_service_password(context.settings)  # If there is no password file, fail before any money moves.
     consent = Consent(name=identity.name, network=context.reader.label, options=options)
     wanted_stake = None if stake is None else context.parse_amount(stake)
     if not _deposit_stake(context, consent, wanted_stake=wanted_stake, yes=yes):
         return
 
     context.print_note("Measuring this machine and its link ...")
-    # A running participant catches Ctrl-C, so it is closed during the question.
+    # A participant catches Ctrl-C. Close it before the question, so that the user can still interrupt there.
     with running_participant(context, identity.name, options.device) as participant:
         policy = measure_job_policy(participant, options)
     if not _ask_consent(context, consent, hourly_price=policy.hourly_price, machine=policy.machine, yes=yes):
@@ -122,21 +122,20 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
 
     identity = context.keystore.get(consent.name)
     context.keystore.lock(identity.name).acquire().release()  # If the key is in use, this fails before any money moves.
-    plan = prepare_stake(context.reader, identity, wanted_stake=wanted_stake)
-    if not plan.needs_transaction:
+    stake_plan = prepare_stake(context.reader, identity, wanted_stake=wanted_stake)
+    if not stake_plan.needs_transaction:
         return True
-    if plan.risks_own_money:
-        with_deposit = replace(consent, deposit=plan.deposit)
+    deposit = stake_plan.deposit
+    if stake_plan.risks_own_money:
+        with_deposit = replace(consent, deposit=deposit)
         if not _ask_consent(context, with_deposit, hourly_price=consent.options.min_pay, yes=yes):
             return False
 
-    context.print_note(
-        f"Depositing {show_amount(plan.deposit)} of stake ..." if plan.deposit else "Registering the hot key ..."
-    )
-    deposit_stake(context.cold_client(identity.name), plan.deposit, hot_key=identity.hot)
+    context.print_note(f"Depositing {show_amount(deposit)} of stake ..." if deposit else "Registering the hot key ...")
+    deposit_stake(context.cold_client(identity.name), deposit, hot_key=identity.hot)
     context.plan.acknowledge()  # Mark the deposit as done now, because this command may run until it is killed.
-    if plan.risks_own_money:
-        consent.save(context.settings)  # The deposit is made, so another one needs a new question.
+    if stake_plan.risks_own_money:
+        consent.save(context.settings)  # `consent.deposit` is 0, so the next deposit needs a new question.
     return True
 
 

@@ -98,6 +98,7 @@ def up(
     The defaults marked "real" hold with --token ADDRESS.
     """
     # Keep only the options that the user has typed. A shared network takes the others from its last start.
+    # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {name: value for name, value in options.items() if value not in (None, ()) and value is not False}
     if share is not None:
         if rpc_port is not None or chain_only:
@@ -159,14 +160,15 @@ def _up_local(
         arbitrators = (ARBITRATOR_NAME,)
         if not context.keystore.path(ARBITRATOR_NAME, "cold").exists():
             context.keystore.create(ARBITRATOR_NAME, context.get_password(ARBITRATOR_NAME, new=True), light=True)
-    names = [name for name in arbitrators if not name.startswith("0x")]
+    own_names = [name for name in arbitrators if not name.startswith("0x")]
     # The hot key, which signs the rulings, is known only for an arbitrator whose keys are on this machine.
     hot_keys = {
-        context.resolve_account(name): context.keystore.get(name).hot if name in names else None for name in arbitrators
+        context.resolve_account(arbitrator): context.keystore.get(arbitrator).hot if arbitrator in own_names else None
+        for arbitrator in arbitrators
     }
     page = "" if chain_only else f"Its page is http://127.0.0.1:{port}/. "
     text = f"{READY_TEXT}. {page}Stop it with `sentinel network down`."
-    text += "".join(f"\nFor rulings on cases, run `sentinel run arbitrator {name}`." for name in names)
+    text += "".join(f"\nFor rulings on cases, run `sentinel run arbitrator {name}`." for name in own_names)
 
     if detach:
         options = [f"--rpc-port={rpc_port}", f"--port={port}", *(f"--arbitrator={name}" for name in arbitrators)]

@@ -7,6 +7,7 @@ which ties them to the job's round records on the chain. The logic for results i
 from __future__ import annotations
 
 import re
+import shlex
 from pathlib import Path
 
 import click
@@ -95,7 +96,7 @@ def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path |
     receipt = merge_result(folder, out, base)
     context.print_result(
         {"folder": str(out), "files": list(receipt.files)},
-        f'The merged model is in {out}.\nTry it: sentinel generate {out} "your prompt"',
+        f'The merged model is in {out}.\nTry it: sentinel generate {shlex.quote(str(out))} "your prompt"',
     )
 
 

@@ -27,7 +27,8 @@ def send(context: CommandContext, *, amount: str, recipient: str, key: str | Non
     from sentinel_market.membership.funds import move_all_to_wallet, require_recipient
     from sentinel_market.membership.identity import choose_only_identity
 
-    base_units = None if amount == "all" else context.parse_amount(amount)
+    sends_all = amount == "all"
+    base_units = None if sends_all else context.parse_amount(amount)
     name = key or choose_only_identity(context.keystore)
     sender = context.keystore.get(name).account
     recipient = context.resolve_account(recipient)
@@ -45,12 +46,12 @@ def send(context: CommandContext, *, amount: str, recipient: str, key: str | Non
         context.plan.acknowledge()
         base_units = chain.token.balance_of(sender)
     if base_units:
-        # With `once`, a command that is repeated after a crash does not send the same transfer again. `all` is safe to
-        # repeat without that, and with it a later payment of the same amount could be skipped.
-        chain.token.transfer(recipient, base_units, once=amount != "all")
+        # With `once`, a command that is repeated after a crash skips a transfer of the same amount. `send all` empties
+        # the wallet, so it cannot pay twice, and `once` could make it skip new money of the same amount.
+        chain.token.transfer(recipient, base_units, once=not sends_all)
     text = f"Sent {exact_amount(base_units)} to {recipient}." if base_units else "There was nothing to send."
     locked = chain.vault.get_account(sender).locked_stake
-    if locked and amount == "all":
+    if locked and sends_all:
         text += f"\n{show_amount(locked)} is still locked. `sentinel status` says until when."
     context.print_result({"sent": str(base_units), "recipient": recipient, "locked_stake": str(locked)}, text)
 

@@ -38,7 +38,7 @@ def stake() -> None:
 @click.argument("name")
 @click.argument("amount")
 @click.option("--limit", metavar="AMOUNT", help="The most that the hot key may lock. At first that is all the stake.")
-@click.option("--recipient", metavar="ADDRESS", help="Send all later withdrawals there.")
+@click.option("--recipient", metavar="ADDRESS", help="Send all later withdrawals there. Your own address undoes it.")
 def deposit(context: CommandContext, *, name: str, amount: str, limit: str | None, recipient: str | None) -> None:
     """Add to the free stake, and register the hot key. With the amount 0, it only does the latter.
 
@@ -46,11 +46,14 @@ def deposit(context: CommandContext, *, name: str, amount: str, limit: str | Non
     set it lower than the stake.
     """
     from sentinel_market.chain.staking import deposit_stake
+    from sentinel_market.membership.funds import require_can_receive
     from sentinel_market.protocol.signing import parse_address
 
     base_units = context.parse_amount(amount)
     hot_key_limit = None if limit is None else context.parse_amount(limit)
-    recipient = None if recipient is None else parse_address(recipient)
+    if recipient is not None:
+        recipient = parse_address(recipient)
+        require_can_receive(context.reader, recipient, identities=context.keystore.identities())
     chain = context.cold_client(name)
     deposit_stake(chain, base_units, hot_key=context.keystore.get(name).hot, limit=hot_key_limit)
     if recipient is not None:
@@ -91,7 +94,7 @@ def withdraw(context: CommandContext, name: str) -> None:
 
 
 def _show_account(context: CommandContext, chain: ChainClient, name: str, *, withdrawn: int | None = None) -> None:
-    """Print the account. `chain` has sent the transactions, so it never reads a block before them."""
+    """Print the account. Pass the client that sent the transactions, because another may read an older block."""
     from sentinel_market.membership.status import read_status
 
     (status,) = read_status(chain, context.keystore, [context.keystore.get(name)])

@@ -127,6 +127,8 @@ def _describe_gas(status: AccountStatus, network: Network) -> _Fields:
 
 
 def _describe_work(status: AccountStatus) -> _Fields:
+    from sentinel_market.chain.submitter import is_over
+
     if status.identity is not None and status.vault.hot_key is not None:
         yield "Program", "not running on this machine" if status.pid is None else f"running as process {status.pid}"
     for job in status.working:
@@ -135,7 +137,7 @@ def _describe_work(status: AccountStatus) -> _Fields:
         yield "Verifies", _describe_job(job)
     for job in status.submitted:
         text = f"{_describe_job(job)}, {exact_amount(job.paid)} of {exact_amount(job.budget)} paid"
-        if job.has_ended:
+        if is_over(job):
             text += f"; `sentinel job close {job.number}` returns the rest"
         yield "Own job", text
 

@@ -236,7 +236,8 @@ class Client:
         try:
             require_funds(self.chain, self.identity, money=quote.budget, needs_hot_key=False)
         except (ConfigError, CoordinatorUnavailableError):
-            if not has_open_job(self.chain, self.identity.account):  # It may have paid for this job before a crash.
+            # An identity with an open job may have paid for this quote before a crash, and then needs no more money.
+            if not has_open_job(self.chain, self.identity.account):
                 raise
 
     def require_startable(self, quote: Quote) -> None:
@@ -249,9 +250,10 @@ class Client:
             ConfigError: The identity has paid for the same job already, or cannot pay.
         """
         account = self.identity.account
-        if self._has_posted_similar_job(quote):  # Then the base model is here, and its digest needs no download.
-            self._find_unfinished_upload(with_base_digest(quote))
-        # An identity with an open job may have paid for this one before a crash.
+        # A similar job has left the base model on this machine, so `with_base_digest` downloads nothing.
+        if self._has_posted_similar_job(quote):
+            self._find_unfinished_upload(with_base_digest(quote))  # This raises if the job is paid and uploaded.
+        # An identity with an open job may have paid for this quote before a crash, and then needs no more money.
         if self.chain.token.balance_of(account) < quote.budget and not has_open_job(self.chain, account):
             self._require_balance(quote)
 
@@ -513,11 +515,17 @@ class Client:
         """Upload the job's files again if the coordinator has lost them."""
         if job.has_ended or (job_file := self._store.read(job.terms.job_file)) is None:
             return
-        digest = JobSpec.from_bytes(job_file).data.digest
-        if self.coordinator.has_blob(job.id, digest) and self.coordinator.get_job_file(job) is not None:
+        spec = JobSpec.from_bytes(job_file)
+        if self.coordinator.has_blob(job.id, spec.data.digest) and self.coordinator.get_job_file(job) is not None:
             return
         blobs = list(self._start_blobs.get(job.id, ()))
-        if data := self._store.read(digest):
+        needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds == 0
+        if needs_start_checkpoint and not blobs:
+            # Only the process that posted the job has that checkpoint. The job file would mark the upload as complete.
+            raise CoordinatorUnavailableError(
+                f"the upload of job {job.number} is not complete; run its `sentinel job continue` command again"
+            )
+        if data := self._store.read(spec.data.digest):
             blobs.insert(0, data)
         transfers.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
 
@@ -580,8 +588,9 @@ class LocalClient(Client):
 
     def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
         """Plan a continuation for this machine. See `Client.quote_continuation`."""
-        is_on_hub = bool(earlier.spec.model.revision)
-        if not is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs the folder's tokenizer.
+        if (
+            not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir()
+        ):  # The result needs the folder's tokenizer.
             folder = escape_controls(earlier.source.model)
             raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
         return self._quote_locally(partial(quote_continuation, earlier), options or Options())

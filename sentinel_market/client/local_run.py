@@ -75,7 +75,7 @@ class LocalRun:
         """Kill the workers and the verifier. The chain and the coordinator keep running."""
         for name in self.network.identities:
             if name.startswith(("worker", "verifier")):
-                with suppress(KeyError):  # It has keys, but has not been started yet.
+                with suppress(KeyError):  # An identity whose process was never started raises KeyError.
                     self.network.kill(name)
 
     def save_checkpoint(self, history: JobHistory) -> None:

@@ -111,8 +111,8 @@ def _describe_wait(job: Job) -> list[str]:
         return ["The job is closed. Waiting for its last record."]
     stages = job.terms.stages
     # `slot % stages` is the pipeline stage of a worker. Training needs a worker in every stage.
-    if missing := stages - len({holder.slot % stages for holder in job.holders}):
-        return ["Waiting for a worker." if missing == 1 else "Waiting for a worker in each stage."]
+    if num_vacant_stages := stages - len({holder.slot % stages for holder in job.holders}):
+        return ["Waiting for a worker." if num_vacant_stages == 1 else "Waiting for a worker in each stage."]
     return [] if job.rounds else [_describe_wait_for_verifiers(job)]
 
 

@@ -75,6 +75,16 @@ class ModelSection:
     layer_weights: Annotated[int, Field(ge=1, le=2**40)] = 0
     layer_trained: Annotated[int, Field(ge=1, le=2**40)] = 0
 
+    @property
+    def is_on_hub(self) -> bool:
+        """Whether the model is on the Hugging Face hub. Otherwise it is a local folder."""
+        return bool(self.revision)
+
+    @property
+    def is_pretrained(self) -> bool:
+        """Whether the job has a base model. Otherwise training starts from random weights."""
+        return bool(self.digest)
+
     def trained_in_stage(self, stages: int) -> int:
         """Estimate the trained parameters of the largest of `stages` pipeline stages. `models.layout` is exact."""
         in_layers = max(layers_per_stage(self.num_layers, stages)) * self.layer_trained

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from urllib.parse import SplitResult, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
@@ -22,7 +23,8 @@ def find_proxy(target: SplitResult) -> SplitResult | None:
     proxy = urlsplit(address if "://" in address else f"http://{address}")
     if proxy.scheme != "http":
         raise ConfigError(f"a {proxy.scheme}:// proxy cannot be used; set {target.scheme}_proxy to an http:// proxy")
-    return proxy
+    has_port = re.search(r":[0-9]+$", proxy.netloc) is not None
+    return proxy if has_port else proxy._replace(netloc=f"{proxy.netloc}:80")
 
 
 def host_and_port(url: SplitResult) -> str:

@@ -52,8 +52,8 @@ class CoordinatorServer(uvicorn.Server):
         port: int,
         gateway: GatewaySettings | None = None,
     ) -> None:
-        gateway = _fit_open_file_limit(gateway or GatewaySettings())
-        tls = _create_tls_context(gateway)
+        gateway_settings = _fit_open_file_limit(gateway or GatewaySettings())
+        tls = _create_tls_context(gateway_settings)
         cache = ChainCache(chain)
         chain.stop_waiting()  # The cache tries again by itself, and uses its last values in the meantime.
         self._socket = _listen(host, port)
@@ -69,8 +69,8 @@ class CoordinatorServer(uvicorn.Server):
         except ConfigError:
             self._socket.close()
             raise
-        self._gateway = Gateway(chain, gateway)
-        self._listener = Listener(self._socket, gateway, tls=tls, metrics=self._gateway.metrics)
+        self._gateway = Gateway(chain, gateway_settings)
+        self._listener = Listener(self._socket, gateway_settings, tls=tls, metrics=self._gateway.metrics)
         self.app = create_app(self._coordinator, self._gateway)
         config = uvicorn.Config(
             self.app,
@@ -160,11 +160,12 @@ def _listen(host: str, port: int) -> socket.socket:
         host = "0.0.0.0"
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        listener = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack)
+        sock = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack)
     except (OSError, OverflowError) as error:
+        reason = str(error).partition(" (while")[0]  # Python appends "(while attempting to bind on address ...)".
         raise ConfigError(
-            f"the coordinator cannot listen on port {port} of {host}: {str(error).partition(' (while')[0]}; "
+            f"the coordinator cannot listen on port {port} of {host}: {reason}; "
             "stop the program that uses it, or choose another with --port"
         ) from None
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Connections inherit this.
-    return listener
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Connections inherit this.
+    return sock

@@ -21,7 +21,7 @@ LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 """Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
 _AUDIT_STEPS_IN_16_BITS: Final = 3
 """The audit of a 16-bit step costs as much as this many steps in fp32."""
-_CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
+CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 """A checkpoint holds each trained weight and its two moments in fp32."""
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests run on one CPU thread. `lab.bench.pace` has measured this."""
@@ -71,7 +71,7 @@ class Workload:
 
     @property
     def num_passes(self) -> int:
-        """The cost of a step in forward passes. Checkpointing adds one, and so does the reference model of DPO."""
+        """The cost of a step in forward passes. Activation checkpointing and DPO's reference model each add one."""
         # LoRA computes no gradients of the frozen weights, which halves the backward pass.
         backward = 1 if self.model.method == "lora" else 2
         recomputed = 1 if self.activation_checkpointing else 0
@@ -86,7 +86,7 @@ class Workload:
     @property
     def checkpoint_bytes(self) -> int:
         """The size of the largest stage's checkpoint."""
-        return _CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
+        return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
 
     def pass_seconds(self, num_sequences: int, hardware: Hardware, precision: Precision) -> float:
         """Return how long a forward pass over this many sequences takes, in all stages together."""
@@ -113,7 +113,8 @@ class Workload:
 
     def checkpoint_seconds(self) -> float:
         """Return how long a verifier uploads the checkpoint of all stages."""
-        return 8 * _CHECKPOINT_BYTES_PER_PARAMETER * self.model.trained_in_stage(1) / self.machines.verifier.uplink
+        checkpoint_bits = 8 * CHECKPOINT_BYTES_PER_PARAMETER * self.model.trained_in_stage(stages=1)
+        return checkpoint_bits / self.machines.verifier.uplink
 
     def update_seconds(self, bits: int) -> float:
         """Return how long the upload of an update takes. Each block of 256 elements has a scale of 32 bits."""

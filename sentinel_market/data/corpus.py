@@ -59,17 +59,12 @@ class Corpus:
         return self.train.tokens.shape[1]
 
     @cached_property
-    def packed(self) -> bool:
-        """Whether any training sequence holds more than one document."""
-        return bool((self.train.tokens < 0).any())
-
-    @cached_property
     def digest(self) -> str:
         """The BLAKE3 digest of the file, as 64 hex digits. The job file names the data by it."""
         return str(blake3.blake3(self.to_bytes()).hexdigest())
 
     def mean_length(self) -> int:
-        """Return the mean tokens of a training sequence. Training reads each up to its last target."""
+        """Return the mean length of the training sequences in tokens, without the padding after the last target."""
         # In each reversed row, the index of the first target is the number of padding positions.
         padding = (self.train.targets != IGNORED).flip(1).byte().argmax(dim=1)
         return self.seq_len - int(padding.sum()) // len(self.train)
@@ -126,11 +121,11 @@ def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
 
     The first document is a prompt with its chosen answer, and the second the same prompt with the rejected one.
     """
-    starts = tokens < 0
-    in_second = starts.cummax(dim=1).values
+    has_mark = tokens < 0
+    in_second = has_mark.cummax(dim=1).values
     has_target = targets != IGNORED
     both_have_targets = (has_target & ~in_second).any(dim=1) & (has_target & in_second).any(dim=1)
-    return bool((both_have_targets & (starts.count_nonzero(dim=1) == 1)).all())
+    return bool((both_have_targets & (has_mark.count_nonzero(dim=1) == 1)).all())
 
 
 def _find_problem(part: Sequences, seq_len: int, vocab_size: int) -> str:

@@ -171,13 +171,13 @@ def _read_splits(
     opened = list(source.train)
     other_files = source.validation + source.test
     if get_data_name(held_out):
-        chosen = open_source(held_out)
-        files = chosen.validation or chosen.test or chosen.train
-        held_out_rows = read(chosen.name, files)
-        report.held_out_from = chosen.name
+        held_out_source = open_source(held_out)
+        files = held_out_source.validation or held_out_source.test or held_out_source.train
+        held_out_rows = read(held_out_source.name, files)
+        report.held_out_from = held_out_source.name
         opened += files
-        other_files += chosen.train + chosen.validation + chosen.test
-        report.left_out += chosen.left_out
+        other_files += held_out_source.train + held_out_source.validation + held_out_source.test
+        report.left_out += held_out_source.left_out
     for files in (source.validation, source.test):
         if files and not held_out_rows:
             label = files[0].name + (f" and {len(files) - 1} more" if len(files) > 1 else "")

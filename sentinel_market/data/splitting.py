@@ -32,10 +32,10 @@ def split_held_out(
     complete = {group.fingerprints[-1] for group in groups} - _find_greetings(groups)
     clusters: dict[bytes, list[DocumentGroup]] = {}
     for group in groups:
-        # A cluster is named after the shortest whole group that begins this one. The seeded hash shuffles the clusters.
+        # A cluster's key comes from the shortest group that is a prefix of `group`. The seed shuffles the keys.
         shortest = next((start for start in group.fingerprints if start in complete), group.fingerprints[-1])
         clusters.setdefault(blake3(f"{seed}:".encode() + shortest).digest(), []).append(group)
-    # This is the number of tokens still to hold out. It is multiplied by PPM, so that it stays an integer.
+    # `missing` is the number of tokens still to hold out, multiplied by PPM so that it stays an integer.
     missing = sum(group.num_tokens for group in groups) * ppm
 
     def excess(key: bytes) -> int:

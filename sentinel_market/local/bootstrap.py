@@ -30,6 +30,7 @@ OPERATOR: Final = "operator"
 VERIFIER: Final = "verifier"
 ARBITRATOR: Final = "arbitrator"
 
+_COIN_DECIMALS: Final = 18
 _DEPLOYMENT_GAS: Final = 16_000_000
 _ACCOUNT_GAS: Final = 1_000_000
 """The gas for an account's own few transactions, such as the deposit of its stake."""
@@ -123,23 +124,23 @@ class Bootstrapper:
     def _require_funds(self, parameters: DeploymentParameters) -> None:
         """Raise one ConfigError that names all the gas and money that the operator lacks for the first start.
 
-        Nothing is checked if the operator has already sent a transaction, because a part is then spent.
+        Nothing is checked after the operator's first transaction, because an interrupted start has spent some money.
         """
         operator = self.identities[OPERATOR].account
         roles = list_own_roles(self._options)
         provider = FallbackProvider(self._rpc)
         chain_id = read_chain_id(provider)
         reader = ChainReader(provider, {} if parameters.token is None else {"Token": parameters.token})
-        if int(reader.request("eth_getTransactionCount", operator, "pending"), 16):
+        nonce = int(reader.request("eth_getTransactionCount", operator, "pending"), 16)
+        if nonce > 0:
             return
         gas = _DEPLOYMENT_GAS + sum(_ACCOUNT_GAS + _HOT_KEY_GAS[role] for role in roles)
         cost = gas * Transactor(reader, chain_id=chain_id, confirmations=0).gas_price()
-        balance = reader.gas_balance(operator)
-        needs = [f"{_format_coin_request(cost - balance)} of the chain's coin for gas"] if balance < cost else []
+        missing_wei = cost - reader.gas_balance(operator)
+        needs = [f"{_format_coin_request(missing_wei)} of the chain's coin for gas"] if missing_wei > 0 else []
         if parameters.token is not None and VERIFIER in roles:
-            missing = _STAKE_IN_FEES * parameters.arbitration_fee - reader.call(
-                reader.get_contract("Token").functions.balanceOf(operator)
-            )
+            wallet = reader.call(reader.get_contract("Token").functions.balanceOf(operator))
+            missing = _STAKE_IN_FEES * parameters.arbitration_fee - wallet
             if missing > 0:
                 currency = parameters.currency
                 needs.append(f"{format_amount(missing, currency.decimals)} {currency.symbol} for the verifier's stake")
@@ -185,4 +186,5 @@ def _format_coin_request(wei: int) -> str:
     """Return how much coin to ask for: a quarter more, because fees change, rounded up to two significant digits."""
     wei += wei // 4
     unit = 10 ** max(0, len(str(wei)) - 2)
-    return format_amount(-(-wei // unit) * unit, 18)
+    rounded_up = (wei + unit - 1) // unit * unit
+    return format_amount(rounded_up, _COIN_DECIMALS)

@@ -1,8 +1,8 @@
 """The throwaway network of `sentinel network up`: a Hardhat chain with the contracts, and a coordinator.
 
 While it runs, the network file in the *home* (the folder SENTINEL_HOME) points to it, so other commands use it.
-A home runs one network at a time. The lock for that, and the functions that start a network in the background and stop
-it, also serve `sentinel network up --share`.
+A home runs one network at a time. `sentinel network up --share` also uses `lock_home`, `start_detached` and
+`stop_devnet`.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ def _start_coordinator(settings: Settings, port: int, storage: str) -> ChildProc
     environment = environment_without_settings()
     environment |= {"SENTINEL_HOME": str(settings.home), "SENTINEL_NETWORK": str(settings.network_file)}
     child = ChildProcess(
-        [sys.executable, "-u", "-m", "sentinel_market", "run", "coordinator", *options],
+        [sys.executable, "-P", "-u", "-m", "sentinel_market", "run", "coordinator", *options],
         log_file=settings.home / "logs" / "coordinator.log",
         env=environment,
     )

@@ -48,7 +48,7 @@ def main() -> None:
     gc.disable()
     for name in _PRELOADED:
         import_module(name)
-    gc.freeze()  # Otherwise the collector of each child would copy the shared pages.
+    gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
     gc.enable()
     request = _serve(requests, replies)
     if request is None:
@@ -121,7 +121,7 @@ def _run_child(request: dict[str, Any], lifeline: int) -> None:
     torch.set_num_threads(num_threads)
     os.environ.update(request["environment"], OMP_NUM_THREADS=str(num_threads))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s", force=True)
-    logging.getLogger("httpx").setLevel(logging.WARNING)
+    logging.getLogger("httpx2").setLevel(logging.WARNING)  # The hub's client would log each request.
     sys.argv = request["command"]
     os.write(1, f"pid {os.getpid()}: {' '.join(sys.argv)}\n".encode())
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
@@ -130,7 +130,7 @@ def _run_child(request: dict[str, Any], lifeline: int) -> None:
 def _end_with_owner(lifeline: int) -> None:
     """Kill this process and its children when the owner is gone. Only the owner has the other end of the pipe."""
     os.read(lifeline, 1)
-    os.killpg(0, signal.SIGKILL)
+    os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
 
 
 if __name__ == "__main__":

@@ -15,8 +15,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
-import httpx
-
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.keys.keystore import Identity, Keystore
 from sentinel_market.chain.testnet.hardhat import start_hardhat_node
@@ -24,6 +22,7 @@ from sentinel_market.chain.testnet.local_chain import POLL_SECONDS, LocalChain
 from sentinel_market.chain.testnet.process import HOST, find_free_port
 from sentinel_market.config.settings import PasswordSource, Settings
 from sentinel_market.local.processes import ForkServer, Program, describe_log
+from sentinel_market.transport.health import coordinator_answers
 from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import FatalError
 
@@ -238,15 +237,11 @@ class LocalNetwork:
 
     def _wait_for_coordinator(self) -> None:
         deadline = time.monotonic() + _START_SECONDS
-        with httpx.Client(trust_env=False) as http:
-            while time.monotonic() < deadline:
-                self.require_alive()
-                try:
-                    if http.get(f"{self.url}/healthz").is_success:
-                        return
-                except httpx.TransportError:
-                    pass
-                time.sleep(0.1)
+        while time.monotonic() < deadline:
+            self.require_alive()
+            if coordinator_answers(self.url):
+                return
+            time.sleep(0.1)
         raise FatalError(f"the local coordinator did not start. {describe_log(self.get_log_file(COORDINATOR))}")
 
     def _end(self, name: str, stop_signal: signal.Signals) -> None:

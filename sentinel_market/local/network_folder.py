@@ -110,4 +110,7 @@ def find_join_line(settings: Settings, network: Network) -> str | None:
     folder = NetworkFolder.in_home(settings)
     if folder.join_line_file.exists() and folder.holds(network):
         return folder.read_join_line()
-    return None if network.local or network.coordinator is None else network.join_line(network.coordinator)
+    if network.local or network.coordinator is None:
+        return None
+    # `network` has this machine's overrides, such as SENTINEL_CONFIRMATIONS. They must not change the digest.
+    return load_network(settings.network_file).join_line(network.coordinator)

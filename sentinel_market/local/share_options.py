@@ -17,6 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from sentinel_market.chain.deployer import DeploymentParameters, require_safe_periods
 from sentinel_market.chain.keys import Keystore
 from sentinel_market.chain.network import DEFAULT_PUBLISHERS
+from sentinel_market.chain.testnet.process import HOST
 from sentinel_market.config.settings import Settings, host_of
 from sentinel_market.membership.identity import resolve_account
 from sentinel_market.protocol.listing import MAX_PUBLISHERS, Publisher
@@ -58,9 +59,11 @@ class ShareOptions(BaseModel):
         database: The URL of the coordinator's PostgreSQL database. None uses a file.
         blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
         device: Where the operator's verifier and arbitrator compute.
-        verifier: The accounts of independent verifiers. Without any, the operator runs one.
-        arbitrator: The same for arbitrators.
-        publisher: The Hugging Face accounts whose base models the members accept.
+        verifier: The accounts of independent verifiers, at most as many as a job may have. Without any, the operator
+            runs one.
+        arbitrator: The accounts of independent arbitrators. Without any, the operator runs one.
+        publisher: The Hugging Face accounts whose base models the members accept. They may fill half of a member's
+            list, and the other half is for the member's own `--publisher`.
         arbitration_fee: The fee for a ruling, as a decimal number of the currency.
         fee_bps: The operator's fee on all pay, in hundredths of a percent.
         grace_minutes: How long a closed job can still record and pay its last steps.
@@ -150,10 +153,10 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
 def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:
     if "rpc" in given and "token" not in given:
         raise ConfigError("--rpc needs the currency too; add --token ADDRESS, or --token test for play money")
-    is_play_money = given.get("token", TEST_TOKEN) == TEST_TOKEN
-    if "rpc" not in given and not is_play_money:
+    is_test_money = given.get("token", TEST_TOKEN) == TEST_TOKEN
+    if "rpc" not in given and not is_test_money:
         raise ConfigError(f"--token {given['token']} needs its chain; add --rpc URL")
-    defaults = dict(_TEST_TOKEN_DEFAULTS) if is_play_money else {}
+    defaults = dict(_TEST_TOKEN_DEFAULTS) if is_test_money else {}
     if "rpc" not in given:
         defaults["confirmations"] = 0  # The network's own test chain never reorganizes.
     return defaults
@@ -191,6 +194,8 @@ def public_url(host: str, options: ShareOptions) -> str:
     port = int(match[2]) if match else default_port
     try:
         address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
+        if address.is_loopback and str(address) != HOST:  # The coordinator would listen on all interfaces.
+            raise ConfigError(f"--share {host!r} cannot be used; for a network of this machine alone, give {HOST}")
         is_valid = not address.is_unspecified and "%" not in name
         name = f"[{address}]" if address.version == 6 else str(address)
     except ValueError:

@@ -35,6 +35,7 @@ from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableErro
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.ports import port_error, require_free_port
 
+_FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
 _PORT_SECONDS: Final = 5.0
 """After kill -9, the earlier run's coordinator may keep its port for this long."""
 _STORAGE_VARIABLES: Final = ("AWS_", "PG")
@@ -84,7 +85,7 @@ def share_network(settings: Settings, host: str, given: dict[str, Any]) -> Itera
         pin = certificate if options.is_self_signed else None
         network = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
 
-        # Programs on this machine use loopback, where a public authority's certificate fits only if it is pinned.
+        # Programs on this machine connect to 127.0.0.1, which no certificate names, so they always pin the certificate.
         own_url = f"{'http' if options.behind_proxy else 'https'}://{HOST}:{options.port}"
         replace(network.served_at(own_url), certificate=certificate).save(folder.member_file)
         replace(network, coordinator=url).save(folder.coordinator_file)
@@ -95,7 +96,7 @@ def share_network(settings: Settings, host: str, given: dict[str, Any]) -> Itera
             arguments = _coordinator_arguments(folder, options, address)
             supervisor.start("coordinator", arguments, _coordinator_environment(folder, options))
             supervisor.wait_until(lambda: _list_online_verifiers(coordinator) is not None)
-            for role in reversed(list_own_roles(options)):  # The verifier comes last, because it is waited for.
+            for role in reversed(list_own_roles(options)):  # A timeout names the last program: the verifier.
                 supervisor.start(role, [role, "--device", options.device], _role_environment(folder, password))
             if not options.verifier:
                 supervisor.wait_until(lambda: network.verifiers[0] in (_list_online_verifiers(coordinator) or ()))
@@ -166,7 +167,7 @@ def _start_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
     else:
         folder.chain_file.unlink(missing_ok=True)  # The first start did not get far, so nobody has used that chain.
         # With a random chain id, a signature for one network is invalid on all others.
-        chain_id = 7 * 10**9 + secrets.randbelow(10**9)
+        chain_id = _FIRST_TEST_CHAIN_ID + secrets.randbelow(10**9)
     anvil = Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)
     anvil.start()
     return anvil
@@ -195,7 +196,7 @@ def _prepare_chain(
         if anvil is not None:
             network = replace(network, faucet=True, poll_seconds=POLL_SECONDS)
             anvil.save()
-        # The excluded options may still be wrong. `share_network` stores them once the programs have started.
+        # Only starting the programs tests the excluded options, so `share_network` stores those afterwards.
         write_atomically(
             folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"})
         )

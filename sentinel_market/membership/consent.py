@@ -39,8 +39,8 @@ class Consent:
 
     def covers(self, other: Consent) -> bool:
         """Return whether this consent includes `other`, so that the user need not be asked again."""
-        is_same_role = (self.name, self.network, self.options) == (other.name, other.network, other.options)
-        return is_same_role and other.deposit <= self.deposit
+        has_same_terms = (self.name, self.network, self.options) == (other.name, other.network, other.options)
+        return has_same_terms and other.deposit <= self.deposit
 
     def save(self, settings: Settings) -> None:
         """Write it to the home, replacing the identity's earlier consent."""
@@ -102,12 +102,10 @@ def _describe_pay(hourly_price: int | None) -> str:
 
 
 def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[str, str]:
-    most = stake if options.max_stake is None else min(stake, options.max_stake)
+    max_locked = stake if options.max_stake is None else min(stake, options.max_stake)
+    period = _describe_period(chain.deployment.slashable_period)
     return {
-        "Locked": (
-            f"A job locks up to {show_amount(most)}, until {_describe_period(chain.deployment.slashable_period)} "
-            "after your work in it."
-        ),
+        "Locked": f"A job locks up to {show_amount(max_locked)}, until {period} after your work in it.",
         "At risk": (
             "You lose half of that, and are banned, if a step of yours is ruled false. Work that the verifiers do not "
             "record is not paid: in one job at most 45 minutes, or three fifths of its steps."

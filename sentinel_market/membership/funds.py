@@ -156,7 +156,7 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, wanted_stake: int |
     if deposit == 0 and account.hot_key == identity.hot:
         return StakePlan(deposit=0, needs_transaction=False, risks_own_money=False)
 
-    # An operator can claim to have a faucet although the money is real. So only an empty account risks nothing.
+    # An operator can offer a faucet although the money is real. So only an empty account risks nothing.
     is_gift = chain.network.faucet and _owns_nothing(chain, identity.account)
     try:
         require_funds(chain, identity, money=deposit, needs_hot_key=True)
@@ -178,24 +178,29 @@ def _missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> 
         ConfigError: The wanted stake is below the network's minimum.
     """
     stake = account.free_stake + account.locked_stake
-    least = chain.deployment.min_stake
-    if wanted is not None and wanted < least:
-        raise ConfigError(f"--stake is {exact_amount(wanted)}; this network asks for {exact_amount(least)} or more")
+    min_stake = chain.deployment.min_stake
+    if wanted is not None and wanted < min_stake:
+        raise ConfigError(f"--stake is {exact_amount(wanted)}; this network asks for {exact_amount(min_stake)} or more")
     if wanted is not None:
         return max(0, wanted - stake)
-    if stake >= least:
+    if stake >= min_stake:
         return 0
-    usual = _TEST_STAKE * 10**chain.network.decimals if chain.network.faucet else _MIN_STAKE_MULTIPLE * least
-    return int(max(usual, least)) - stake
+    default = _TEST_STAKE * 10**chain.network.decimals if chain.network.faucet else _MIN_STAKE_MULTIPLE * min_stake
+    return int(max(default, min_stake)) - stake
 
 
 def require_recipient(chain: ChainClient, sender: str, recipient: str, *, identities: Sequence[Identity]) -> None:
-    """Raise ConfigError if the recipient is the sender, a hot key of `identities`, a contract or the zero address."""
+    """Raise ConfigError if the recipient is the sender, or cannot use money. See `require_can_receive`."""
+    if recipient == sender:
+        raise ConfigError(f"{recipient} is the sender itself; name another address")
+    require_can_receive(chain, recipient, identities=identities)
+
+
+def require_can_receive(chain: ChainClient, recipient: str, *, identities: Sequence[Identity]) -> None:
+    """Raise ConfigError if the recipient is a hot key of `identities`, a network's contract or the zero address."""
     for identity in identities:
         if recipient == identity.hot:
             raise ConfigError(f"{recipient} is a hot key, which holds no money; name its account, {identity.name}")
-    if recipient == sender:
-        raise ConfigError(f"{recipient} is the sender itself; name another address")
     if recipient in (ZERO_ADDRESS, *chain.network.contracts.values()):
         raise ConfigError(f"money that is sent to {recipient} is lost; name the address of an account")
 

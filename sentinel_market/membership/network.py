@@ -80,7 +80,7 @@ def fetch_manifest(line: JoinLine) -> Manifest:
             "the present join line"
         )
     manifest = parse_manifest(content)
-    try:
+    try:  # The second download checks that the server has the manifest's certificate.
         _download_manifest(line.url, client_context(manifest.certificate))
     except CoordinatorUnavailableError as error:
         raise ConfigError(
@@ -100,16 +100,28 @@ def join_network(settings: Settings, text: str) -> Network:
         CoordinatorUnavailableError, ProtocolMismatchError: See `fetch_manifest`.
     """
     line = parse_join_line(text)
+    earlier = load_network(settings.network_file) if settings.network_file.exists() else None
+    if earlier is not None and _is_operator_of(earlier, line):
+        return earlier
     network = fetch_manifest(line).served_at(line.url)
-    if settings.network_file.exists():
-        earlier = load_network(settings.network_file)
+    if earlier is not None:
         _require_same_network(settings, earlier, network)
-        if earlier.rpc != (f"{earlier.coordinator}/rpc",):  # The owner of this home has a node of its own.
+        has_own_rpc_node = earlier.rpc != (f"{earlier.coordinator}/rpc",)
+        if has_own_rpc_node:
             network = replace(network, rpc=earlier.rpc)
     # Connecting checks that the chain has the contracts.
     ChainClient.connect(replace(network, rpc=settings.rpc or network.rpc)).close()
     network.save(settings.network_file)
     return network
+
+
+def _is_operator_of(network: Network, line: JoinLine) -> bool:
+    """Return whether `network` is the line's network with a pinned certificate that its manifest does not have.
+
+    Only the operator's own home has that, if the certificate is from a public authority. See `local.shared`.
+    """
+    manifest = replace(network, certificate=None).manifest_bytes()
+    return network.certificate is not None and digest_manifest(manifest) == line.digest
 
 
 def _require_same_network(settings: Settings, earlier: Network, network: Network) -> None:

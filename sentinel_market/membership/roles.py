@@ -23,6 +23,8 @@ if TYPE_CHECKING:  # These are slow to import.
     from worker.distributed import RankGroup
 
 _PUBLISHER: Final = TypeAdapter(Publisher)
+_MAX_OWN_PUBLISHERS: Final = MAX_PUBLISHERS // 2
+"""The other half of a listing's publishers is kept for those that the network names."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,8 +59,8 @@ class RoleOptions:
             raise ConfigError(f"--min-pay is {format_amount(self.min_pay or 0)}, which no job can pay; ask for less")
         if self.max_stake == 0:
             raise ConfigError("--max-stake is 0, and every job locks some stake; allow more, or leave it out")
-        if len(self.publishers) > MAX_PUBLISHERS // 2:
-            raise ConfigError(f"--publisher is given too often; name up to {MAX_PUBLISHERS // 2}, or '*' for all")
+        if len(self.publishers) > _MAX_OWN_PUBLISHERS:
+            raise ConfigError(f"--publisher is given too often; name up to {_MAX_OWN_PUBLISHERS}, or '*' for all")
         for publisher in self.publishers:
             try:
                 _PUBLISHER.validate_python(publisher)
@@ -121,6 +123,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions, *, device
     machine = None
     hourly_price = 0
     if options.min_pay or not participant.chain.network.local:
+        # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
         machine = measure_machine(participant, reuse=options.role == "verifier", devices=devices)
         hourly_price = usual_hourly_price(machine) if options.min_pay is None else options.min_pay
     return JobPolicy(

@@ -76,7 +76,7 @@ def install_unit(settings: Settings, consent: Consent, environment: Mapping[str,
         role=consent.options.role,
         name=consent.name,
         environment_file=str(environment_file).replace("%", "%%"),
-        command=_render_command([sys.executable, "-m", "sentinel_market", *arguments]),
+        command=_render_command([sys.executable, "-P", "-m", "sentinel_market", *arguments]),
         fatal=FatalError.exit_code,
     )
     config_home = Path(environment.get("XDG_CONFIG_HOME") or Path.home() / ".config")

@@ -130,7 +130,8 @@ def _build_meta_model(model: ModelSection) -> Any:
 
     try:
         settings = json.loads(model.architecture)
-        if unknown := settings.keys() - declared_settings(settings).keys():  # It would reach a result's config.json.
+        # An unknown setting would be copied into the config.json of the trained model.
+        if unknown := settings.keys() - declared_settings(settings).keys():
             raise ConfigError(f"the job's model has the unknown setting {min(unknown)!r:.60}; choose another job")
         config = parse_config(settings)
         # sdpa cannot cap the attention scores. Without a choice transformers takes sdpa where the family allows it.
@@ -171,12 +172,12 @@ def _compute_buffers(network: Any) -> None:
 class _PowersInDouble(TorchFunctionMode):
     """Computes powers in fp64, because their last bit in fp32 depends on the processor.
 
-    In a rotary frequency each position multiplies that difference. So an honest worker could fail an audit, in which
-    another machine computes its step again.
+    A rotary angle is position * frequency, so an error in a frequency grows with the position. An honest worker could
+    then fail an audit, in which another machine computes its step again.
     """
 
     def __torch_function__(self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None) -> Any:
-        if func.__name__ == "__rpow__":
+        if func.__name__ == "__rpow__":  # This is `number ** tensor`.
             return func(args[0].double(), *args[1:]).float()
         return func(*args, **(kwargs or {}))
 

@@ -71,7 +71,7 @@ def resolve_model(model: ModelSection, *, hub_only: bool = False) -> tuple[Model
     config = read_config(folder, model.name)
     is_16_bits = config.get("dtype", config.get("torch_dtype")) in ("bfloat16", "float16")
     model = with_architecture(replace(model, base_bits=16 if is_16_bits else 32), config)
-    if model.revision:
+    if model.is_on_hub:
         check_hub_weights(model, folder)
     elif weights_among(names := list_files(folder)):
         require_loadable(model, folder, weight_files(folder, names, model.name))
@@ -81,7 +81,7 @@ def resolve_model(model: ModelSection, *, hub_only: bool = False) -> tuple[Model
 def has_weights(model: ModelSection) -> bool:
     """Return whether a model from `resolve_model` has weights. Otherwise training starts from random ones."""
     in_folder = any(Path(model.name, file).is_file() for file in (SINGLE_FILE, INDEX_FILE))
-    return bool(model.revision or model.digest) or in_folder
+    return model.is_on_hub or model.is_pretrained or in_folder
 
 
 def unread_weights(model: ModelSection) -> list[str]:
@@ -91,7 +91,7 @@ def unread_weights(model: ModelSection) -> list[str]:
         ConfigError: The model's index is damaged.
     """
     folder = Path(model.name)
-    names = [] if model.revision else list_files(folder)
+    names = [] if model.is_on_hub else list_files(folder)
     if SINGLE_FILE not in names and INDEX_FILE not in names:
         return []
     files = weight_files(folder, names, model.name)
@@ -107,7 +107,7 @@ def store_weights(model: ModelSection) -> ModelSection:
         ConfigError: The weights are damaged, or do not fit the model.
         HubUnreachableError: The hub does not answer, and the weights are not in its cache.
     """
-    folder = download_weights(model) if model.revision else Path(model.name)
+    folder = download_weights(model) if model.is_on_hub else Path(model.name)
     if has_weights(model):
         model = replace(model, digest=add_base_model(folder, model.digest))
         # A config.json may name another type than its weights have.
@@ -126,12 +126,12 @@ def require_base_model(model: ModelSection) -> None:
         DownloadError: The weights are not on this machine, and cannot be downloaded.
     """
     require_valid_architecture(model)
-    if not model.digest:
+    if not model.is_pretrained:
         if model.method != "full":
             raise ConfigError(f"{model.name} has no weights to adapt; to train it from random weights, use method full")
         return
     if not is_intact(store_folder() / model.digest):
-        if not model.revision:
+        if not model.is_on_hub:
             raise DownloadError(
                 f"the model {Path(model.name).name} (digest {model.digest[:16]}) is a folder of the job's submitter, "
                 "and is missing or damaged here; get a copy and run `sentinel model add FOLDER`"

@@ -26,7 +26,7 @@ def require_trainable(model: ModelSection, stages: int) -> None:
     if stages > model.num_layers:
         raise ConfigError(f"{model.name} has only {model.num_layers} layers for {stages} stages; use fewer stages")
     embedding, head = embedding_and_head_names(model)
-    if embedding == head and stages > 1 and not model.digest:
+    if embedding == head and stages > 1 and not model.is_pretrained:
         raise ConfigError(
             "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
             "use one stage, or set tie_word_embeddings to false in config.json"

@@ -161,19 +161,19 @@ def weight_files(folder: Path, names: Collection[str], source: str) -> list[str]
 
 def _read_shard_names(index_path: Path, source: str) -> list[str]:
     """Return the files that an index names. It may come from a stranger, so its size and the names are checked."""
-    problem = f"{INDEX_FILE} of {source}"
+    label = f"{INDEX_FILE} of {source}"
     if index_path.is_file() and index_path.stat().st_size > MAX_INDEX_BYTES:
-        raise ConfigError(f"{problem} is larger than {MAX_INDEX_BYTES >> 20} MiB; choose another model")
+        raise ConfigError(f"{label} is larger than {MAX_INDEX_BYTES >> 20} MiB; choose another model")
     index = read_json(index_path, source)
     weight_map = index.get("weight_map")
     if not (weight_map and isinstance(weight_map, dict) and isinstance(index.get("metadata"), dict)):
-        raise ConfigError(f"{problem} needs the two objects weight_map and metadata; fix it, or get it again")
+        raise ConfigError(f"{label} needs the two objects weight_map and metadata; fix it, or get it again")
     for file in weight_map.values():
         if not (isinstance(file, str) and _SHARD_NAME.fullmatch(file)):
-            raise ConfigError(f"{problem} names {file!r:.80}; each shard must be a safetensors file in the same folder")
+            raise ConfigError(f"{label} names {file!r:.80}; each shard must be a safetensors file in the same folder")
     shards = sorted(set(weight_map.values()))
     if len(shards) > MAX_SHARDS:
-        raise ConfigError(f"{problem} names more than {MAX_SHARDS} shards; {_SAVE_AGAIN}")
+        raise ConfigError(f"{label} names more than {MAX_SHARDS} shards; {_SAVE_AGAIN}")
     return shards
 
 

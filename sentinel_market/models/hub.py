@@ -64,7 +64,7 @@ def hub_restriction(model: ModelSection) -> str:
     """Return "private" or "gated" for a model that needs a login. Return "" otherwise, or if the hub does not say."""
     from huggingface_hub import model_info
 
-    if not model.revision:
+    if not model.is_on_hub:
         return ""
     try:
         info = model_info(model.name, timeout=_HUB_TIMEOUT_SECONDS)
@@ -119,17 +119,20 @@ def download_into_store(model: ModelSection) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if is_intact(target):
             return
-        cached = set(snapshot.glob("*.safetensors"))
+        to_keep = set(snapshot.glob("*.safetensors"))
+        # Revisions with the same weights share one file, so the user's other revisions may need it.
+        earlier_files = {path.resolve() for path in snapshot.parent.glob("*/*.safetensors")}
         try:
             add_base_model(download_weights(model), model.digest)
             (target / REVISION_FILE).write_text(model.revision)
         except DownloadError:
-            cached = set(snapshot.glob("*.safetensors"))  # The next try goes on from these.
+            to_keep = set(snapshot.glob("*.safetensors"))  # The next try need not download these again.
             raise
         finally:
-            for path in set(snapshot.glob("*.safetensors")) - cached:
+            for path in set(snapshot.glob("*.safetensors")) - to_keep:
                 # A snapshot holds links to the cached files. Delete both the file and the link.
-                path.resolve().unlink(missing_ok=True)
+                if path.resolve() not in earlier_files:
+                    path.resolve().unlink(missing_ok=True)
                 path.unlink(missing_ok=True)
 
 
@@ -199,7 +202,7 @@ def _hub_errors(model: ModelSection) -> Iterator[None]:
     """Check the model's name, and turn the errors of the hub's client into sentences for the user."""
     from huggingface_hub import errors
 
-    revision = f" at revision {model.revision}" if model.revision else ""
+    revision = f" at revision {model.revision}" if model.is_on_hub else ""
     not_found = ConfigError(f"{model.name} is no folder here, and no public model of the hub{revision}; check the name")
     if not _HUB_NAME.fullmatch(model.name):
         raise not_found

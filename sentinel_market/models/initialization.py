@@ -54,9 +54,10 @@ def seeded_normals(seed: int, name: str, count: int) -> NDArray[np.float64]:
 def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Module) -> float:
     """Return 1/sqrt(fan in). For a matrix that writes to the residual stream it is divided by sqrt(2 x layers)."""
     embedding, head = embedding_and_head_names(model)
-    if spec.name == embedding != head:
+    is_untied_embedding = spec.name == embedding and embedding != head
+    if is_untied_embedding:
         return EMBEDDING_STD
-    is_transposed = not isinstance(module, nn.Linear | nn.Embedding)
+    is_transposed = not isinstance(module, nn.Linear | nn.Embedding)  # GPT-2's Conv1D stores [in, out].
     std = 1.0 / math.sqrt(spec.shape[0 if is_transposed else 1])
     if spec.name.split(".")[-2] in _RESIDUAL_WRITERS:
         std /= math.sqrt(2 * model.num_layers)
@@ -69,7 +70,7 @@ def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDAr
         return seeded_normals(seed, spec.name, spec.size) / math.sqrt(3 * spec.shape[1])  # peft has this variance.
     if ".lora_B." in spec.name:
         return 0.0  # So training starts at the base model.
-    if model.digest:
+    if model.is_pretrained:
         return load_base_weight(model, spec.name).float().numpy().reshape(-1)
     if spec.name.endswith(".bias"):
         return 0.0

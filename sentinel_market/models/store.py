@@ -80,7 +80,7 @@ def add_base_model(folder: Path, expected_digest: str = "") -> str:
         ConfigError: The files are damaged or cannot be copied, or their digest is not `expected_digest`.
     """
     names = weight_files(folder, list_files(folder), str(folder))
-    tensors_by_name(read_headers(folder, names, str(folder)), str(folder))
+    tensors_by_name(read_headers(folder, names, str(folder)), str(folder))  # It refuses quantized or repeated tensors.
     files = [folder / name for name in names]
     try:
         digest = _hash_files(files)
@@ -123,9 +123,10 @@ def is_intact(folder: Path) -> bool:
 
 def missing_disk_bytes(model: ModelSection) -> int:
     """Return the bytes of disk that the base model still needs: the download, and the copy in the store."""
-    if not model.digest or (store_folder() / model.digest).is_dir():
+    if not model.is_pretrained or (store_folder() / model.digest).is_dir():
         return 0
-    return 2 * model.base_bits // 8 * count_parameters(model)
+    bytes_per_copy = model.base_bits // 8 * count_parameters(model)
+    return 2 * bytes_per_copy
 
 
 def list_downloaded_models() -> list[DownloadedModel]:
@@ -149,7 +150,7 @@ def make_room_for_model(model: ModelSection, max_bytes: int) -> None:
         ConfigError: The model alone is larger than `max_bytes`.
         JobUnavailableError: The downloads that would have to be deleted are in use.
     """
-    needed = missing_disk_bytes(model) if model.revision else 0
+    needed = missing_disk_bytes(model) if model.is_on_hub else 0
     if needed == 0:
         return
     if needed > max_bytes:

@@ -96,7 +96,7 @@ class OpenJobs(JsonModel):
 
 def get_publisher(model: ModelSection) -> str | None:
     """Return the hub's account that has published a base. It is None for a local folder or random weights."""
-    return model.name.partition("/")[0] if model.revision else None
+    return model.name.partition("/")[0] if model.is_on_hub else None
 
 
 def allows_publisher(publishers: Collection[str], model: ModelSection) -> bool:

@@ -1,8 +1,8 @@
 """Jobs, round records and cases as the contracts keep them, and the digests that the contracts check.
 
-A job has one *slot* for each pipeline stage of each replica. Each claim of a slot by a worker is a *generation*.
-A *round* is the steps between two checkpoints. The verifiers end it with a *round record*, which pays for the steps.
-A report that a worker has cheated opens a *case*, on which arbitrators rule.
+A job has one *slot* for each pipeline stage of each replica. A *generation* is the time in which one worker holds
+a slot. A *round* is the steps between two checkpoints. The verifiers end it with a *round record*, which pays for the
+steps. A report that a worker has cheated opens a *case*, on which arbitrators rule.
 
 Digests and ids are 64 hex digits without a prefix. Addresses have their checksum. Amounts are in base units (the
 smallest unit of the currency), and times are Unix seconds of the chain's clock.
@@ -27,7 +27,7 @@ Uint32 = Annotated[int, Field(ge=0, lt=2**32)]
 @with_config(STRICT)
 @dataclass(frozen=True, order=True)
 class GenerationId:
-    """One claim of a slot. Generations count from 1. A slot's stage is its number modulo the job's stages."""
+    """A slot and the number of one of its generations, which count from 1. The slot's stage is `slot % stages`."""
 
     slot: Uint16
     generation: Uint32
@@ -152,13 +152,13 @@ class StakeStatus(enum.IntEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Generation:
-    """One claim of a slot by a worker.
+    """The time in which one worker holds a slot.
 
     Attributes:
         worker: The account that has staked and is paid.
         key: The address that signs the generation's updates.
         price: The pay for one step.
-        ends_at: The claim is over from this time on.
+        ends_at: The generation is over from this time on.
         open_cases: The number of open cases against it. The stake cannot be released while there is one.
     """
 
@@ -177,8 +177,8 @@ class Slot:
     """The place of one worker: one pipeline stage of one replica.
 
     Attributes:
-        price: The pay for one step that a claim would get now, or that the present worker gets.
-        newest: The latest claim, which may have ended. It is None before the first.
+        price: The pay for one step that a new worker would get now, or that the present worker gets.
+        newest: The latest generation, which may have ended. It is None before the first.
     """
 
     vacant: bool
@@ -226,7 +226,7 @@ class Job:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the time for claims and for new steps is over."""
+        """Whether it is too late to claim a slot or to start a step."""
         return self.time >= self.closes_at
 
     @property

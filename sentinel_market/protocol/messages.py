@@ -122,7 +122,7 @@ class StepMessage(_JobMessage):
     """The fields of all messages that a worker sends about one step.
 
     Attributes:
-        worker: The sender's slot (its place in the job), and the generation (which claim of that slot it holds).
+        worker: The sender's slot (its place in the job), and its generation (n for the slot's n-th worker).
         run: The id of the training run. See `rounds.ReplicaPlan`.
         cursor: The number of batches that the replica has read before this step.
     """

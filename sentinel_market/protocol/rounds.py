@@ -3,7 +3,7 @@
 A *round* is the steps between two checkpoints. Its *round record* goes on the chain, pays for the steps, and has the
 *roster*: the workers of the next round, by replica and then by pipeline stage. Workers and verifiers each call
 `plan_round` on the newest record (the *parent*) and get the same plan, so nobody sends tasks. Verifiers end the round
-with `build_roster` and `build_record`. A `GenerationId` names a worker by its claim of a slot in the job.
+with `build_roster` and `build_record`. A `GenerationId` names the n-th worker of a slot in the job.
 A *cursor* is the number of batches that a replica has read. An *update* is a worker's signed gradient of one step.
 """
 
@@ -21,6 +21,8 @@ from sentinel_market.utils.errors import MalformedError
 
 MAX_UNRECORDED_SECONDS: Final = 15 * 60
 """A worker stops when it has computed this long without a record that pays it."""
+_UNKNOWN_COMPUTE_MS: Final = 2**32
+"""This is slower than any time that a worker can report."""
 
 
 def max_unrecorded_steps(spec: JobSpec) -> int:
@@ -120,10 +122,12 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
             previous = tuple(work.newest_update for work in record.work)
         else:
             previous = (record_digest,) * num_stages
+        # With several replicas, each round is a new run, so the run's id includes the parent record.
+        run = _make_run_id(job_id, record_digest if num_replicas > 1 else "", members)
         replicas.append(
             ReplicaPlan(
                 replica=replica,
-                run=_make_run_id(job_id, record_digest if num_replicas > 1 else "", members),
+                run=run,
                 members=members,
                 previous=previous,
                 cursor=record.cursors[replica],
@@ -147,14 +151,17 @@ def _make_run_id(job_id: str, record_digest: str, members: Sequence[GenerationId
 
 def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
     """Check the record's sizes and steps, and that each worker appears once, in the stage of its own slot."""
-    stages, replicas = spec.parallelism.stages, spec.parallelism.replicas
+    num_stages, num_replicas = spec.parallelism.stages, spec.parallelism.replicas
     members = [member for member in record.roster if member != GAP]
+    has_member_in_wrong_stage = any(
+        member != GAP and member.slot % num_stages != index % num_stages for index, member in enumerate(record.roster)
+    )
     if (
-        len(record.roster) != stages * replicas
-        or len(record.cursors) != replicas
+        len(record.roster) != num_stages * num_replicas
+        or len(record.cursors) != num_replicas
         or sum(record.cursors) > spec.training.steps
         or len(set(members)) != len(members)
-        or any(member != GAP and member.slot % stages != index % stages for index, member in enumerate(record.roster))
+        or has_member_in_wrong_stage
     ):
         raise MalformedError("the roster or the cursors of the newest record do not fit the job")
 
@@ -179,8 +186,8 @@ def build_roster(
     num_stages = spec.parallelism.stages
 
     def slowness(worker: GenerationId) -> int:
-        # Powers of two keep small differences from changing the roster.
-        return compute_ms.get(worker, 2**32).bit_length() if num_stages > 1 else 0
+        # Round the time to a power of two, so that small differences do not change the roster.
+        return compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length() if num_stages > 1 else 0
 
     roster = [GAP] * (num_stages * spec.parallelism.replicas)
     for stage in range(num_stages):

@@ -10,7 +10,9 @@ import re
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.config.job import JobSpec
 from sentinel_market.config.objectives import OBJECTIVES
+from sentinel_market.models.layout import has_frozen_embedding
 from sentinel_market.result.receipt import BEST_FOLDER, JobSources, ResultReceipt
 
 _TEMPLATE: Final = """\
@@ -59,18 +61,16 @@ def model_card(receipt: ResultReceipt) -> str:
     """Return Markdown that says how to use the model, with the figures of its run."""
     model = receipt.spec.model
     is_adapter = model.method == "lora" and not receipt.merged
-    is_pretrained = bool(model.digest)
-    is_on_hub = bool(model.revision)
 
     metadata = [f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
-    if is_on_hub:
+    if model.is_on_hub:
         metadata.append(f"base_model: {json.dumps(model.name)}")
     rows = _settings(receipt) | _outcomes(receipt)
     card = _TEMPLATE.format(
         metadata="\n".join(metadata),
         name=receipt.spec.name,
         job_number=receipt.job_number,
-        licence=_LICENCE_NOTE if is_pretrained else "",
+        licence=_LICENCE_NOTE if model.is_pretrained else "",
         warnings="\n\n".join(f"**Warning.** {warning}" for warning in receipt.warnings()),
         packages="`torch`, `peft` and `transformers`" if is_adapter else "`torch` and `transformers`",
         prompt=_example_prompt(receipt.source),
@@ -92,10 +92,10 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
     spec, model = receipt.spec, receipt.spec.model
     uses_pairs = OBJECTIVES[spec.training.objective].uses_pairs
     rows: dict[str, object] = {
-        "base": f"{model.name}, revision {model.revision}" if model.revision else Path(model.name).name,
+        "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
         "weights of the base (SHA-256)": model.digest or "random",
         "data (BLAKE3 of the tokens)": spec.data.digest,
-        "trained": f"LoRA of rank {model.lora_rank}" if model.method == "lora" else "all weights",
+        "trained": _describe_trained_part(spec),
         "objective": spec.training.describe_objective(),
     }
     if spec.start.steps:
@@ -108,6 +108,12 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
     else:
         rows["audits"] = f"suspect steps, and about {spec.verification.num_audits} random steps"
     return rows
+
+
+def _describe_trained_part(spec: JobSpec) -> str:
+    if spec.model.method == "lora":
+        return f"LoRA of rank {spec.model.lora_rank}"
+    return "all weights but the embedding" if has_frozen_embedding(spec) else "all weights"
 
 
 def _outcomes(receipt: ResultReceipt) -> dict[str, str]:

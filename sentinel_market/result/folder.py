@@ -115,14 +115,15 @@ def _save_tokenizer(folder: Path, tokenizer: PreTrainedTokenizerBase) -> None:
         raise OSError(str(error)) from error
     settings_path = folder / "tokenizer_config.json"
     settings = json.loads(settings_path.read_bytes())
-    # Both versions know this class, and it takes tokenizer.json as it is. Other classes rebuild parts of it.
+    # Versions 4 and 5 of transformers both know this class, and it takes tokenizer.json as it is.
+    # Other classes rebuild parts of that file.
     settings["tokenizer_class"] = "PreTrainedTokenizerFast"
     # Version 4 would add `token_type_ids`, which `generate` refuses.
     settings["model_input_names"] = ["input_ids", "attention_mask"]
     # Version 4 overwrites the value in tokenizer.json with this setting.
     pre_tokenizer = tokenizer.backend_tokenizer.pre_tokenizer
     settings["add_prefix_space"] = getattr(pre_tokenizer, "add_prefix_space", False)
-    # Version 4 accepts only a dict under the newer name.
+    # Version 4 accepts only a dict as `extra_special_tokens`, and takes a list under the older name.
     if isinstance(settings.get("extra_special_tokens"), list):
         settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
     write_json(settings_path, settings)
@@ -150,4 +151,4 @@ def fetch_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSect
         raise ConfigError(f"{named.name} has another config.json than the job's model; {way_out}")
     if store_weights(local).digest != model.digest:
         raise ConfigError(f"{named.name} has other weights than the job's model; {way_out}")
-    return (model if model.revision else local), folder
+    return (model if model.is_on_hub else local), folder

@@ -39,7 +39,7 @@ def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
     """Load a folder's tokenizer, and run no code of the folder. Raises ConfigError."""
     from transformers import AutoTokenizer
 
-    # transformers passes over a broken link, and takes a Git LFS pointer for a chat template.
+    # Check the files first: transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
     for pattern in TOKENIZER_FILES:
         for path in folder.glob(f"{pattern}*"):  # Only a pattern with a wildcard finds broken links.
             if path.match(pattern) and path.name != "tokenizer.model":
@@ -161,10 +161,10 @@ class TextGenerator:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
         longest = max(map(len, prompts), default=1) + max_tokens
         # Near the model's limit each prompt runs alone, because a long one would cut the answers of the others.
-        size = max(1, _BATCH_TOKENS // longest) if longest <= self._max_length else 1
+        batch_size = max(1, _BATCH_TOKENS // longest) if longest <= self._max_length else 1
         answers = []
-        for first in range(0, len(prompts), size):
-            answers += self._answer_batch(prompts[first : first + size], max_tokens, temperature)
+        for first in range(0, len(prompts), batch_size):
+            answers += self._answer_batch(prompts[first : first + batch_size], max_tokens, temperature)
         return answers
 
     def _answer_batch(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> list[str]:

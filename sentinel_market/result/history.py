@@ -19,7 +19,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.config.job import PPM, JobSpec
@@ -69,6 +69,13 @@ class RecordedVote:
     reasons: tuple[str, ...]
 
 
+class _RecordedRun(NamedTuple):
+    """The worker of a run's last stage, who states the losses, and the cursors of the run's recorded steps."""
+
+    loss_reporter: GenerationId
+    cursors: range
+
+
 class JobHistory:
     """The history of one job. Call `refresh` before reading it. One thread at a time may use it.
 
@@ -105,16 +112,14 @@ class JobHistory:
         self._feed_id = ""
         self._feed_position = 0
         self._round_of_parent: dict[str, RecordedRound] = {}
-        # These are the (steps, digest) of the recorded checkpoints.
-        self._checkpoints: set[tuple[int, str]] = set()
-        # This maps each run to the worker of its last stage, and to the cursors of its recorded steps.
-        self._runs: dict[str, tuple[GenerationId, range]] = {}
+        self._checkpoints: set[tuple[int, str]] = set()  # (steps, digest) of each recorded checkpoint
+        self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
-        # The keys below are (run, cursor), (steps, checkpoint), (verifier, accused) and (record number, verifier).
-        self._step_losses: dict[tuple[str, int], float] = {}
+        self._step_losses: dict[tuple[str, int], float] = {}  # by (run, cursor)
+        # by (steps, checkpoint), and then by verifier
         self._held_out: dict[tuple[int, str], dict[str, HeldOutLossMessage]] = defaultdict(dict)
-        self._findings: dict[tuple[str, GenerationId], FindingMessage] = {}
-        self._votes: dict[tuple[int, str], RecordedVote] = {}
+        self._findings: dict[tuple[str, GenerationId], FindingMessage] = {}  # by (verifier, accused)
+        self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
         self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
 
     def refresh(self) -> None:
@@ -232,7 +237,7 @@ class JobHistory:
         return ""
 
     def _divergence_reason(self) -> str:
-        """Return a verifier's reason if the last record has ended the job early, and otherwise the empty string."""
+        """Return a vote's sentence that training has diverged, or "". It follows those about dropped workers."""
         if not self.rounds:
             return ""
         record = self.rounds[-1].record
@@ -299,8 +304,8 @@ class JobHistory:
         self._round_of_parent[round_.record.parent] = round_
         self._checkpoints.add((sum(round_.record.cursors), round_.record.checkpoint))
         for replica in round_.plan.replicas:
-            first = self._runs[replica.run][1].start if replica.run in self._runs else replica.cursor
-            self._runs[replica.run] = (replica.members[-1], range(first, round_.cursors(replica).stop))
+            first = self._runs[replica.run].cursors.start if replica.run in self._runs else replica.cursor
+            self._runs[replica.run] = _RecordedRun(replica.members[-1], range(first, round_.cursors(replica).stop))
         for verifier in list(self._waiting_votes):
             for vote in self._waiting_votes.pop(verifier):
                 self._add_vote(verifier, vote)
@@ -351,12 +356,13 @@ class JobHistory:
 
         It is None for a step that is not recorded and cannot be recorded soon.
         """
-        if run in self._runs and cursor in self._runs[run][1]:
-            return self._runs[run][0]
+        if run in self._runs and cursor in self._runs[run].cursors:
+            return self._runs[run].loss_reporter
         for replica in self._open_plan.replicas if self._open_plan else ():
-            # A single replica runs ahead of the records, and may have seen one more of them.
-            ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.replicas == 1 else replica.steps
-            if replica.run == run and 0 <= cursor - replica.cursor < ahead:
+            # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. That record may be one that
+            # this history has not read yet, so twice as many steps are allowed.
+            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.replicas == 1 else replica.steps
+            if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
                 return replica.members[-1]
         return None
 
@@ -375,7 +381,7 @@ class JobHistory:
             self._waiting_votes[verifier].append(vote)
         elif round_.record == vote.record:
             audited = frozenset(round_.steps().intersection(vote.audited))
-            # A vote has a reason for each dropped worker, and then one if it ends the job early.
+            # A vote has a reason for each dropped worker, and then one more if training has diverged.
             reasons = vote.reasons[: len(vote.record.dropped) + 1]
             self._votes.setdefault(
                 (round_.number, verifier),

@@ -45,7 +45,7 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> ResultRec
             f"{folder} is not as its job made it; `sentinel model verify {folder}` lists the changes, "
             "so undo them in a copy, and merge that"
         )
-    if base or (missing_disk_bytes(model) and not model.revision):
+    if base or (missing_disk_bytes(model) and not model.is_on_hub):
         model, _ = fetch_base(model, base)
     require_base_model(model)
     merged = receipt.model_copy(update={"merged": True, "source": replace(receipt.source, model=model.name)})

@@ -76,21 +76,22 @@ def pull_result(
 
 
 def _record_number(history: JobHistory, record: int | None) -> int:
-    number, count = history.job.number, len(history.rounds)
-    if count == 0:
+    number, num_records = history.job.number, len(history.rounds)
+    if num_records == 0:
         raise ConfigError(f"job {number} has no checkpoint yet; `sentinel job watch {number}` shows how far it is")
-    if record is not None and not 1 <= record <= count:
-        raise ConfigError(f"job {number} has no record {record}; name one from 1 to {count}")
-    return record or count
+    if record is not None and not 1 <= record <= num_records:
+        raise ConfigError(f"job {number} has no record {record}; name one from 1 to {num_records}")
+    return record or num_records
 
 
 def _draft_receipt(history: JobHistory, record: int, source: JobSources) -> ResultReceipt:
     """Return the receipt of a record's checkpoint, still without files."""
     records = tuple(history.records[:record])
-    losses = list(history.losses_until(record).items())
+    losses = history.losses_until(record)
     steps = sum(records[-1].cursors)
-    # If the coordinator has lost messages, the known losses may begin late or end early.
-    last_loss = losses[-1][1] if losses and losses[-1][0] + history.job.terms.replicas >= steps else None
+    # If the coordinator has lost messages, the known losses may begin late or end early. Replicas that work side by
+    # side share a position, so the last position is up to `replicas` below `steps`.
+    is_last_loss_known = bool(losses) and max(losses) + history.job.terms.replicas >= steps
     # A generation is one worker's time in a slot of the job. It has the worker's account and signing key.
     generations = [history.generations[worker] for worker in paid_steps(records)]
     return ResultReceipt(
@@ -101,9 +102,12 @@ def _draft_receipt(history: JobHistory, record: int, source: JobSources) -> Resu
         source=source,
         verifiers=history.job.terms.verifiers,
         records=records,
-        signers=tuple(UpdateSigner(worker=claim.id, account=claim.worker, key=claim.key) for claim in generations),
-        first_loss=dict(losses).get(0),
-        last_loss=last_loss,
+        signers=tuple(
+            UpdateSigner(worker=generation.id, account=generation.worker, key=generation.key)
+            for generation in generations
+        ),
+        first_loss=losses.get(0),
+        last_loss=losses[max(losses)] if is_last_loss_known else None,
         held_out=tuple(point for point in history.held_out if point.steps <= steps),
         unaudited=tuple(history.unaudited_until(record)),
     )
@@ -114,8 +118,8 @@ def _write_best(
 ) -> int | None:
     """Write the checkpoint with the lowest held-out loss, and return the number of its record.
 
-    Nothing is written if that is the first or the last checkpoint, if the last one has no loss to compare with yet,
-    or if the coordinator no longer has it.
+    Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it. Nor is
+    it written while the last checkpoint has no held-out loss to compare with.
     """
     best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
     if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or last.held_out_loss is None:

@@ -171,7 +171,7 @@ class ResultReceipt(BaseModel):
     def model(self) -> ModelSection:
         """The job's model. If it is not on the hub, its name is that of the submitter's folder."""
         model = self.spec.model
-        return model if model.revision else replace(model, name=self.source.model or model.name)
+        return model if model.is_on_hub else replace(model, name=self.source.model or model.name)
 
     @property
     def initial_held_out_loss(self) -> float | None:

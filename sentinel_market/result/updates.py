@@ -20,9 +20,9 @@ from sentinel_market.result.records import RecordedRound
 from sentinel_market.utils.errors import MalformedError
 
 UPDATES_FILE: Final = "updates.jsonl"
-# A worker may sign a step again, as after a restart. The first counts, but a coordinator can lose that order.
-# So up to this many versions of a step are kept.
-_MAX_BRANCHES: Final = 4
+# A worker may sign a step again, as after a restart. Verifiers take the first version, but a coordinator can lose
+# that order. So up to this many versions of a step are kept.
+_MAX_VERSIONS: Final = 4
 _MAX_LINE_BYTES: Final = 8192
 
 UpdateIndex = Mapping[str, Signed[UpdateMessage]]
@@ -44,15 +44,15 @@ def index_updates(
         for cursor in round_.cursors(replica)
         for worker in replica.members
     }
-    branches: Counter[object] = Counter()
+    num_versions: Counter[object] = Counter()
     updates = {}
     for signed in messages:
         update = signed.message
         if not isinstance(update, UpdateMessage) or signed.signer != keys.get(update.worker):
             continue
         step = (update.job, update.run, update.replica, update.cursor, update.worker)
-        if step in recorded and signed.digest not in updates and branches[step] < _MAX_BRANCHES:
-            branches[step] += 1
+        if step in recorded and signed.digest not in updates and num_versions[step] < _MAX_VERSIONS:
+            num_versions[step] += 1
             updates[signed.digest] = Signed(update, signed.digest, signed.signer, signed.envelope)
     return updates
 
@@ -67,20 +67,22 @@ def recorded_updates(
     """
     worker, cursors = replica.members[stage], round_.cursors(replica)
     digest = next((work.newest_update for work in round_.record.work if work.worker == worker), replica.previous[stage])
-    chain = []
+    newest_first = []
     for cursor in reversed(cursors):
         signed = updates.get(digest)
         if signed is None or (signed.message.worker, signed.message.cursor) != (worker, cursor):
             raise MalformedError(f"the signed update of {worker} for step {cursor + 1} is missing")
-        chain.append(signed)
+        newest_first.append(signed)
         digest = signed.message.previous
     if digest != replica.previous[stage]:
         raise MalformedError(f"the updates of {worker} in record {round_.number} do not follow the record before")
-    return chain[::-1]
+    return newest_first[::-1]
 
 
 def read_update_file(path: Path) -> Iterator[Signed[Message]]:
     """Read one signed message from each line, and recover its signer. Raises MalformedError."""
+    if not path.is_file():
+        raise MalformedError(f"{path.name} is missing")
     with path.open("rb") as file:
         while line := file.readline(_MAX_LINE_BYTES):
             yield open_envelope(Envelope.from_bytes(line))

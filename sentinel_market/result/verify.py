@@ -20,7 +20,7 @@ from torch import Tensor
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.models.base_model import require_base_model
-from sentinel_market.models.layout import embedding_and_head_names
+from sentinel_market.models.layout import has_frozen_embedding
 from sentinel_market.result import weights
 from sentinel_market.result.blobs import BLOBS_FOLDER, read_checkpoints
 from sentinel_market.result.folder import MERGED_ADAPTER
@@ -113,12 +113,8 @@ def find_changes(folder: Path) -> list[str]:
     receipt = read_receipt(folder)
     if changed_files := list(_compare_files(folder, receipt)):
         return changed_files
-    model = receipt.model
-    embedding, head = embedding_and_head_names(model)
-    # A pipeline does not train an embedding that is tied to the output head, so it comes from the base model.
-    has_frozen_table = embedding == head and receipt.spec.parallelism.stages > 1
-    if receipt.merged or (model.method == "full" and has_frozen_table):
-        require_base_model(model)
+    if receipt.merged or has_frozen_embedding(receipt.spec):  # Then some weights come from the base model.
+        require_base_model(receipt.model)
     try:
         return [*_check_record_chain(receipt), *_compare_weights(folder, receipt), *_check_best_folder(folder, receipt)]
     except (UserError, MalformedError) as error:
@@ -187,8 +183,8 @@ def _name_tensors(path: Path, first: int, last: int) -> str:
         header_size = int.from_bytes(file.read(8), "little")
         header = json.loads(file.read(min(header_size, 16 * BLOCK_BYTES)))
         spans = sorted((*entry["data_offsets"], name) for name, entry in header.items() if name != "__metadata__")
-        # The offsets count from the end of the header, which is where the file now stands.
-        names = [name for begin, end, name in spans if begin <= last - file.tell() and first - file.tell() < end]
+        data_start = file.tell()  # The offsets count from the end of the header.
+        names = [name for begin, end, name in spans if begin <= last - data_start and first - data_start < end]
     if not names:
         return ""
     return f", in {names[0]}" if len(names) == 1 else f", in {names[0]} to {names[-1]}"
@@ -223,7 +219,7 @@ def _compare_weights(folder: Path, receipt: ResultReceipt) -> Iterator[str]:
         adapter = folder / MERGED_ADAPTER if receipt.merged else folder
         checked |= {adapter / weights.ADAPTER_FILE, adapter / weights.ADAPTER_CONFIG_FILE}
         yield from _compare_tensors(weights.read_tensors(adapter, weights.ADAPTER_FILE), trained.items())
-        folder_key = "" if model.revision else "base_model_name_or_path"
+        folder_key = "" if model.is_on_hub else "base_model_name_or_path"
         yield from _compare_settings(adapter / weights.ADAPTER_CONFIG_FILE, weights.adapter_config(model), folder_key)
     if receipt.merged or model.method == "full":
         checked |= {*folder.glob(weights.FULL_MODEL_FILES), folder / weights.INDEX_FILE, folder / "config.json"}
@@ -233,8 +229,8 @@ def _compare_weights(folder: Path, receipt: ResultReceipt) -> Iterator[str]:
         yield from _compare_settings(folder / "config.json", weights.full_model_config(model))
         if (folder / weights.INDEX_FILE).exists():
             files = [path.name for path in folder.glob(weights.FULL_MODEL_FILES)]
-            places = {name: file for file in files for name in weights.read_tensors(folder, file)}
-            yield from _compare_settings(folder / weights.INDEX_FILE, {"metadata": {}, "weight_map": places})
+            weight_map = {name: file for file in files for name in weights.read_tensors(folder, file)}
+            yield from _compare_settings(folder / weights.INDEX_FILE, {"metadata": {}, "weight_map": weight_map})
     for name, path in list_result_files(folder).items():
         is_in_best = receipt.best_record is not None and name.startswith(f"{BEST_FOLDER}/")
         if path not in checked and not is_in_best and not _NOT_RECORDED.fullmatch(name):
@@ -258,7 +254,7 @@ def _compare_settings(path: Path, expected: Mapping[str, Any], folder_key: str =
         return
     for key in sorted({*settings, *expected}, key=str):
         if folder_key and key == folder_key:
-            # A name on the hub would make peft load another model.
+            # The base's folder differs between machines. But peft could take a relative path for a model on the hub.
             matches = Path(str(settings.get(key))).is_absolute()
         else:
             matches = settings.get(key, ...) == expected.get(key, ...)

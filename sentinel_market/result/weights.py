@@ -94,6 +94,8 @@ def _merge_adapter(model: ModelSection, weight: Tensor, down: Tensor, up: Tensor
 
 def adapter_config(model: ModelSection) -> dict[str, Any]:
     """Return the settings that decide what the adapter computes. All others have the defaults of `peft`."""
+    # The name of an adapter's parameter ends like "q_proj.lora_A.default.weight".
+    target_modules = {spec.name.split(".")[-4] for spec in get_parameter_specs(model, 0, 1)}
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -102,7 +104,7 @@ def adapter_config(model: ModelSection) -> dict[str, Any]:
         "r": model.lora_rank,
         "lora_alpha": model.lora_alpha,
         "fan_in_fan_out": lora_config(model).fan_in_fan_out,
-        "target_modules": sorted({spec.name.split(".")[-4] for spec in get_parameter_specs(model, 0, 1)}),
+        "target_modules": sorted(target_modules),
     }
 
 

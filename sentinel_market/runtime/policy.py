@@ -59,7 +59,7 @@ def require_trusted_model(model: ModelSection, publishers: tuple[str, ...]) -> N
     if not allows_publisher(publishers, model):
         publisher = get_publisher(model)
         raise ConfigError(f"its model is of {publisher}; to take such jobs, start with --publisher {publisher}")
-    if model.revision:
+    if model.is_on_hub:
         published, _ = resolve_model(
             ModelSection(name=model.name, revision=model.revision, method="full"), hub_only=True
         )

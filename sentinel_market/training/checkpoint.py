@@ -8,7 +8,7 @@ the worker has published since. N is the length of a stage's flat vector of trai
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -29,6 +29,7 @@ from sentinel_market.training.tensors import (
 from sentinel_market.utils.errors import MalformedError
 
 _VECTORS = ("weights", "first_moment", "second_moment")
+_NUM_TENSORS = len(_VECTORS) + 1  # The file also holds the step.
 _MAX_STEP = 2**40
 # This many elements are processed at a time. They stay in the cache, and no temporary is as large as a stage.
 _CHUNK = 1 << 16
@@ -70,7 +71,7 @@ class Checkpoint:
         Raises:
             MalformedError: The file does not hold a state from which training can continue.
         """
-        tensors = load_tensors(data, max_tensors=4, max_payload_bytes=_payload_bytes(size))
+        tensors = load_tensors(data, max_tensors=_NUM_TENSORS, max_payload_bytes=_payload_bytes(size))
         if tensors.keys() != {*_VECTORS, "step"}:
             raise MalformedError("the tensors are not those of a checkpoint")
         vectors = {name: require_tensor(tensors[name], name, (size,), dtype=torch.float32) for name in _VECTORS}
@@ -85,7 +86,7 @@ class Checkpoint:
 
 def max_checkpoint_bytes(size: int) -> int:
     """Return the size limit of the file of a stage whose flat vectors have `size` elements."""
-    return file_limit(4, _payload_bytes(size))
+    return file_limit(_NUM_TENSORS, _payload_bytes(size))
 
 
 def _payload_bytes(size: int) -> int:
@@ -101,12 +102,7 @@ def apply_gradient(
     Raises:
         NonFiniteError: The weights or the moments overflow.
     """
-    rate = config.optimizer.learning_rate_at(position)
-    # `adamw_step_` takes one step number for both the rate and the bias correction. They can differ here, so it gets a
-    # constant schedule with the rate of `position`.
-    constant_rate = replace(
-        config.optimizer, learning_rate=rate, min_learning_rate=rate, warmup_steps=0, steps_before=0
-    )
+    lr = config.optimizer.learning_rate_at(position)
     weights = torch.empty_like(checkpoint.weights)
     first_moment = torch.empty_like(weights)
     second_moment = torch.empty_like(weights)
@@ -120,7 +116,8 @@ def apply_gradient(
             m=first_moment[chunk],
             v=second_moment[chunk],
             step=checkpoint.step,
-            config=constant_rate,
+            lr=lr,
+            config=config.optimizer,
             decay_mask=model.decay_mask[chunk],
         )
         if not np.isfinite(weights[chunk].numpy()).all() or not np.isfinite(second_moment[chunk].numpy()).all():

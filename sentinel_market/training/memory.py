@@ -28,15 +28,17 @@ _MIXED_BYTES: Final = 3
 _MAX_KEPT_BYTES: Final = 1 << 30
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
 _LOGIT_COPIES: Final = 5
+# A layer is counted as keeping this many tensors of the model's width for its backward pass.
+_HIDDEN_STATE_COPIES: Final = 12
 # A family without fused attention keeps its scores about this many times. This is reasoned, and was not measured.
 _SCORE_COPIES: Final = 3
 # An audit may add noise to a pass to measure its rounding error. That takes a few more temporary tensors.
 _NOISE_FACTOR: Final = 1.2
 # Flat vectors of a worker: the module, its gradient and masks, two checkpoints, and an update on its way.
 _WORKER_VECTORS: Final = 12
-# Those of a verifier: the module and its masks, the last agreed checkpoint, the next, and the file of one of them.
+# Flat vectors of a verifier: the module and its masks, the agreed and the next checkpoint, and the file of one.
 _VERIFIER_VECTORS: Final = 12
-# For each replica (copy of the model), it also has a checkpoint and the moving averages of its outlier test.
+# For each replica (copy of the model), a verifier also has a checkpoint and the moving averages of its outlier test.
 _REPLICA_VECTORS: Final = 4
 # An audit needs this many more vectors of the stage that it checks.
 _AUDIT_VECTORS: Final = 6
@@ -78,7 +80,7 @@ def worker_host_bytes(spec: JobSpec) -> int:
 
 def verifier_bytes(spec: JobSpec) -> int:
     """Return the memory of a verifier on a CPU during its most expensive audit, with the base model."""
-    # An audit compares its vectors only when the activations are freed. During a pass it has two of them.
+    # An audit holds only two of its vectors during a pass. The later ones reuse the memory of the freed activations.
     later_vectors = (_AUDIT_VECTORS - 2) * max(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
     return verifier_host_bytes(spec) + mapped_bytes(spec) + max(0, _audit_pass_bytes(spec) - later_vectors)
 
@@ -94,7 +96,7 @@ def verifier_host_bytes(spec: JobSpec) -> int:
     vectors = [_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages)]
     copies = _VERIFIER_VECTORS + _REPLICA_VECTORS * spec.parallelism.replicas
     # The verifier holds the pipeline's tensors of one step, and the audit computes those of one stage twice more.
-    tensors = (len(vectors) + 3) * _boundary_bytes(spec)
+    tensors = (spec.parallelism.stages + 3) * _boundary_bytes(spec)
     return PROGRAM_BYTES + spec.data.size + copies * sum(vectors) + _AUDIT_VECTORS * max(vectors) + tensors
 
 
@@ -134,10 +136,11 @@ def _pass_bytes(spec: JobSpec, stage: int, precision: Precision) -> int:
 def _layer_bytes(spec: JobSpec, precision: Precision) -> int:
     """Return what autograd keeps of a microbatch in one layer: the attention mask, and the inputs of its operations."""
     model = spec.model
-    # The terms are a row of the attention mask, the tensors of the model's width, and those that grow with the
-    # matrices, such as the MLP's hidden values.
-    numbers_per_token = model.seq_len + 12 * model.dim + 3 * model.layer_weights // (2 * model.dim)
-    numbers_per_token += _SCORE_COPIES * kept_attention_scores(model)
+    mask_row = model.seq_len
+    hidden_states = _HIDDEN_STATE_COPIES * model.dim
+    mlp_values = 3 * model.layer_weights // (2 * model.dim)  # Their width is estimated from the size of the matrices.
+    scores = _SCORE_COPIES * kept_attention_scores(model)
+    numbers_per_token = mask_row + hidden_states + mlp_values + scores
     bytes_per_number = _FLOAT_BYTES if precision == "fp32" else _MIXED_BYTES
     return bytes_per_number * _microbatch_tokens(spec) * numbers_per_token
 
@@ -155,7 +158,7 @@ def _base_bytes(spec: JobSpec, stage: int, num_stages: int, *, only_precision: P
     With an `only_precision` of 16 bits, all weights but the embedding count in that type, as on a worker's GPU.
     """
     model = spec.model
-    if not model.digest:  # Training starts from random weights.
+    if not model.is_pretrained:
         return 0
     embedding, _ = embedding_and_head_names(model)
     total_bits = 0

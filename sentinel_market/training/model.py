@@ -128,6 +128,8 @@ class StageModel(nn.Module):
         """
         layers = get_layers(self.transformer)
         inputs = {"input_ids": token_ids(tokens)} if activation is None else {"inputs_embeds": activation.detach()}
+        # transformers keeps attention inside each document, which it finds where the positions restart at 0.
+        positions = position_ids(starts=tokens < 0)
         outputs: list[Tensor] = []
         # A stage begins and ends between two layers, whatever a family computes before its first and after its last.
         # So one hook feeds `activation` into the skipped layer before the stage, and another captures the input of the
@@ -139,7 +141,7 @@ class StageModel(nn.Module):
             if not self.is_last:
                 layer_after = layers[self._own_layers.stop]
                 hooks.enter_context(layer_after.register_forward_pre_hook(lambda _, args: outputs.append(args[0])))
-            result = self.transformer.base_model(**inputs, position_ids=position_ids(tokens < 0), use_cache=False)
+            result = self.transformer.base_model(**inputs, position_ids=positions, use_cache=False)
         output: Tensor = result.last_hidden_state if self.is_last else outputs[0]
         return output.float()
 

@@ -92,36 +92,49 @@ def _power(base: float, exponent: int) -> float:
 
 
 def adamw_step_(
-    weights: Tensor, grad: Tensor, *, m: Tensor, v: Tensor, step: int, config: AdamWConfig, decay_mask: Tensor
+    weights: Tensor,
+    grad: Tensor,
+    *,
+    m: Tensor,
+    v: Tensor,
+    step: int,
+    lr: float,
+    config: AdamWConfig,
+    decay_mask: Tensor,
 ) -> None:
     """Update `weights` and the moments `m` and `v` in place. All tensors are fp32, shape [N].
 
     Args:
-        step: The number of earlier steps.
+        step: The number of earlier steps, for the bias correction.
+        lr: The learning rate of this step.
         decay_mask: 1 where weight decay applies, and 0 elsewhere.
     """
-    lr = config.learning_rate_at(step)
-    correction1 = 1.0 - _power(config.beta1, config.steps_before + step + 1)
-    correction2 = 1.0 - _power(config.beta2, config.steps_before + step + 1)
+    correction1 = 1.0 - _power(config.beta1, step + 1)
+    correction2 = 1.0 - _power(config.beta2, step + 1)
     # numpy takes half the time of torch here. And on some processors the last bit of torch's square root is wrong.
     values, gradient, first, second, mask = (tensor.detach().numpy() for tensor in (weights, grad, m, v, decay_mask))
     fp32 = np.float32
     with np.errstate(all="ignore"):
-        # These are the five lines of the module's docstring, in order. `term` is the only temporary array.
+        # The numbers are those of the formulas in the module's docstring. `term` is the only temporary array.
+        # 1. Update the first moment, m.
         term = gradient * fp32(1.0 - config.beta1)
         first *= fp32(config.beta1)
         first += term
+        # 2. Update the second moment, v.
         np.multiply(gradient, gradient, out=term)
         term *= fp32(1.0 - config.beta2)
         second *= fp32(config.beta2)
         second += term
+        # 3. Decay the weights.
         if config.weight_decay:
             np.multiply(values, mask, out=term)
             term *= fp32(lr * config.weight_decay)
             values -= term
+        # 4. Compute the denominator, d.
         np.divide(second, fp32(correction2), out=term)
         np.sqrt(term, out=term)
         term += fp32(config.eps)
+        # 5. Update the weights.
         np.divide(first, term, out=term)
         term *= fp32(lr / correction1)
         values -= term

@@ -39,8 +39,7 @@ def encode_update(update: Update) -> bytes:
 
 def max_update_bytes(model: StageModel, config: TrainingConfig) -> int:
     """Return the size limit of an update's blob."""
-    # The tensors are the gradient's codes and scales, and the losses of at most `batch_size` microbatches.
-    return file_limit(config.batch_size + 2, _update_payload_bytes(model, config))
+    return file_limit(_max_update_tensors(config), _update_payload_bytes(model, config))
 
 
 def decode_update(data: bytes, model: StageModel, batch: Batch, *, config: TrainingConfig) -> Update:
@@ -50,7 +49,7 @@ def decode_update(data: bytes, model: StageModel, batch: Batch, *, config: Train
         MalformedError: The data is not an update of this stage.
     """
     tensors = load_tensors(
-        data, max_tensors=config.batch_size + 2, max_payload_bytes=_update_payload_bytes(model, config)
+        data, max_tensors=_max_update_tensors(config), max_payload_bytes=_update_payload_bytes(model, config)
     )
     indices = range(len(batch.microbatches))
     outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
@@ -91,12 +90,17 @@ def decode_output(data: bytes, model: StageModel, microbatch: Microbatch, *, pre
     return MicrobatchOutput(**tensors)
 
 
+def _max_update_tensors(config: TrainingConfig) -> int:
+    """Count the losses of at most `batch_size` microbatches, and the gradient's codes and scales."""
+    return config.batch_size + 2
+
+
 def _update_payload_bytes(model: StageModel, config: TrainingConfig) -> int:
-    """Return the most bytes of an update's tensors: the codes, an fp32 scale a block, and an fp32 loss a token."""
+    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and an fp32 loss per token."""
     gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
     return gradient_bytes + 4 * config.batch_size * model.section.seq_len
 
 
 def _output_payload_bytes(model: StageModel, microbatch: Microbatch) -> int:
-    """Return the most bytes of an output's tensors: one fp32 activation or gradient, a loss a token, and a scale."""
+    """Return the most bytes of an output's tensors: one fp32 activation or gradient, a loss per token, and a scale."""
     return 4 * microbatch.tokens.numel() * (model.section.dim + 1) + 4

@@ -15,7 +15,7 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from sentinel_market.training.tensors import NonFiniteError, is_finite, load_tensors, require_tensor, save_tensors
+from sentinel_market.training.tensors import NonFiniteError, is_finite, require_tensor
 from sentinel_market.utils.errors import MalformedError
 
 BLOCK_SIZE = 256
@@ -68,10 +68,6 @@ class QuantizedGradient:
             packed |= column << (index * self.bits)
         return packed
 
-    def to_bytes(self) -> bytes:
-        """Return the gradient as a safetensors file."""
-        return save_tensors(self.to_tensors())
-
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], *, size: int, bits: int) -> QuantizedGradient:
         """Unpack an untrusted gradient. `size` is N; both it and `bits` come from the job.
@@ -95,17 +91,6 @@ class QuantizedGradient:
             raise MalformedError("a code of the gradient is out of range")
         codes = (unsigned - max_code(bits)).view(torch.int8)
         return cls(bits, codes.view(num_blocks, BLOCK_SIZE), scales)
-
-    @classmethod
-    def from_bytes(cls, data: bytes, *, size: int, bits: int) -> QuantizedGradient:
-        """Read an untrusted file, as `from_tensors` does.
-
-        Raises:
-            MalformedError: The file is too large or damaged, or its tensors are not allowed.
-        """
-        payload_bytes = size * bits // 8 + 4 * size // BLOCK_SIZE
-        tensors = load_tensors(data, max_tensors=2, max_payload_bytes=payload_bytes)
-        return cls.from_tensors(tensors, size=size, bits=bits)
 
 
 def max_code(bits: int) -> int:

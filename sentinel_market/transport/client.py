@@ -133,7 +133,7 @@ class CoordinatorClient:
         self._domain = domain
         self._key = key
         self._account = account
-        self._token = (0.0, "")  # The time and the text are one value, so that threads never see a mixed pair.
+        self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
 
     def close(self) -> None:
         """Close all connections. This also ends the long polls of other threads."""
@@ -162,13 +162,14 @@ class CoordinatorClient:
         if response.status == 204:  # The coordinator offers no signed URL for this blob.
             self._signed_urls.pause()
             return False
+        # The job's quota is full, but a plain PUT of a blob that the job already has still succeeds.
         if response.status == 413 and self.has_blob(job_id, digest):
-            return False  # Through the coordinator, a blob that the job has already needs no space.
+            return False
         upload = self._parse_response(response, SignedUpload, "a signed URL")
         is_sent = self._signed_urls.transfer("PUT", upload.url, body=data, max_bytes=1024) is not None
         # Finish the upload after a failure too, because that frees the reserved space.
-        wait = len(data) / MIN_SEAL_BYTES_PER_SECOND
-        response = self._request("POST", f"/jobs/{job_id}/uploads/{upload.name}", body=b"", wait=wait)
+        hashing_seconds = len(data) / MIN_SEAL_BYTES_PER_SECOND
+        response = self._request("POST", f"/jobs/{job_id}/uploads/{upload.name}", body=b"", wait=hashing_seconds)
         return is_sent and response.status == 204
 
     def has_blob(self, job_id: str, digest: str) -> bool:
@@ -188,7 +189,7 @@ class CoordinatorClient:
         path = f"/jobs/{job_id}/blobs/{digest}"
         may_use_s3 = max_bytes >= MIN_SIGNED_BYTES and not self._signed_urls.is_paused
         response = self._request("GET", f"{path}?signed=1" if may_use_s3 else path, max_bytes=max_bytes)
-        if may_use_s3 and response.status == 307:
+        if may_use_s3 and response.status == 307:  # The body is a signed URL.
             url = (response.body or b"").decode(errors="replace")
             data = self._signed_urls.transfer("GET", url, max_bytes=max_bytes)
             if data is not None and digest_blob(data) == digest:

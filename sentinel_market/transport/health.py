@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Final
-from urllib.parse import urlsplit
 
-import httpx
-
-from sentinel_market.config.settings import is_loopback
 from sentinel_market.config.tls import client_context
+from sentinel_market.transport.http import HttpClient
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 
 _TIMEOUT_SECONDS: Final = 5
 
 
 def coordinator_answers(url: str, certificate: str | None = None) -> bool:
-    """Return whether a coordinator runs at a URL. If a certificate (PEM) is given, it must show that one."""
-    try:
-        with httpx.stream(
-            "GET",
-            f"{url.rstrip('/')}/healthz",
-            timeout=_TIMEOUT_SECONDS,
-            trust_env=not is_loopback(urlsplit(url).hostname or ""),
-            verify=client_context(certificate),
-        ) as answer:
-            return answer.status_code == httpx.codes.OK
-    except (httpx.HTTPError, httpx.InvalidURL, ValueError):
-        return False
+    """Return whether a coordinator runs at a URL. If a certificate (PEM) is given, it must show that one.
+
+    Raises:
+        ConfigError: The URL or the proxy is not valid.
+        ProtocolMismatchError: The coordinator has another version of the protocol.
+    """
+    with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=client_context(certificate))) as http:
+        try:
+            return http.request("GET", "/healthz", headers={}).status == 200
+        except CoordinatorUnavailableError:
+            return False

@@ -139,7 +139,7 @@ class HttpClient:
             proxy=_build_proxy(self.url),
             max_connections=None,
             max_keepalive_connections=16,
-            keepalive_expiry=KEEP_ALIVE_SECONDS - 10,
+            keepalive_expiry=KEEP_ALIVE_SECONDS - 10,  # Drop an idle connection before the coordinator closes it.
             network_backend=_DeadlineBackend(self._deadline),
         )
 
@@ -175,15 +175,16 @@ class HttpClient:
             with self._pool.stream(method, self.url + path, headers=[*all_headers.items()], content=content) as answer:
                 self._require_same_version(answer.headers)
                 limit = max_bytes if answer.status == 200 else _MAX_ERROR_BYTES
+                if _find_number(answer.headers, "Content-Length") > limit:  # Then nothing needs to be downloaded.
+                    return Response(answer.status, None)
                 return Response(answer.status, self._read_body(answer.iter_stream(), limit))
         except _NETWORK_ERRORS as error:
             reason = escape_controls(str(error)[:200]) or type(error).__name__
             raise CoordinatorUnavailableError(f"the coordinator at {self.url} does not answer: {reason}") from None
 
     def _require_same_version(self, headers: list[tuple[bytes, bytes]]) -> None:
-        header_name = VERSION_HEADER.lower().encode()
-        value = next((value for name, value in headers if name.lower() == header_name), b"")
-        if value.isdigit() and len(value) < 10 and (version := int(value)) != PROTOCOL_VERSION:
+        version = _find_number(headers, VERSION_HEADER)
+        if version not in (0, PROTOCOL_VERSION):  # A proxy's own error page has no version.
             advice = "update this program" if version > PROTOCOL_VERSION else "ask its operator to update it"
             raise ProtocolMismatchError(
                 f"the coordinator at {self.url} has protocol version {version}, and this program has "
@@ -204,6 +205,12 @@ class HttpClient:
             body.write(chunk)
             self._deadline.extend(len(chunk))
         return body.getvalue()
+
+
+def _find_number(headers: list[tuple[bytes, bytes]], name: str) -> int:
+    """Return the value of a header, or 0 if it is missing or no number of at most 20 digits."""
+    value = next((value for key, value in headers if key.lower() == name.lower().encode()), b"")
+    return int(value) if value.isdigit() and len(value) <= 20 else 0
 
 
 def _build_host_header(url: str) -> str:

@@ -40,14 +40,18 @@ def describe_os_error(error: OSError, path: Path | None = None) -> str:
 def sqlite_os_error(error: BaseException | None, path: Path) -> OSError | None:
     """Return the system's error that keeps SQLite from its file, or None if the file itself is at fault."""
     # The lowest byte of SQLite's extended error code is the primary code.
-    number = _ERRNO_OF_SQLITE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
-    if number is None:
+    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    error_number = _ERRNO_OF_SQLITE.get(primary_code)
+    if error_number is None:
         return None
-    try:  # If the file cannot even be opened, that error is more exact than SQLite's code.
-        with path.open("ab"):
-            return OSError(number, os.strerror(number), str(path))
-    except OSError as system_error:
-        return system_error
+    # The system knows better than SQLite why a file cannot be opened. But a database that is open must not be tried,
+    # because closing any descriptor of a file releases all POSIX locks that SQLite holds on it in this process.
+    if primary_code == sqlite3.SQLITE_CANTOPEN:
+        try:
+            path.open("ab").close()
+        except OSError as system_error:
+            return system_error
+    return OSError(error_number, os.strerror(error_number), str(path))
 
 
 def write_atomically(path: Path, content: str | bytes) -> None:

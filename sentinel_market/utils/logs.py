@@ -34,5 +34,5 @@ def start_logging() -> None:
     if log_format == "json":
         for handler in root.handlers:
             handler.setFormatter(_JsonFormatter())
-    for library in ("httpx", "httpx2", "botocore"):
+    for library in ("httpx2", "botocore"):
         logging.getLogger(library).setLevel(logging.WARNING)

@@ -28,7 +28,7 @@ def escape_controls(text: str) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Return a rough time in words."""
+    """Return a rough time in words. Seconds are rounded up to a multiple of five."""
     for unit, length in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 1.5 * length:
             return f"{seconds / length:.0f} {unit}"

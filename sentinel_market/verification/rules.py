@@ -59,7 +59,7 @@ def find_broken_rule(model: StageModel, claim: StepClaim, config: TrainingConfig
 
 
 def require_valid_claim(model: StageModel, claim: StepClaim, config: TrainingConfig) -> None:
-    """Check the shapes, types and finiteness of a claim. `QuantizedGradient.from_bytes` has checked its gradient.
+    """Check the shapes, types and finiteness of a claim. `QuantizedGradient.from_tensors` has checked its gradient.
 
     Raises:
         MalformedError: Something does not fit this stage and these settings.

@@ -131,7 +131,10 @@ class Keystore:
         self._add_files(files, password)
 
     def add_key(self, name: str, kind: Kind, content: Mapping[str, Any], *, password: str) -> str:
-        """Add one encrypted key, and return its address."""
+        """Add one encrypted key, and return its address. The password must also open the identity's other key."""
+        other_file = self.path(name, "hot" if kind == "cold" else "cold")
+        if other_file.exists():
+            self._decrypt_file(other_file, name, password)
         file = self.path(name, kind)
         self._add_files({file: dict(content)}, password)
         return self._read_address(file, name)
@@ -147,7 +150,7 @@ class Keystore:
 
     def next_hot(self, name: str, password: str, *, light: bool = False) -> SigningKey:
         """Return the key that will replace the hot key. It is made once, so an interrupted rotation reuses it."""
-        self.open_hot(name, password)  # The same password must open both.
+        self.open_hot(name, password)  # Check the password, so that the old and the new key share it.
         file = self._next_path(name)
         if not file.exists():
             _write_new_key(file, password, light=light)

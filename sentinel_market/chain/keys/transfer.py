@@ -21,6 +21,8 @@ from sentinel_market.chain.keys.keystore import Identity, Keystore, Kind, decryp
 from sentinel_market.utils.errors import KeystoreError
 from sentinel_market.utils.files import write_atomically
 
+MANIFEST_FILE: Final = "_manifest.json"
+"""The list of a backup's files. No identity can have this name."""
 FORMAT: Final = "sentinel identity"
 VERSION: Final = 1
 MAX_FILE_BYTES: Final = 1 << 20
@@ -114,6 +116,7 @@ def import_key(keystore: Keystore, data: Mapping[str, Any], file: Path, *, name:
 
 def check_keyfile(content: Any, where: str) -> None:
     """Raise KeystoreError unless this is a version 3 keystore whose derivation takes bounded memory and time."""
+    content = _lowercase_keys(content, depth=3)  # eth-keyfile reads it so, and ethers.js writes "Crypto".
     if _require_field(content, "version", int, where=where) != 3:
         advice = "leave out --as: it is an exported identity" if content.get("format") == FORMAT else "only 3 is read"
         raise KeystoreError(f"{where} is a keystore of version {content['version']}; {advice}")
@@ -124,6 +127,12 @@ def check_keyfile(content: Any, where: str) -> None:
     for key, kind in (("cipher", str), ("ciphertext", str), ("mac", str), ("cipherparams", dict)):
         _require_field(crypto, key, kind, where=where)
     _check_key_derivation(kdf, kdf_params, where)
+
+
+def _lowercase_keys(content: Any, *, depth: int) -> Any:
+    if depth == 0 or not isinstance(content, dict):
+        return content
+    return {key.lower(): _lowercase_keys(value, depth=depth - 1) for key, value in content.items()}
 
 
 def _check_key_derivation(kdf: str, params: dict[str, Any], where: str) -> None:
@@ -167,7 +176,7 @@ def back_up(keystore: Keystore, directory: Path, password: str) -> list[Identity
         raise KeystoreError(f"cannot make {directory}: {error.strerror}") from None
     try:
         entries = [_back_up_identity(keystore, identity, directory, password=password) for identity in identities]
-        write_private(directory / "manifest.json", {"format": FORMAT, "version": VERSION, "identities": entries})
+        write_private(directory / MANIFEST_FILE, {"format": FORMAT, "version": VERSION, "identities": entries})
     except BaseException:
         shutil.rmtree(directory)  # Half a backup would look like a whole one.
         raise

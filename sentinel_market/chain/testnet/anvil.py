@@ -91,7 +91,7 @@ class Anvil:
         self._child: ChildProcess | None = None
         self._loaded_height = 0  # The block number at the end of the last `start`.
         self._saved_height = 0  # The newest block in the state file.
-        self._known_height = 0  # Up to here, each block is saved or empty.
+        self._safe_height = 0  # Up to here, each block is saved or empty, so a crash loses no transaction.
         self._next_block_at = 0.0
         self._next_save_at = 0.0
 
@@ -100,7 +100,7 @@ class Anvil:
         command = [str(find_anvil()), "--quiet", "--host", HOST, "--port", str(self._port), "--no-cors"]
         command += ["--accounts", "0", "--chain-id", str(self._chain_id), "--timestamp", str(_GENESIS_TIME)]
         command += ["--no-mining", "--prune-history", str(_KEPT_BLOCKS)]
-        command += ["--hardfork", "cancun"]  # Later versions add the hash of each block to the state.
+        command += ["--hardfork", "cancun"]  # Later forks store each block's hash in the state, which makes it grow.
         unpacked = self._state_file.with_name("chain-to-load.json")
         if self._state_file.exists():
             write_atomically(unpacked, json.dumps(compact_state(self._read_state())))
@@ -126,7 +126,7 @@ class Anvil:
             self._end_process()
             self.start()
         height, now = self._read_height(), time.monotonic()
-        may_have_unsaved_transactions = height != self._known_height
+        may_have_unsaved_transactions = height != self._safe_height
         has_many_unsaved_blocks = height >= self._saved_height + _BLOCKS_PER_SAVE
         if height >= self._loaded_height + COMPACTION_BLOCKS:
             self.stop()
@@ -138,7 +138,7 @@ class Anvil:
             self._provider.request("evm_mine")
             # A transaction may have arrived in the meantime. Then the block is not empty, and a later tick saves it.
             if self._provider.request("eth_getBlockTransactionCountByNumber", hex(height + 1)) == "0x0":
-                self._known_height += 1
+                self._safe_height += 1
             self._next_block_at = now + BLOCK_SECONDS
 
     def save(self) -> None:
@@ -163,7 +163,7 @@ class Anvil:
         self._provider.request("evm_mine")
         height = self._read_height()
         write_atomically(self._state_file, self._dump_state())
-        self._saved_height = self._known_height = height
+        self._saved_height = self._safe_height = height
         now = time.monotonic()
         self._next_block_at = now + BLOCK_SECONDS
         save_seconds = now - started

@@ -118,7 +118,7 @@ class LocalChain:
         """Send a transaction at nobody's cost, and return when it is mined."""
         try:
             if self._is_anvil:
-                # Anvil may have no accounts. A new sender has no key, and shares its nonce with no other thread.
+                # Anvil may have no accounts, so impersonate a random address. Then no other thread shares the nonce.
                 sender = "0x" + secrets.token_hex(20)
                 self.rpc("anvil_setBalance", sender, hex(2 * GAS_GIFT_WEI))
                 self._send_as(sender, fields)

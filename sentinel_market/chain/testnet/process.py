@@ -69,7 +69,7 @@ class ChildProcess:
         if self.process.stdin is not None:
             self.process.stdin.close()
         try:
-            # A busy machine gets much time, because the command would live on without its supervisor.
+            # Wait long before killing the supervisor, because the command would then keep running.
             self.process.wait(supervisor.GRACE_SECONDS + 60)
         except subprocess.TimeoutExpired:
             self.process.kill()

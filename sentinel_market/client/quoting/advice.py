@@ -76,7 +76,7 @@ def advise_on_speed(request: JobRequest, plan: JobPlan) -> tuple[str, ...]:
 def _find_remedies(request: JobRequest, refusal: Refusal) -> list[dict[str, Any]]:
     """Return the smallest sets of changed options that give a plan.
 
-    This is a breadth-first search. It ends, because it continues only from changes that pass one more check.
+    The search is breadth-first. It ends, because each further change must pass one more of the finitely many checks.
     """
     frontier = [_Attempt({}, request, refusal)]
     while frontier:
@@ -137,12 +137,12 @@ def _possible_changes(request: JobRequest) -> dict[str, list[Any]]:
         changes["precision"] = ["fp32", "fp16"]
     if model.method == "lora":
         changes["lora_rank"] = _halvings(model.lora_rank, _MIN_ADVISED_LORA_RANK)
-    elif model.digest:  # Only a pretrained model has a digest.
+    elif model.is_pretrained:
         changes["method"] = ["lora"]
     changes["replicas"] = _halvings(replicas, 1)
     changes["uplink_mbps"] = [100, 1000]
     changes["seq_len"] = _halvings(model.seq_len, _MIN_ADVISED_SEQ_LEN)
-    if model.digest and not OBJECTIVES[options.objective or DEFAULT_OBJECTIVE].uses_reference_model:
+    if model.is_pretrained and not OBJECTIVES[options.objective or DEFAULT_OBJECTIVE].uses_reference_model:
         max_stages = min(model.num_layers, rules.bounds.max_stages, rules.bounds.max_slots // replicas)
         changes["stages"] = [stages for stages in (2, 4, 8, 16) if stages <= max_stages]
     return {name: values for name, values in changes.items() if name not in request.fixed}

@@ -47,14 +47,15 @@ def prepare_data(
         seed=seed,
         pairs=OBJECTIVES[objective].uses_pairs,
     )
-    num_tokens = max(tokenizer.get_vocab().values()) + 1
-    if num_tokens > model.vocab_size:
-        # Some tokenizers have more tokens than their model and never use them. So the data decides.
+    tokenizer_size = max(tokenizer.get_vocab().values()) + 1
+    if tokenizer_size > model.vocab_size:
+        # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has
+        # an id that the model lacks, which `Corpus.from_bytes` checks.
         try:
             Corpus.from_bytes(prepared.corpus.to_bytes(), seq_len=prepared.corpus.seq_len, vocab_size=model.vocab_size)
         except ConfigError:
             raise ConfigError(
-                f"the tokenizer of {model.name} has {num_tokens} tokens, and the model only {model.vocab_size}; "
+                f"the tokenizer of {model.name} has {tokenizer_size} tokens, and the model only {model.vocab_size}; "
                 "use the model's own tokenizer"
             ) from None
     return prepared
@@ -62,7 +63,7 @@ def prepare_data(
 
 def rebuild_data(spec: JobSpec, source: JobSources) -> bytes:
     """Return the file of tokens of an earlier job from its sources. Raises ConfigError if they have changed."""
-    model, folder = resolve_model(spec.model if spec.model.revision else replace(spec.model, name=source.model))
+    model, folder = resolve_model(spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model))
     try:
         prepared = prepare_data(
             model,

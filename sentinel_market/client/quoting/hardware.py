@@ -12,7 +12,7 @@ from typing import Final
 
 import torch
 
-from sentinel_market.client.options import SELF, Options
+from sentinel_market.client.options import SELF, Options, given_or
 from sentinel_market.config.device import is_cpu
 from sentinel_market.costs.hardware import (
     CPU_SLOWDOWN_IN_16_BITS,
@@ -64,7 +64,7 @@ def local_machines(options: Options, num_workers: int) -> JobMachines:
         hardware = cpu if name == "cpu" else HARDWARE[name]
         return replace(
             hardware,
-            gpu_bytes=gpu_bytes or hardware.gpu_bytes,
+            gpu_bytes=given_or(gpu_bytes, hardware.gpu_bytes),
             host_bytes=free_memory(),
             fp32_flops=hardware.fp32_flops / num_workers,
             half_flops=hardware.half_flops / num_workers,

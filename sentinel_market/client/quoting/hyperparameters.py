@@ -71,7 +71,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: Options) -> 
     largest_size = min(_MAX_BATCH_SIZE, sequences_read // max(_MIN_STEPS_WHEN_ENLARGED, options.steps or 0))
     batch_size = max(batch_size, min(size_that_hides_upload, largest_size))
 
-    # Shrink it to the largest size that a verifier can audit in time.
+    # Shrink the step to the largest size that a verifier can audit in time.
     if not workload.machines.local:
         limit = max_audit_seconds(workload.machines, options)
         batch_size = bisect.bisect_right(range(1, batch_size + 1), limit, key=workload.audit_seconds)
@@ -106,11 +106,11 @@ def choose_evaluation(
     """
     machines = workload.machines
     relative_speed = min(1, machines.verifier.fp32_flops / machines.worker.flops(workload.precision))
-    affordable = int(relative_speed * trained_sequences) // 5
-    default_sequences = min(data.held_out_sequences, _MAX_EVAL_SEQUENCES, max(4, affordable // 4))
+    affordable_sequences = int(relative_speed * trained_sequences) // 5  # This is for all evaluations together.
+    default_sequences = min(data.held_out_sequences, _MAX_EVAL_SEQUENCES, max(4, affordable_sequences // 4))
     eval_sequences = options.eval_sequences or default_sequences
     # One is subtracted for the evaluation before the first step, which is not counted in the result.
-    num_evaluations = min(_MIN_ROUNDS, max(2, affordable // eval_sequences - 1))
+    num_evaluations = min(_MIN_ROUNDS, max(2, affordable_sequences // eval_sequences - 1))
     return num_evaluations, eval_sequences
 
 
@@ -142,12 +142,13 @@ def plan_rounds(workload: Workload, training: TrainingSection, options: Options)
     By default a job has ten rounds or more of at most five minutes, and a worker may be ten times slower than assumed.
     """
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
-    seconds = given_or(options.round_seconds, MAX_ROUND_SECONDS)
-    steps = min(training.steps // (_MIN_ROUNDS * workload.parallelism.replicas), int(seconds / step_seconds))
+    round_seconds = given_or(options.round_seconds, MAX_ROUND_SECONDS)
+    steps_for_min_rounds = training.steps // (_MIN_ROUNDS * workload.parallelism.replicas)
+    round_steps = min(steps_for_min_rounds, int(round_seconds / step_seconds))
     step_timeout = max(_MIN_STEP_TIMEOUT_SECONDS, math.ceil(STEP_TIMEOUT_FACTOR * step_seconds))
     return RoundsSection(
-        steps=given_or(options.round_steps, max(1, steps)),
-        seconds=seconds,
+        steps=given_or(options.round_steps, max(1, round_steps)),
+        seconds=round_seconds,
         step_seconds=given_or(options.step_seconds, min(step_timeout, _MAX_STEP_TIMEOUT_SECONDS)),
         timeout_seconds=given_or(options.timeout_seconds, 2 * MAX_ROUND_SECONDS),
     )

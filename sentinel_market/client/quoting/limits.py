@@ -61,8 +61,7 @@ def check_limits(plan: JobPlan, options: Options) -> Iterator[Refusal]:
     if workload.checkpoint_seconds() > _MAX_CHECKPOINT_SECONDS:
         yield Refusal(
             Limit.UPLINK,
-            f"at {machines.verifier.uplink / 1e6:.4g} Mbit/s the update of each step takes "
-            f"{format_duration(workload.update_seconds(spec.training.bits))} and each checkpoint "
+            f"at {machines.verifier.uplink / 1e6:.4g} Mbit/s each checkpoint takes "
             f"{format_duration(workload.checkpoint_seconds())}, and the limit for a checkpoint is "
             f"{format_duration(_MAX_CHECKPOINT_SECONDS)}",
         )

@@ -68,7 +68,7 @@ def _candidate_hardware(request: JobRequest, online: bids.OnlineListings | None)
         return [hardware_class(options.hardware, options)]
     if online is None:
         return [hardware_class(name, options) for name in HARDWARE]
-    # If nobody is online, planning for the largest class leads to the refusal that says so.
+    # Without candidates, plan for the largest class. Then the refusal names the lack of workers, and not their memory.
     return bids.candidate_workers(request.model, options, online) or [HARDWARE["80gb"]]
 
 
@@ -103,22 +103,23 @@ def _fit_microbatches(request: JobRequest, parallelism: ParallelismSection, mach
     microbatch_size = options.microbatch_size or hyperparameters.choose_microbatch_size(workload)
     while True:
         plan = _build_plan(request, replace(workload, microbatch_size=microbatch_size))
-        recomputes = needs_activation_checkpointing(plan.spec, 0)
-        if recomputes:
+        activation_checkpointing = needs_activation_checkpointing(plan.spec, stage=0)
+        if activation_checkpointing:
             plan = _build_plan(request, replace(plan.workload, activation_checkpointing=True))
         refusal = next(check_limits(plan, options), None)
         microbatch_size = plan.spec.training.microbatch_size // 2
         if options.microbatch_size is not None or microbatch_size == 0:
             return refusal or plan
-        # On a CPU a smaller microbatch costs less time than computing each layer twice.
-        if refusal is None and (machines.worker.has_gpu or not recomputes):
+        # On a CPU, keep halving until no activation checkpointing is needed. That is faster than recomputing.
+        if refusal is None and (machines.worker.has_gpu or not activation_checkpointing):
             return plan
 
 
 def _build_plan(request: JobRequest, workload: Workload) -> JobPlan:
     """Fill in the job file for a workload. The limits are not checked here."""
     model, options = request.model, request.options
-    training = hyperparameters.plan_training(workload, request.shape, options, pretrained=bool(model.digest))
+    training = hyperparameters.plan_training(workload, request.shape, options, pretrained=model.is_pretrained)
+    # A job's name has at most 64 characters, and "-tuned" takes 6 of them.
     default_name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(model.name).name).strip(".-")[:58] or "model"
     spec = JobSpec(
         name=given_or(options.name, f"{default_name}-tuned"),

@@ -58,7 +58,7 @@ def plan_terms(
         stake = bids.stake
     opening_price, highest_price = _choose_auction(options, price, min(ceiling, rules.bounds.max_price))
 
-    # All verifiers get the same price, so the most expensive one sets it.
+    # All verifiers get the same price, so the most expensive one sets it. One without a listing asks its class's price.
     verifier_prices = [verifier_price(spec, listing) for listing in listed_verifiers(options, rules.online)]
     if len(verifier_prices) < len(verifiers):
         verifier_prices.append(class_verifier_price)
@@ -120,7 +120,7 @@ def terms_to_post(terms: Terms, *, job_file: str, submitter: str, now: int) -> T
         job_file=job_file,
         deadline=now + terms.deadline,
         verifiers=_resolve_accounts(terms.verifiers, submitter),
-        allowed_workers=_resolve_accounts(terms.allowed_workers, submitter),
+        allowed_workers=tuple(sorted(terms.allowed_workers, key=str.lower)),
     )
 
 

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.client.options import Options, given_or
+from sentinel_market.client.options import SELF, Options, given_or
 from sentinel_market.client.quoting.advice import advise_on_speed, plan_job
 from sentinel_market.client.quoting.bids import WorkerBids, check_verifiers, collect_bids, with_default_verifiers
 from sentinel_market.client.quoting.data import absolute_name, measure_shape, prepare_data
@@ -23,7 +23,7 @@ from sentinel_market.client.quoting.request import JobRequest, NetworkRules
 from sentinel_market.client.quoting.summary import summarize
 from sentinel_market.config.job import DataSection, JobSpec, ModelSection, StartSection
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
-from sentinel_market.costs.workload import Workload, count_rounds, training_seconds
+from sentinel_market.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER, Workload, count_rounds, training_seconds
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.loading.sources import Data
 from sentinel_market.data.prepare import PreparedData
@@ -54,7 +54,7 @@ _FIXED_WHEN_CONTINUING: Final = (
     "seed",
     "objective",
 )
-# It inherits these training settings, unless the options give them.
+# A job that continues another inherits these training settings, unless the options give them.
 _TRAINING_KEPT_WHEN_CONTINUING: Final = (
     "batch_size",
     "bits",
@@ -165,7 +165,7 @@ class Quote:
     def _describe_preparation(self) -> list[str]:
         model = self.spec.model
         sentences = []
-        if model.revision and (model.digest == PENDING_DIGEST or self.needs_trial):
+        if model.is_on_hub and (model.digest == PENDING_DIGEST or self.needs_trial):
             size = format_gigabytes(mapped_bytes(self.spec))
             sentences.append(f"If you start, this machine downloads its weights ({size}), unless it has them.")
         if self.needs_trial:
@@ -225,7 +225,7 @@ def make_quote(model_name: str, data: Data, options: Options, *, rules: NetworkR
         chat=prepared.chat,
         system=prepared.system,
     )
-    public_name = model.name if model.revision else Path(model.name).name
+    public_name = model.name if model.is_on_hub else Path(model.name).name
     model = replace(model, name=public_name, seq_len=prepared.corpus.seq_len)
     quote = _quote_corpus(model, prepared.corpus, options, source=source, start=StartSection(), rules=rules)
     return replace(quote, prepared=prepared, notes=warnings)
@@ -247,8 +247,12 @@ def quote_continuation(earlier: EarlierJob, options: Options, *, rules: NetworkR
         start=earlier.start,
         rules=rules,
     )
+    # The model has passed its trial in the earlier job's precision already.
     needs_trial = quote.needs_trial and quote.spec.training.precision != earlier.spec.training.precision
-    return replace(quote, start_blobs=earlier.blobs, needs_trial=needs_trial)
+    notes = quote.notes
+    if options.map or not (isinstance(options.held_out, str) and options.held_out == ""):
+        notes += ("The job reads the tokens of the earlier job, so the options held_out and map have no effect.",)
+    return replace(quote, start_blobs=earlier.blobs, needs_trial=needs_trial, notes=notes)
 
 
 def replan(quote: Quote, request: JobRequest, *, reason: str) -> Quote:
@@ -303,6 +307,7 @@ def _continuing_options(earlier: EarlierJob, options: Options) -> Options:
             raise ConfigError(f"{name} is {earlier_value!r} in the earlier job, and cannot change; leave it out")
     if options.learning_rate is None:
         inherited["min_learning_rate"] = training.min_learning_rate
+    # The warmup must fit into the steps of both jobs. With `epochs`, it is only known that the new job has a step.
     inherited["warmup_steps"] = min(training.warmup_steps, earlier.start.steps + 1)
     if options.epochs is None:
         steps = options.steps or spec.start.steps + training.steps - earlier.start.steps
@@ -323,7 +328,9 @@ def _quote_corpus(
     rules: NetworkRules,
 ) -> Quote:
     """Return the quote for data that is already tokenized."""
-    parse_accounts("allowed_workers", options.allowed_workers)  # A typo is named before it excludes every worker.
+    # Report a mistyped address now. The planner would only say that no worker can take the job.
+    if SELF in parse_accounts("allowed_workers", options.allowed_workers):
+        raise ConfigError(f"allowed_workers cannot be {SELF}; give the address that `sentinel key list` shows")
     data = corpus.to_bytes()
     request = JobRequest(
         model=model,
@@ -382,10 +389,9 @@ def _check_precision(workload: Workload) -> tuple[str, ...]:
 def _check_storage(spec: JobSpec) -> tuple[str, ...]:
     """Return a warning if the job's checkpoints and updates may be more than a coordinator keeps."""
     training = spec.training
-    num_trained = spec.model.trained_in_stage(1)
-    num_rounds = 1 + count_rounds(spec)
-    # Each checkpoint has 12 bytes per parameter (the weight and two moments in fp32), and each update `bits` bits.
-    size = num_trained * (12 * num_rounds + training.steps * training.bits / 8)
+    num_trained = spec.model.trained_in_stage(stages=1)
+    num_checkpoints = 1 + count_rounds(spec)
+    size = num_trained * (CHECKPOINT_BYTES_PER_PARAMETER * num_checkpoints + training.steps * training.bits / 8)
     if size <= _USUAL_STORAGE_BYTES:
         return ()
     return (

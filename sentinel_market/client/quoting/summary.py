@@ -22,7 +22,7 @@ from sentinel_market.costs.memory import MemoryNeed, verifier_memory, worker_mem
 from sentinel_market.costs.workload import Workload, computing_share
 from sentinel_market.data.report import DataReport
 from sentinel_market.models.architecture import get_meta_model
-from sentinel_market.models.layout import embedding_and_head_names
+from sentinel_market.models.layout import has_frozen_embedding
 from sentinel_market.protocol.market import Terms
 from sentinel_market.training.memory import local_bytes, mapped_bytes, verifier_bytes
 from sentinel_market.utils.amounts import show_amount
@@ -62,7 +62,6 @@ def summarize(
         fee_bps: The coordinator's fee, in basis points of the pay.
     """
     machines = workload.machines
-    speed = f"after all have joined, if a worker computes {_format_speed(machines.worker.flops(workload.precision))}"
     data_sentences = report.sentences() if report else ["That of the earlier job."]
     sections = {
         "Model": _wrap([*_describe_model(spec, model_name, local=machines.local), *preparation]),
@@ -72,7 +71,7 @@ def summarize(
         "Workers": _wrap([*_describe_workers(spec, workload), *_describe_bids(spec, bids)]),
         "Memory": _wrap(_describe_memory(spec, workload)),
         "Checks": _wrap(_describe_checks(spec, terms, workload)),
-        "Time": _wrap([f"About {format_duration(seconds)} {'on this machine' if machines.local else speed}."]),
+        "Time": _wrap([_describe_time(seconds, workload)]),
         "Price": _wrap(_describe_price(spec, terms, workload, fee_bps=fee_bps)),
         "Warning": _wrap(warnings),
     }
@@ -89,15 +88,16 @@ def _format_speed(flops: float) -> str:
 
 def _describe_model(spec: JobSpec, name: str, *, local: bool) -> list[str]:
     model = spec.model
-    size = sum(weight.numel() for key, weight in get_meta_model(model).named_parameters() if ".lora_" not in key)
+    parameters = get_meta_model(model).named_parameters()
+    num_parameters = sum(weight.numel() for key, weight in parameters if ".lora_" not in key)
     trained = f"LoRA adapters of rank {model.lora_rank}" if model.method == "lora" else "all weights"
     sentences = [
-        f"{name}, {size / 1e6:,.1f} million parameters",
-        f"Trains {trained}{'' if model.digest or spec.start.steps else ', from random values'}.",
+        f"{name}, {num_parameters / 1e6:,.1f} million parameters",
+        f"Trains {trained}." if model.is_pretrained or spec.start.steps else f"Trains {trained}, from random values.",
     ]
-    if model.method == "full" and spec.parallelism.stages > 1 and len(set(embedding_and_head_names(model))) == 1:
+    if has_frozen_embedding(spec):
         sentences.append("The embedding stays frozen: it is tied to the output, which is in another stage.")
-    if model.digest and not model.revision and not local:
+    if model.is_pretrained and not model.is_on_hub and not local:
         sentences.append("A folder is not uploaded: each worker and verifier needs a copy (`sentinel model add`).")
     return sentences
 
@@ -111,10 +111,10 @@ def _describe_readers(terms: Terms, *, local: bool) -> str:
     return readers if terms.allowed_workers else f"{readers} To choose the workers, use --allow-workers."
 
 
-def _describe_training(spec: JobSpec, data: DataShape) -> list[str]:
+def _describe_training(spec: JobSpec, shape: DataShape) -> list[str]:
     training = spec.training
-    examples = round(training.batch_size * data.examples / data.sequences)
-    epochs = training.steps * training.batch_size / data.sequences
+    examples = round(training.batch_size * shape.examples / shape.sequences)
+    epochs = training.steps * training.batch_size / shape.sequences
     sentences = [
         f"{_count(training.steps, 'step')} of {_count(training.batch_size, 'sequence')} "
         f"(about {_count(examples, 'example')}). That reads the data {epochs:.1f} times."
@@ -156,10 +156,10 @@ def _describe_bids(spec: JobSpec, workers: WorkerBids | None) -> list[str]:
         asking = f"{show_amount(prices[0], unit=False)} to {show_amount(prices[-1])}"
     num_online = len(workers.bids) + workers.rejections.total()
     sentences = [f"{len(workers.bids)} of {_count(num_online, 'worker')} online could take it, for {asking} an hour."]
-    if spec.model.revision:
-        ready = sum(spec.model.revision in bid.listing.bases for bid in workers.bids)
+    if hub_revision := spec.model.revision:
+        num_ready = sum(hub_revision in bid.listing.bases for bid in workers.bids)
         size = format_gigabytes(mapped_bytes(spec))
-        sentences.append(f"Having the base already: {ready}. Any other downloads {size} first.")
+        sentences.append(f"Having the base already: {num_ready}. Any other downloads {size} first.")
     return [*sentences, "Speeds and prices are what the workers say of themselves."]
 
 
@@ -176,10 +176,14 @@ def _describe_memory(spec: JobSpec, workload: Workload) -> list[str]:
         ]
     num_workers = spec.parallelism.stages * spec.parallelism.replicas
     workers = "the worker" if num_workers == 1 else f"the {num_workers} workers together"
+    # `local_bytes` and `verifier_bytes` each count the shared base model once.
+    workers_size = format_gigabytes(local_bytes(spec) - verifier_bytes(spec))
+    verifier_size = format_gigabytes(verifier_bytes(spec) - mapped_bytes(spec))
     return [
-        f"{format_gigabytes(local_bytes(spec) - verifier_bytes(spec))} for {workers}, and "
-        f"{format_gigabytes(verifier_bytes(spec) - mapped_bytes(spec))} for the verifier.",
-        f"They also share the base, which has {format_gigabytes(mapped_bytes(spec))}." if spec.model.digest else "",
+        f"{workers_size} for {workers}, and {verifier_size} for the verifier.",
+        f"They also share the base, which has {format_gigabytes(mapped_bytes(spec))}."
+        if spec.model.is_pretrained
+        else "",
     ]
 
 
@@ -214,6 +218,13 @@ def _describe_checks(spec: JobSpec, terms: Terms, workload: Workload) -> list[st
         command = f"sentinel run verifier NAME{' --device cuda' if machines.verifier.has_gpu else ''}"
         sentences.append(f"You are a verifier: run `{command}`, or name others with --verifier.")
     return sentences
+
+
+def _describe_time(seconds: int, workload: Workload) -> str:
+    if workload.machines.local:
+        return f"About {format_duration(seconds)} on this machine."
+    speed = _format_speed(workload.machines.worker.flops(workload.precision))
+    return f"About {format_duration(seconds)} after all have joined, if a worker computes {speed}."
 
 
 def _describe_price(spec: JobSpec, terms: Terms, workload: Workload, *, fee_bps: int) -> list[str]:

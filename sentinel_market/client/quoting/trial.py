@@ -73,14 +73,15 @@ def _try_precision(quote: Quote) -> Quote:
         )
 
     # bf16 rounds eight times more than fp16, so it helps only against overflow.
-    other: Precision = "bf16" if precision == "fp16" else "fp16"
-    may_help = other == "fp16" or math.isinf(rounding)
-    fallback: Precision = other if may_help and rounding_in(other) <= MAX_ROUNDING else "fp32"
+    other_half: Precision = "bf16" if precision == "fp16" else "fp16"
+    may_help = other_half == "fp16" or math.isinf(rounding)
+    fallback: Precision = other_half if may_help and rounding_in(other_half) <= MAX_ROUNDING else "fp32"
     request = replace(
         quote.request,
         options=replace(quote.options, precision=fallback),
         fixed=(*quote.request.fixed, "precision"),
     )
+    # Plan again even if the user chose the precision, so that the error advises only a precision that fits.
     try:
         replanned = replan(quote, request, reason=reason)
     except ConfigError as error:
@@ -99,7 +100,7 @@ def _replan_or_explain(quote: Quote, request: JobRequest, reason: str) -> Quote:
 
 def _trial_batch(spec: JobSpec, data: bytes) -> Batch:
     """Return the beginning of the job's first sequence. Each token is a target, because a prompt may fill all of it."""
-    first = job_batch(spec, read_corpus(spec, data), 0, 0).microbatches[0]
+    first = job_batch(spec, read_corpus(spec, data), replica=0, cursor=0).microbatches[0]
     tokens = first.tokens[:1, :_TRIAL_TOKENS]
     targets = first.targets[:1, :_TRIAL_TOKENS].clone()
     targets[:, :-1] = token_ids(tokens)[:, 1:]

@@ -24,7 +24,7 @@ _SELECT_BLOB: Final = select(BLOBS).where(BLOBS.c.job == bindparam("job"), BLOBS
 
 @dataclass(frozen=True, kw_only=True)
 class Reservation:
-    """The space that a party holds for a blob while it uploads that to a signed URL."""
+    """The space that a party holds for a blob while it uploads the blob to a signed URL."""
 
     staged: StagedUpload
     digest: str
@@ -130,9 +130,9 @@ class BlobRepository:
         Return None if it is absent or already claimed. So two requests never finish the same upload.
         """
         is_own = (UPLOADS.c.name == name, UPLOADS.c.job == job_id, UPLOADS.c.party == party.address)
-        claim = update(UPLOADS).where(*is_own, ~UPLOADS.c.is_claimed).values(is_claimed=True, expires_at=expires_at)
+        statement = update(UPLOADS).where(*is_own, ~UPLOADS.c.is_claimed).values(is_claimed=True, expires_at=expires_at)
         with self._engine.begin() as connection:
-            if connection.execute(claim).rowcount == 0:
+            if connection.execute(statement).rowcount == 0:
                 return None
             row = connection.execute(select(UPLOADS).where(*is_own)).one()
             return Reservation(staged=StagedUpload(name, row.upload_id), digest=row.digest, size=row.size)

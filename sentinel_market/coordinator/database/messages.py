@@ -38,7 +38,7 @@ _SELECT_PAGE: Final = (
     .limit(MAX_PAGE_MESSAGES)
 )
 _SELECT_BLOB_USE: Final = select(MESSAGES.c.position).where(_IS_IN_JOB, MESSAGES.c.blob == bindparam("blob")).limit(1)
-_EXPIRES: Final = MESSAGES.c.expires == true()
+_HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
 
 
 class MessageRepository:
@@ -91,7 +91,7 @@ class MessageRepository:
     def list_jobs_with_tensors(self) -> list[str]:
         """Return the ids of the jobs with tensor messages whose blobs are not released yet."""
         with self._engine.begin() as connection:
-            return list(connection.scalars(select(MESSAGES.c.job).where(_EXPIRES).distinct()))
+            return list(connection.scalars(select(MESSAGES.c.job).where(_HAS_EXPIRING_BLOB).distinct()))
 
     def release_tensors(self, job_id: str, cursors: Sequence[int]) -> list[str]:
         """Detach the blobs from the tensor messages of recorded steps. The messages stay in the feed.
@@ -107,7 +107,7 @@ class MessageRepository:
             lock_submitter(connection, job_id)
             for replica, cursor in enumerate(cursors):
                 is_recorded = (
-                    _EXPIRES,
+                    _HAS_EXPIRING_BLOB,
                     MESSAGES.c.job == job_id,
                     MESSAGES.c.replica == replica,
                     MESSAGES.c.cursor < cursor,

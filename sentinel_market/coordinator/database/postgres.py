@@ -39,7 +39,8 @@ def create_postgres_engine(address: str) -> Engine:
             "with %40 for an @ in the password"
         )
     url = url.set(drivername="postgresql+psycopg", query={**_DEFAULT_PARAMETERS, **url.query})
-    # The number of threads bounds the connections. A statement that follows a lock must see all earlier commits.
+    # The pool needs no limit, because the number of threads bounds the connections.
+    # With READ COMMITTED, a statement that follows a lock sees all earlier commits.
     return create_engine(url, pool_size=16, max_overflow=-1, isolation_level="READ COMMITTED", hide_parameters=True)
 
 

@@ -45,14 +45,18 @@ class ProgressRepository:
         has_loss = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.loss.is_not(None))
         losses_by_cursor: defaultdict[int, dict[int, int]] = defaultdict(dict)
         with self._engine.begin() as connection:
-            newest_cursor = connection.scalar(select(func.max(MESSAGES.c.cursor)).where(*has_loss)) or 0
-            stride = newest_cursor // max_points + 1
+            highest = select(func.max(MESSAGES.c.cursor), func.max(MESSAGES.c.replica)).where(*has_loss)
+            newest_cursor, last_replica = (value or 0 for value in connection.execute(highest).one())
+            # With many replicas, fewer points fit into the rows that are read. Half are kept for repeated steps.
+            max_rows = _MAX_ROWS_PER_POINT * max_points
+            num_points = max(1, min(max_points, max_rows // (2 * (last_replica + 1))))
+            stride = newest_cursor // num_points + 1
             sampled_cursors = [*range(0, newest_cursor, stride), newest_cursor]
             query = (
                 select(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.loss)
                 .where(*has_loss, MESSAGES.c.cursor.in_(sampled_cursors))
                 .order_by(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.position)
-                .limit(_MAX_ROWS_PER_POINT * max_points)
+                .limit(max_rows)
             )
             for cursor, replica, loss in connection.execute(query):
                 losses_by_cursor[cursor][replica] = loss
@@ -103,7 +107,8 @@ class ProgressRepository:
         query = (
             select(MESSAGES.c.party, MESSAGES.c.text)
             .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == kind)
-            .order_by(MESSAGES.c.position + 0)  # With the bare column, SQLite would scan the whole feed.
+            # `+ 0` keeps SQLite from using the primary key for the order, which would scan the whole feed.
+            .order_by(MESSAGES.c.position + 0)
             .limit(limit)
         )
         with self._engine.begin() as connection:

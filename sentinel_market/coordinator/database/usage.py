@@ -15,7 +15,7 @@ from typing import Final
 from sqlalchemy import Connection, bindparam, insert, select, update
 
 from sentinel_market.coordinator.database.tables import JOBS, PARTY_USAGE, SUBMITTER_USAGE
-from sentinel_market.coordinator.storage.limits import Party, StorageLimitError, StorageLimits, Usage
+from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimitError, StorageLimits, Usage
 
 # These statements run in every training step. They are built once, because building costs more than running them.
 _SUBMITTER: Final = select(JOBS.c.submitter).where(JOBS.c.job == bindparam("job_id")).scalar_subquery()
@@ -69,7 +69,8 @@ def require_space(
     """
     if submitter_bytes is None:
         raise JobDeletedError(job_id)
-    if submitter_bytes + usage.size > limits.submitter_bytes:
+    # A submitter who fills its own limit must not be able to block the rulings on its workers.
+    if party.role is not Role.ARBITRATOR and submitter_bytes + usage.size > limits.submitter_bytes:
         raise StorageLimitError(
             f"the jobs of one submitter may store {limits.submitter_bytes:,} bytes together, and those of this one "
             f"have {submitter_bytes:,}; space is freed 7 days after a job's end, or ask the operator for more"

@@ -34,14 +34,14 @@ _CONNECTIONS_PER_SECOND: Final = 20
 _SWEEP_SECONDS: Final = 0.5
 # Every TLS connection begins with this byte.
 _TLS_HANDSHAKE: Final = b"\x16"
-_USE_TLS: Final = (
+_USE_TLS_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 48\r\nConnection: close\r\n\r\n"
     b"this port uses TLS; begin the address with https"
 )
 
 
 class _TransportWithClose:
-    """A transport whose `close` is replaced."""
+    """Forwards everything to a transport, but replaces its `close`. See `GuardedHttpProtocol.connection_made`."""
 
     def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
         self._transport = transport
@@ -91,6 +91,7 @@ class GuardedHttpProtocol(H11Protocol):
             data = data[_HEADER_SLICE_BYTES:]
         if not data or self.transport.is_closing():
             return
+        # The headers are complete. The remaining bytes are the body, or else a further (pipelined) request.
         is_body = self.conn.their_state is h11.SEND_BODY
         if not is_body:
             self._pipelined_bytes += len(data)
@@ -207,7 +208,7 @@ class Listener:
                     accepted, peer = self._listening.accept()
                 except (BlockingIOError, ConnectionError):
                     continue
-                except OSError:  # The process has no file left.
+                except OSError:  # The process has no file descriptor left.
                     await asyncio.sleep(0.1)
                     continue
                 if connection := self._admit(accepted, classify_peer(peer[0], self._settings)):
@@ -231,6 +232,7 @@ class Listener:
         return connection
 
     def _check_limits(self, client: ClientAddress) -> str | None:
+        """Count a new connection. Return the name of the limit that it exceeds, or None."""
         if client.is_exempt or client.is_proxy:
             return None
         if len(self._by_address.get(client.ip, ())) >= self._settings.max_address_connections:
@@ -243,10 +245,10 @@ class Listener:
         accepted = connection.socket
         try:
             accepted.setblocking(False)
-            await _wait_until_readable(accepted)  # Until then, a silent connection needs no buffers.
+            await _wait_until_readable(accepted)  # Waiting first means that a silent connection gets no buffers.
             if self._tls is not None and accepted.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
                 accepted.recv(MAX_HEADER_BYTES)
-                accepted.send(_USE_TLS)
+                accepted.send(_USE_TLS_RESPONSE)
                 return
             http = create_http()
             http.idle_deadline = connection.deadline
@@ -278,7 +280,7 @@ class Listener:
             connection.http.transport.abort()
             return
         with contextlib.suppress(OSError):
-            connection.socket.shutdown(socket.SHUT_RDWR)  # This wakes its task, which closes it.
+            connection.socket.shutdown(socket.SHUT_RDWR)  # This wakes `_serve`, which closes the socket.
 
     def _forget(self, connection: _Connection) -> None:
         if connection in self._connections:

@@ -77,7 +77,8 @@ class Faucet:
             raise _build_refusal(f"the account {account} has had its test money for today", since=now - paid_at)
         self._check_daily_limits(client, now)
         self._payouts.append(_Payout(now, client.ip))
-        self._fund(keys_low_on_gas, {account: self._amount} if paid_at is None else {})
+        amounts = {account: self._amount} if paid_at is None else {}  # A second payout in a day is only gas.
+        self._fund(keys_low_on_gas, amounts)
         self._paid_at.setdefault(account, now)
 
     def _check_daily_limits(self, client: ClientAddress, now: float) -> None:

@@ -1,8 +1,8 @@
 """An allowlist for the JSON-RPC requests that `rpc_relay.py` passes on to the chain's node.
 
-Anybody may use the relay, so only such requests pass as our own chain client makes. The method and the shape of its
-parameters must be in `_PARAMETER_SCHEMAS`. Calls and transactions must go to the network's contracts, or be plain
-transfers. Gas and log ranges are limited.
+Anybody may use the relay, so it passes only the kinds of request that our chain client makes. The method and the shape
+of its parameters must be in `_PARAMETER_SCHEMAS`. Calls and transactions must go to the network's contracts, or be
+plain transfers. Gas and log ranges are limited.
 """
 
 from __future__ import annotations
@@ -141,13 +141,15 @@ def _require_bounded_filter(log_filter: dict[str, Any], contracts: Mapping[str, 
 
 
 def _require_allowed_transaction(raw: bytes, contracts: Mapping[str, str]) -> None:
+    transaction_type, payload = raw[:1], raw[1:]
     try:
-        fields = rlp.decode_lazy(raw[1:])  # This does not descend into lists, which a stranger can nest deeply.
+        fields = rlp.decode_lazy(payload)  # This does not descend into lists, which a stranger can nest deeply.
         # EIP-1559 orders the fields: chain id, nonce, priority fee, max fee, gas, to, value, data.
         gas, target, data = fields[4], fields[5], fields[7]
     except (rlp.RLPException, IndexError):
         gas = target = data = None
-    if raw[:1] != b"\x02" or not (isinstance(gas, bytes) and isinstance(target, bytes) and isinstance(data, bytes)):
+    is_eip1559 = transaction_type == b"\x02"
+    if not (is_eip1559 and isinstance(gas, bytes) and isinstance(target, bytes) and isinstance(data, bytes)):
         raise RefusedCallError(INVALID_PARAMETERS, "the coordinator passes on only transactions of type 2 (EIP-1559)")
     if int.from_bytes(gas) > MAX_TRANSACTION_GAS:
         raise RefusedCallError(INVALID_PARAMETERS, f"the gas limit may be at most {MAX_TRANSACTION_GAS:,}")

@@ -44,6 +44,7 @@ class RpcRelay:
         self._share_seconds = min(0.5, network.poll_seconds / 4)
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="rpc")
         self._shared_reads: dict[str, asyncio.Future[_Outcome]] = {}
+        # The references are weak, so an address's semaphore is dropped once none of its requests holds or awaits it.
         self._semaphores_by_ip: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self._num_waiting = 0
 
@@ -110,7 +111,8 @@ class RpcRelay:
         """Remove the nodes' host names, which can be secret. The provider has removed the URLs' API keys already."""
         for url in self._provider.urls:
             message = message.removeprefix(f"{host_of(url)}: ").replace(host_of(url), "...")
-            if "." in (hostname := urlsplit(url).hostname or ""):
+            hostname = urlsplit(url).hostname or ""
+            if "." in hostname:  # A name without a dot, such as `chain`, may also be an ordinary word of the message.
                 message = message.replace(hostname, "...")
         return message
 

@@ -4,7 +4,7 @@
 so that visitors cannot slow down the reads that running jobs need.
 
 A *finding* is a verifier's message that it has refused a step. A *case* is a report before the court on the chain. An
-*accusation* is either, or both together. Each is against a *generation*: one worker's claim of a slot in a job.
+*accusation* is either, or both together. Each is against a *generation*: the time that one worker holds a slot.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class ViewReader:
         return build_job_view(job, self._get_spec(job), progress, fee_bps=self._fee_bps)
 
     def read_account(self, address: str) -> AccountView:
-        """Return the view of a checksummed address. All accounts share one history, so a new address costs one call."""
+        """Return the view of a checksummed address. The recent jobs are cached, and shared by all accounts."""
         chain = self._chain
         if time.monotonic() - self._history_read_at > _HISTORY_SECONDS:
             self._recent_jobs = read_recent_jobs(chain)
@@ -211,7 +211,7 @@ def _list_generations_to_search(job: Job) -> list[GenerationId]:
     candidates = [generation.id for generation in newest if generation.open_cases]
     for generation in newest:
         last_ended = generation.id.generation
-        if generation.ends_at > job.time:
+        if generation.ends_at > job.time:  # The slot's newest generation has not ended yet.
             last_ended -= 1
         for number in range(last_ended, 0, -1)[:_MAX_GENERATIONS]:
             candidates.append(GenerationId(generation.id.slot, number))

@@ -82,7 +82,7 @@ class BlobService:
         charged_size = max(size, MIN_BLOB_BYTES)
         limits = self._jobs.get_limits(access, party)
         access.state.uploading_bytes[party] += charged_size
-        # Only the uploads that began earlier count. Otherwise concurrent uploads could all refuse each other.
+        # Read the total now, so that uploads that begin later do not count. Otherwise all could refuse each other.
         uploading_bytes = access.state.uploading_bytes[party]
         try:
             known_size = await asyncio.to_thread(
@@ -116,7 +116,7 @@ class BlobService:
             write(data)
             if hasher.hexdigest() != digest:
                 raise HTTPException(422, f"the bytes do not have the digest {digest[:16]}")
-            # The row comes first, so that a crash leaves no blob that the database does not know.
+            # The database row is added before the commit, so that a crash leaves no blob without a row.
             self._database.blobs.add(job.id, digest, access.party, size=charged_size, stored_at=job.time, limits=limits)
             writer.commit()
 

@@ -119,7 +119,7 @@ class ChainCache:
         )
 
     async def get_generation(self, job_id: str, worker: GenerationId) -> Generation:
-        """Return a generation (one worker's claim of a place in a job). The caller must know that it exists."""
+        """Return a generation (the time that one worker holds a slot). The caller must know that it exists."""
         return await self._read_cached(
             ("generation", job_id, worker),
             lambda: self.client.market.get_generation(job_id, worker),
@@ -157,6 +157,7 @@ class ChainCache:
         entry = partition.get_entry(key)
         now = time.monotonic()
         oldest_usable = now - (self.block_seconds if max_age is None else max_age)
+        # A fallback is an older value that may stand in while the chain fails or is slow.
         has_fallback = max_age != FRESH and entry.read_at >= oldest_usable - _OUTAGE_SECONDS
         while entry.read_at < oldest_usable:
             if entry.task is None:

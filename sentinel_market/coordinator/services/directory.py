@@ -30,7 +30,7 @@ from sentinel_market.transport.api import AccessToken
 
 _JOB_READS_PER_SECOND: Final = 50
 """Refreshing the open jobs costs at most this many chain reads, however many jobs there are."""
-_MAX_SHORT_LIST: Final = 50
+_MAX_LISTINGS_FOR_INSTANT_REFRESH: Final = 50
 _ACCOUNT_MAX_AGE_SECONDS: Final = 60
 
 
@@ -56,6 +56,7 @@ class DirectoryService:
 
     async def require_staker(self, token: AccessToken) -> None:
         """Check that the token's signer acts for an account that has the minimum stake, and is not banned."""
+        # Try the cache first. Before refusing, read the chain again, because the stake or the hot key may be new.
         for max_age in (_ACCOUNT_MAX_AGE_SECONDS, FRESH):
             account = await self._chain.get_account(token.account, max_age)
             has_stake = account.free_stake + account.locked_stake >= self._chain.min_stake
@@ -68,16 +69,16 @@ class DirectoryService:
         if listing.account != staker:
             raise HTTPException(403, f"the listing is of {listing.account}, and not of the sender's account")
         await asyncio.to_thread(self._database.listings.put, listing, expires_at=int(time.time()) + LISTING_SECONDS)
-        self._expire_short_list()
+        self._invalidate_listings_if_few()
 
     async def delete_listing(self, staker: str, role: ListedRole) -> None:
         """Delete a staker's listing."""
         await asyncio.to_thread(self._database.listings.delete, staker, role)
-        self._expire_short_list()
+        self._invalidate_listings_if_few()
 
-    def _expire_short_list(self) -> None:
-        """Show a change at once if the list is short. Otherwise stakers could force expensive reads without pause."""
-        if len(self._listings.listings) <= _MAX_SHORT_LIST:
+    def _invalidate_listings_if_few(self) -> None:
+        """Show a change at once. A long list stays cached, so that stakers cannot force many expensive reads."""
+        if len(self._listings.listings) <= _MAX_LISTINGS_FOR_INSTANT_REFRESH:
             self._listings_expire_at = -math.inf
 
     async def get_listings(self) -> tuple[Listing, ...]:

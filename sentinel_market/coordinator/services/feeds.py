@@ -67,7 +67,8 @@ class FeedService:
         while True:
             feed_changed = access.state.feed_changed  # Take the event before the read, so that no message is missed.
             page = await self._read_page(access, after)
-            if page.position != after or wait == 0 or self._is_stopping:
+            has_moved = page.position != after  # There are new messages, or the reader must start again from 0.
+            if has_moved or wait == 0 or self._is_stopping:
                 return page
             try:
                 async with asyncio.timeout_at(deadline):
@@ -114,7 +115,7 @@ class FeedService:
             await asyncio.sleep(_RECONNECT_SECONDS)
 
     def _invalidate_job_states(self) -> None:
-        """Make requests read the database again. We may have missed notifications, and it may have lost rows."""
+        """Make requests read the database again. Notifications may have been missed, and rows may have been lost."""
         for state in self._jobs.states.values():
             state.feed_end = 0
             state.has_file = False

@@ -41,7 +41,8 @@ _MICROBATCH_TENSORS: Final = frozenset(
 
 async def run_retention(coordinator: Coordinator) -> None:
     """Delete what is due, until the task is cancelled. Between two sweeps, an idle job costs no read of the chain."""
-    # This maps a job's id to the round record up to which its tensors are deleted. The job's id stands for no record.
+    # This maps a job's id to the digest of the round record up to which its tensors are deleted.
+    # Before the first record, that digest is the job's id, as in `Job.newest_record`.
     handled_records: dict[str, str] = {}
     next_sweep = -math.inf
     while True:
@@ -86,18 +87,17 @@ def _holds_microbatch(coordinator: Coordinator, job_id: str, digest: str) -> boo
 def is_microbatch(prefix: bytes) -> bool:
     """Return whether a blob begins like a safetensors file with the outputs of one microbatch.
 
-    A hostile worker can name any blob in a tensor message, so that it is deleted with the activations. The training
-    data, checkpoint files and evidence tensors are at risk, because no other message names them directly. This check
-    keeps them.
+    A hostile worker can name any blob in a tensor message, to have that blob deleted with the activations. This check
+    protects the training data, checkpoint files and evidence tensors, which no other message names directly.
     """
     # A safetensors file begins with the size of its JSON header, in 8 bytes. The header's keys are the tensors' names.
     header_size = int.from_bytes(prefix[:8], "little")
     header = prefix[8 : 8 + header_size]
     try:
-        names = json.loads(header)
+        tensors_by_name = json.loads(header)
     except (ValueError, RecursionError):
         return False
-    return isinstance(names, dict) and names.keys() <= _MICROBATCH_TENSORS
+    return isinstance(tensors_by_name, dict) and tensors_by_name.keys() <= _MICROBATCH_TENSORS
 
 
 async def _sweep_ended_jobs(coordinator: Coordinator) -> None:

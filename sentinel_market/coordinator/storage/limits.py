@@ -23,6 +23,8 @@ MIN_BLOB_BYTES: Final = 4096
 """A smaller blob counts as this much, which bounds the number of files."""
 _REPEATS: Final = 3
 """A step may be done this often, because restarts and changes of workers throw unrecorded work away."""
+_MESSAGE_BYTES: Final = 2048
+"""This is the size limit of most kinds of message, including those of workers."""
 _SPARE_WORKERS: Final = 3
 """The workers' half has this many extra shares, for workers that have left."""
 
@@ -57,6 +59,9 @@ class Usage:
     def fits(self, limit: Usage) -> bool:
         """Return whether neither number is above that of the limit."""
         return self.size <= limit.size and self.messages <= limit.messages
+
+
+_WORKER_USAGE_WITHOUT_JOB_FILE: Final = Usage(size=4 * GB, messages=100_000)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +101,7 @@ def compute_storage_limits(
     half_of_cap = Usage(settings.max_job_bytes // 2, settings.max_job_messages // 2)
     if role is Role.WORKER:
         num_shares = terms.stages * terms.replicas + _SPARE_WORKERS
-        needed = Usage(4 * GB, 100_000) if spec is None else _estimate_worker_usage(spec)
+        needed = _WORKER_USAGE_WITHOUT_JOB_FILE if spec is None else _estimate_worker_usage(spec)
     else:
         num_shares = 1 + len(terms.verifiers) + num_arbitrators
         needed = half_of_cap if spec is None else _estimate_verifier_usage(spec)
@@ -112,7 +117,7 @@ def max_message_bytes(kind: str, terms: Terms) -> int:
     if kind == "vote":
         # A vote has entries for each slot (a stage of a replica), and lists the audited steps.
         return min(MAX_MESSAGE_BYTES, 8192 + 2400 * terms.stages * terms.replicas + 16 * terms.steps)
-    return {"finding": 8192, "ruling": 3072}.get(kind, 2048)
+    return {"finding": 8192, "ruling": 3072}.get(kind, _MESSAGE_BYTES)
 
 
 def _estimate_worker_usage(spec: JobSpec) -> Usage:
@@ -126,8 +131,9 @@ def _estimate_worker_usage(spec: JobSpec) -> Usage:
     messages = steps * (1 + tensor_messages)
     # Activations and their gradients are deleted once their step is recorded on the chain, so only some steps count.
     live_steps = _REPEATS * 2 * max_unrecorded_steps(spec) + 16
-    tensors = live_steps * tensor_messages * _sequence_bytes(spec)
-    size = spec.data.size + 2 * _checkpoint_bytes(spec) + steps * _update_bytes(spec) + tensors + 2048 * messages
+    tensor_bytes = live_steps * tensor_messages * _sequence_bytes(spec)
+    reupload_bytes = spec.data.size + 2 * _checkpoint_bytes(spec)
+    size = reupload_bytes + steps * _update_bytes(spec) + tensor_bytes + messages * _MESSAGE_BYTES
     return Usage(size, messages)
 
 
@@ -139,16 +145,19 @@ def _estimate_verifier_usage(spec: JobSpec) -> Usage:
     """
     slots = spec.parallelism.stages * spec.parallelism.replicas
     votes = _REPEATS * spec.training.steps + 16 * slots + 64
-    evidence = 8 * _max_stage_parameters(spec) + 4 * spec.training.batch_size * _sequence_bytes(spec)
-    worker = _estimate_worker_usage(spec)
-    size = votes * (_checkpoint_bytes(spec) + 8192) + 16 * slots * evidence + spec.parallelism.stages * worker.size
-    return Usage(size, 4 * votes)
+    vote_bytes = _checkpoint_bytes(spec) + 8192
+    # Evidence holds the weights and the gradient in fp32, and the input, output and both gradients of each sequence.
+    evidence_bytes = 8 * _max_stage_parameters(spec) + 4 * spec.training.batch_size * _sequence_bytes(spec)
+    reupload_bytes = spec.parallelism.stages * _estimate_worker_usage(spec).size
+    size = votes * vote_bytes + 16 * slots * evidence_bytes + reupload_bytes
+    return Usage(size, messages=4 * votes)
 
 
 def _max_stage_parameters(spec: JobSpec) -> int:
     """Return an upper bound on a stage's trained parameters, with norms, biases and the padding of each tensor."""
     stages, model = spec.parallelism.stages, spec.model
-    return model.trained_in_stage(stages) + (layers_per_stage(model.num_layers, stages)[0] + 1) * (8192 + model.dim)
+    max_layers = layers_per_stage(model.num_layers, stages)[0]  # The first stage has the most layers.
+    return model.trained_in_stage(stages) + (max_layers + 1) * (8192 + model.dim)
 
 
 def _checkpoint_bytes(spec: JobSpec) -> int:
@@ -158,8 +167,8 @@ def _checkpoint_bytes(spec: JobSpec) -> int:
 
 def _update_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the blob of one step: the quantized gradient, and the loss of each token."""
-    gradient = _max_stage_parameters(spec) * (spec.training.bits + 1) // 8
-    return gradient + spec.training.batch_size * (4 * spec.model.seq_len + 256) + MIN_BLOB_BYTES
+    gradient_bytes = _max_stage_parameters(spec) * (spec.training.bits + 1) // 8  # The extra bit covers the scales.
+    return gradient_bytes + spec.training.batch_size * (4 * spec.model.seq_len + 256) + MIN_BLOB_BYTES
 
 
 def _sequence_bytes(spec: JobSpec) -> int:

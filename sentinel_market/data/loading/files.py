@@ -26,6 +26,7 @@ Row = dict[str, Any]
 _JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 _CSV_SUFFIXES = (".csv", ".tsv")
 _ARROW_SUFFIXES = (".parquet", ".arrow")
+_GZIP_MAGIC = b"\x1f\x8b"
 # A file that begins with these bytes has this format.
 _NOT_TEXT = {
     b"\xff\xd8\xff": "a JPEG image",
@@ -104,7 +105,7 @@ def _without_nulls(value: Any) -> Any:
 def _read_bytes(path: Path) -> bytes:
     try:
         data = path.read_bytes()
-        if data.startswith(b"\x1f\x8b"):
+        if data.startswith(_GZIP_MAGIC):
             data = gzip.decompress(data)
     except (gzip.BadGzipFile, EOFError, zlib.error):
         raise ConfigError(f"{path} is a damaged gzip file; copy or download it again") from None
@@ -116,18 +117,18 @@ def _read_bytes(path: Path) -> bytes:
 
 
 def _decode(path: Path, data: bytes) -> str:
-    # A table that is not text is damaged, and must not be left out. Any other such file is a picture or the like.
-    not_text = ConfigError if is_table(path) else NoDataError
+    # A binary file named like a table is damaged, so the data is refused. Others, such as pictures, are left out.
+    error_class = ConfigError if is_table(path) else NoDataError
     for start, kind in _NOT_TEXT.items():
         if data.startswith(start):
-            raise not_text(f"{path} is {kind}, not text; use plain text, JSONL, CSV or Parquet")
+            raise error_class(f"{path} is {kind}, not text; use plain text, JSONL, CSV or Parquet")
     try:
         text = decode_text(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise not_text(f"{path} is not UTF-8 text (line {line}); if it is text, save it as UTF-8") from None
+        raise error_class(f"{path} is not UTF-8 text (line {line}); if it is text, save it as UTF-8") from None
     if "\0" in text:
-        raise not_text(f"{path} has NUL bytes; if it is text, save it as UTF-8 without them")
+        raise error_class(f"{path} has NUL bytes; if it is text, save it as UTF-8 without them")
     if not text or text.isspace():
         raise NoDataError(f"{path} is empty; put your texts or examples in it")
     return text.replace("\r\n", "\n").replace("\r", "\n")
@@ -157,8 +158,9 @@ def _json_values(path: Path, text: str) -> Iterator[Any]:
         try:
             value, end = decoder.raw_decode(text, start.start())
         except (ValueError, RecursionError) as error:
-            # The decoder notices an unclosed row of JSONL only on the next line.
-            position = getattr(error, "pos", 0) if is_first and start[0] == "[" else start.start()
+            # The decoder notices an unclosed row of JSONL only on the next line, so the row's start is reported.
+            is_json_array = is_first and start[0] == "["
+            position = getattr(error, "pos", 0) if is_json_array else start.start()
             line = text.count("\n", 0, position) + 1
             raise ConfigError(f"line {line} of {path} is not valid JSON; correct or remove it") from None
         # If the whole file is one array, its items are the rows.

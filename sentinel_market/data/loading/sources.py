@@ -110,7 +110,7 @@ def open_source(data: Data) -> DataSource:
 
 
 def _by_split(name: str, data_files: list[DataFile], left_out: list[str]) -> DataSource:
-    """Sort the files into splits. A file without a split is for training, unless the others cover both purposes."""
+    """Sort the files into splits. One without a split is trained on, unless there are train and held-out files."""
     if len({data_file.split for data_file in data_files}) == 1:
         return DataSource(name, data_files, left_out=left_out)  # Somebody who names only test files means them.
     has_train_file = any(data_file.split == "train" for data_file in data_files)
@@ -118,7 +118,7 @@ def _by_split(name: str, data_files: list[DataFile], left_out: list[str]) -> Dat
     by_split: dict[Split, list[DataFile]] = {"train": [], "validation": [], "test": []}
     for data_file in data_files:
         if data_file.split is None and has_train_file and has_held_out_file:
-            # Such a file, as all.jsonl, often repeats the others, with the test rows.
+            # A file such as all.jsonl often repeats the other files, so it would leak the test rows into training.
             left_out = [*left_out, f'{data_file.name} is in no split; to train on it, put "train" into its name']
         else:
             by_split[data_file.split or "train"].append(data_file)
@@ -190,9 +190,9 @@ def _split_of_path(relative: Path) -> Split | None:
     The first match counts: the last word of the file's name, a folder named exactly like a split, and, for a table,
     any other word of the path.
     """
-    ending = _splits_of_words(Path(relative.name.removesuffix(".gz")).stem)[-1:]
-    anywhere = map(infer_split, reversed(relative.parts)) if is_table(relative) else ()
-    return next(filter(None, [*ending, _exact_split(relative.parent.parts), *anywhere]), None)
+    of_last_word = _splits_of_words(Path(relative.name.removesuffix(".gz")).stem)[-1:]
+    of_any_word = map(infer_split, reversed(relative.parts)) if is_table(relative) else ()
+    return next(filter(None, [*of_last_word, _exact_split(relative.parent.parts), *of_any_word]), None)
 
 
 def _exact_split(names: Sequence[str]) -> Split | None:

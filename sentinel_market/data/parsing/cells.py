@@ -24,14 +24,13 @@ LOSS_FLAGS: Final = {
 REASONING_KEYS: Final = ("reasoning_content", "reasoning", "thinking", "thought")
 MEDIA_KEYS: Final = ("image", "images", "image_url", "video", "videos", "audio", "audios", "pixel_values")
 
-# This matches NUL and lone surrogates.
-_BROKEN: Final = re.compile("[\0\ud800-\udfff]")
+_NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
 _FLAG_WORDS: Final = {
     **dict.fromkeys(("true", "yes", "1", "1.0"), True),
     **dict.fromkeys(("false", "no", "0", "0.0"), False),
 }
 _ROLE_KEYS: Final = frozenset({"role", "from"})
-_SPEECH_KEYS: Final = frozenset({"content", "value", "text", "parts", "tool_calls", "function_call"})
+_BODY_KEYS: Final = frozenset({"content", "value", "text", "parts", "tool_calls", "function_call"})
 # This matches the start of a list of objects that is stored as a string.
 _STORED_CHAT: Final = re.compile(r"""\s*\[\s*\{\s*["']""")
 
@@ -61,7 +60,7 @@ def read_text(cell: Any) -> str:
 
 def require_valid_characters(cell: Any) -> None:
     """Raise DropRowError if a text anywhere in the cell has characters that no tokenizer takes."""
-    if _BROKEN.search(cell if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False, default=str)):
+    if _NUL_OR_SURROGATE.search(cell if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False, default=str)):
         raise DropRowError("the text has NUL or broken characters")
 
 
@@ -103,8 +102,8 @@ def as_message_list(cell: Any) -> list[Any] | None:
         cell = parse_stored(cell)
     candidates = cell if isinstance(cell, list) else [cell]
     first = candidates[0] if candidates else None
-    # An answer may be JSON with a key "role" too, but a message has a key for what is said.
-    if isinstance(first, dict) and first.keys() & _ROLE_KEYS and first.keys() & _SPEECH_KEYS:
+    # An answer in JSON may have a key "role" too. So a message must also have a body, such as "content".
+    if isinstance(first, dict) and first.keys() & _ROLE_KEYS and first.keys() & _BODY_KEYS:
         return candidates
     return None
 

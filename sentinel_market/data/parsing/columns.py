@@ -33,7 +33,7 @@ Field = Literal[
     # `tokenization.pairs` turns each side of a preference pair into one of the above.
     "chosen",
     "rejected",
-    # The companions change what it teaches.
+    # The companions change what a row teaches.
     "system",
     "input",
     "history",
@@ -169,17 +169,17 @@ class ColumnMap:
             column: "messages" if meaning == "text" and as_message_list(row[column]) else meaning
             for column, meaning in main.items()
         }
-        possible = next(_COMPANIONS[meaning] for meaning in main.values() if meaning in _COMPANIONS)
-        # The user's column replaces that of the usual name, unless the field takes several.
+        allowed_companions = next(_COMPANIONS[meaning] for meaning in main.values() if meaning in _COMPANIONS)
+        # A column in `--map` replaces the column with the usual name, unless the field takes several columns.
         replaced = set(self.companions.values()).difference(_TAKE_SEVERAL_COLUMNS)
         layout: Layout = {}
         for column, cell in row.items():
             is_verdict = column.lower() in VERDICT_COLUMNS and is_boolean(cell)
-            meaning = "label" if is_verdict else possible.get(column.lower())
+            meaning = "label" if is_verdict else allowed_companions.get(column.lower())
             if meaning and meaning not in replaced and column not in self.companions:
                 layout[column] = meaning
         for column, meaning in self.companions.items():
-            if column in row and meaning in possible.values():
+            if column in row and meaning in allowed_companions.values():
                 layout[column] = meaning
         return layout | main
 
@@ -220,8 +220,8 @@ def _known_layout(row: Row) -> Layout:
         if layout.keys() <= spelling.keys()
     ]
     # A table with several formats has the columns of all of them, and those of the other formats are empty.
-    # A text never stands in for a pair with an empty answer: it is often that same pair, formatted.
-    begun = [layout for layout in present if not all(is_empty(row[column]) for column in layout)]
-    pairs_and_chats = [layout for layout in begun if "text" not in layout.values()]
-    complete = [layout for layout in pairs_and_chats if not any(is_empty(row[column]) for column in layout)]
-    return next(iter(complete + begun + present), {})
+    # A column `text` never stands in for a prompt with an empty completion: it is often the same example, formatted.
+    partly_filled = [layout for layout in present if not all(is_empty(row[column]) for column in layout)]
+    not_text = [layout for layout in partly_filled if "text" not in layout.values()]
+    complete = [layout for layout in not_text if not any(is_empty(row[column]) for column in layout)]
+    return next(iter(complete + partly_filled + present), {})

@@ -139,7 +139,7 @@ class RowReader:
         return (columns[0], self._row[columns[0]]) if columns else ("", None)
 
     def _main_column(self, name: Field) -> str:
-        return next(column for column, field_name in self._layout.items() if field_name == name)
+        return next(column for column, meaning in self._layout.items() if meaning == name)
 
     def _required_cell(self, name: Field) -> Any:
         cell = self._row[self._main_column(name)]
@@ -223,7 +223,7 @@ class RowReader:
         last = len(messages) - 1
         rejected = MessageReader(self._column_map.ignored).read_messages(as_message_list(rejected_cell) or [])
         if not any(message.role == "user" for message in rejected):
-            return last  # The cell holds only another last answer.
+            return last  # The rejected cell holds only an alternative to the last answer.
         pairs = zip(messages[:last], rejected, strict=False)
         return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
@@ -274,9 +274,9 @@ class RowReader:
         parts = [prompt]
         for column in self._filled_columns("input"):
             text = _context_text(self._row[column])
-            is_usual = is_alpaca and column.lower() == "input"
+            is_alpaca_input = is_alpaca and column.lower() == "input"
             if (
-                not is_usual
+                not is_alpaca_input
                 and column not in self._column_map.companions
                 and self._repeats_other_columns(column, text, prompt)
             ):
@@ -284,7 +284,7 @@ class RowReader:
                 continue
             parts.append(text)
             self._has_added_context = True
-            if not is_usual:
+            if not is_alpaca_input:
                 self.notes.add(f"the column {column} is added to the prompt")
         return "\n\n".join(filter(None, parts))
 
@@ -374,22 +374,23 @@ class RowReader:
             if learned is None or not isinstance(raw.get("text"), str):
                 raise DropRowError('a segment is not of the form {"text": ..., "label": true or false}')
             self.unused_keys.update(raw.keys() - {"text", "label"})
+            # `read_text` turns white space into "", but a segment of white space must be kept.
             segments.append((read_text(raw["text"]) or raw["text"], learned))
         return TextExample(tuple(segments))
 
     def _read_token_ids(self) -> TokenizedExample:
         """Read a row that is already tokenized. Remove its padding, and merge its masks and labels to one loss mask."""
         ids = self._read_integers(self._main_column("input_ids"))
-        lists = {column.lower(): column for column in self._filled_columns("token_lists")}
+        list_columns = {column.lower(): column for column in self._filled_columns("token_lists")}
         masks = [self._read_integers(column, len(ids)) for column in self._filled_columns("loss_mask")]
         if any(bit not in (0, 1) for mask in masks for bit in mask):
             raise RefuseDataError("has a loss mask with other values than 0 and 1; write 1 for each token to learn")
         learned = [all(bits) for _, *bits in zip(ids, *masks, strict=True)]
         attended = [1] * len(ids)
-        if "attention_mask" in lists:
-            attended = self._read_integers(lists["attention_mask"], len(ids))
-        if "labels" in lists:
-            labels = self._read_integers(lists["labels"], len(ids))
+        if "attention_mask" in list_columns:
+            attended = self._read_integers(list_columns["attention_mask"], len(ids))
+        if "labels" in list_columns:
+            labels = self._read_integers(list_columns["labels"], len(ids))
             if any(label not in (token, IGNORED) for token, label in zip(ids, labels, strict=True)):
                 raise RefuseDataError(
                     f"has labels that differ from its token ids; each label must be the id at the same position or "
@@ -399,11 +400,11 @@ class RowReader:
 
         # A packed row shows in a mask that numbers its examples, in positions that restart, or in several lengths.
         is_packed = max(attended) > 1
-        if "position_ids" in lists:
-            positions = list(compress(self._read_integers(lists["position_ids"], len(ids)), attended))
+        if "position_ids" in list_columns:
+            positions = list(compress(self._read_integers(list_columns["position_ids"], len(ids)), attended))
             is_packed |= positions != sorted(set(positions))
-        if "seq_lengths" in lists:
-            is_packed |= len(self._read_integers(lists["seq_lengths"])) > 1
+        if "seq_lengths" in list_columns:
+            is_packed |= len(self._read_integers(list_columns["seq_lengths"])) > 1
         if is_packed:
             raise RefuseDataError("has several packed examples; give one example in each row, and they are packed here")
         return TokenizedExample(list(compress(ids, attended)), list(compress(learned, attended)))

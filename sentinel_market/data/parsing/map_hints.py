@@ -33,8 +33,8 @@ _PLACEHOLDER: Final = "COLUMN"
 def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     """Return why a row that the user did not map cannot be read by its known columns, or "" if it can.
 
-    That is so for a preference pair, and for an answer in a column that the layout does not read. The result
-    continues "chat.jsonl ...", and ends with a proposal.
+    A row is ambiguous if it is a preference pair, or has an answer in a column that the layout does not read. The
+    result continues "chat.jsonl ...", and ends with a proposal.
     """
     fields = set(layout.values())
     if "input_ids" in fields:
@@ -108,7 +108,8 @@ def _propose_map(row: Row) -> str:
         if _last_role(row[chats[0]]) == "user":
             return f"prompt={chats[0]},completion={answer or _PLACEHOLDER}"
         return f"messages={chats[0]}"
-    if answer or _first_filled(usable, _PROMPT_COLUMNS) not in ("", *CONTEXT_COLUMNS[1:]):
+    only_context = [column for column in CONTEXT_COLUMNS if column != "input"]  # "input" can also be a prompt.
+    if answer or _first_filled(usable, _PROMPT_COLUMNS) not in ("", *only_context):
         return _prompt_completion_map(usable, answer or _first_filled(usable, ("label",)) or _PLACEHOLDER)
     if chats:
         return f"messages={_PLACEHOLDER}"

@@ -270,8 +270,8 @@ def link_tool_results(messages: list[Message]) -> list[Message]:
         DropRowError: A result has the id of no call.
     """
     linked: list[Message] = []
-    # `new_ids` and `unanswered` also refer to the last answer: the new id of each call, and the indices of open calls.
-    calls: tuple[ToolCall, ...] = ()  # These are the calls of the last answer, with the ids of the data.
+    # These describe the latest answer: its calls with their original ids, their new ids, and the indices of open calls.
+    calls: tuple[ToolCall, ...] = ()
     new_ids: list[str] = []
     unanswered: list[int] = []
     for index, message in enumerate(messages):
@@ -384,15 +384,15 @@ def _read_call(raw: Any) -> ToolCall:
     return ToolCall(read_text(function["name"]), arguments, read_text(raw.get("id", raw.get("call_id"))))
 
 
-def _with_calls_of(answer: Message, calls: Message) -> Message:
+def _with_calls_of(answer: Message, call_message: Message) -> Message:
     """Merge a message of tool calls into the answer before it, because templates take both as one message."""
-    if answer.learned != calls.learned:
+    if answer.learned != call_message.learned:
         raise RefuseDataError(
             "marks an answer and its tool calls differently, but they are one message; mark them alike"
         )
     return replace(
         answer,
-        tool_calls=answer.tool_calls + calls.tool_calls,
-        reasoning=_join_lines([answer.reasoning, calls.reasoning]),
-        reasoning_key=answer.reasoning_key or calls.reasoning_key,
+        tool_calls=answer.tool_calls + call_message.tool_calls,
+        reasoning=_join_lines([answer.reasoning, call_message.reasoning]),
+        reasoning_key=answer.reasoning_key or call_message.reasoning_key,
     )

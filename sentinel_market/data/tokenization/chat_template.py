@@ -110,6 +110,7 @@ class ChatTemplate:
             earlier = replace(chat, messages=chat.messages[:index])
             prompt, completion = self._split_at_answer(earlier, answer)
             _require_prompt_kept(earlier, prompt)
+            # If the first prompt is the same without the tools, the template ignores them.
             if (
                 chat.tools
                 and not texts
@@ -148,10 +149,13 @@ class ChatTemplate:
             # The prompt ends with something that this answer lacks, such as "<think>".
             start = _common_length(prompt, answered)
             return answered[:start], answered[start:]
-        # The template writes the earlier turns differently once an answer follows. Another answer shows where they end.
-        other = self._render(_followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False)
+        # The template writes the earlier turns differently once an answer follows. So render a dummy answer too: the
+        # real answer starts after the last header in the common prefix of the two texts.
+        with_dummy = self._render(
+            _followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False
+        )
         header = prompt.rstrip()[-_HEADER_CHARACTERS:]
-        before, has_header, after_header = answered[: _common_length(answered, other)].rpartition(header)
+        before, has_header, after_header = answered[: _common_length(answered, with_dummy)].rpartition(header)
         if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
             raise RefuseDataError(
                 "has an answer whose start cannot be found in the text of the model's chat template; "
@@ -229,7 +233,7 @@ def _template_message(message: Message) -> dict[str, Any]:
 
 def _require_answer_kept(answer: Message, completion: str) -> None:
     inline_reasoning, text = answer.split_inline_reasoning()
-    # The text may name the tool too, so the calls must be in the rest.
+    # The answer's text may name the tool too, so the calls are searched only after that text.
     if not _contains_all(completion.lstrip().removeprefix(text.strip()), _call_texts(answer)):
         raise RefuseDataError(f"has tool calls, which the model's chat template drops; {_BETTER_MODEL}")
     if not _contains_all(completion, [answer.reasoning]):

@@ -26,8 +26,8 @@ from sentinel_market.utils.errors import ConfigError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-# A tokenizer needs over 100 bytes of memory a character. So it gets a long text in parts, cut after a word.
-_PART: Final = re.compile(r".{1,50000}\Z|.{1,50000}(?<=\S)(?= )|.{50000}", re.DOTALL)
+# A tokenizer needs over 100 bytes of memory per character. So it gets a long text in chunks, cut after a word.
+_TEXT_CHUNK: Final = re.compile(r".{1,50000}\Z|.{1,50000}(?<=\S)(?= )|.{50000}", re.DOTALL)
 _TOOL_RESPONSE: Final = re.compile(r"\A\s*<tool_response>\s*(.*\S)\s*</tool_response>\s*\Z", re.DOTALL)
 _NOTHING_TO_LEARN: Final = "none of its tokens is to be learned"
 _KNOWN_MARKERS: Final = (*KNOWN_END_TOKENS, "<|im_start|>", "<|start_header_id|>", "<start_of_turn>", "[INST]")
@@ -156,7 +156,7 @@ class Encoder:
         end_token = self.template.end_of_answer if is_chat else str(self._tokenizer.eos_token)
         ended = self.template.with_one_end_token(text, end_token)
         if all(learned for _, learned in example.segments):
-            ids = np.concatenate([np.array(self.tokenize(part[0]), np.int32) for part in _PART.finditer(ended)])
+            ids = np.concatenate([np.array(self.tokenize(chunk), np.int32) for chunk in _TEXT_CHUNK.findall(ended)])
             learned = np.ones(len(ids), np.bool_)
         else:
             # The end token belongs to the last segment.
@@ -180,7 +180,7 @@ class Encoder:
                 )
         # Padding without an attention mask is a run of padding or end tokens. One end token stays.
         length = len(example.ids)
-        while length > 1 and self._is_padding(example.ids[length - 1], previous=example.ids[length - 2]):
+        while length > 1 and self._is_right_padding(example.ids[length - 1], previous=example.ids[length - 2]):
             length -= 1
         first = 0
         while first < length - 1 and self._is_left_padding(example.ids[first], following=example.ids[first + 1]):
@@ -190,7 +190,7 @@ class Encoder:
         notes = {"the token ids are taken to be this model's; if the example below is garbled, they are not"}
         return self._trim_document(replace(document, is_chat=self._is_formatted_chat(self.decode(ids))), notes)
 
-    def _is_padding(self, token: int, *, previous: int) -> bool:
+    def _is_right_padding(self, token: int, *, previous: int) -> bool:
         if token in self._end_ids:
             return previous in self._end_ids or previous == self._tokenizer.pad_token_id
         return bool(token == self._tokenizer.pad_token_id)
@@ -228,11 +228,11 @@ class Encoder:
         """Return a message's text without the start and end tokens that people add. The template adds its own."""
         text = message.content
         start = self._tokenizer.bos_token
-        # SmolLM2's start token begins every turn, so its place is not only at the start.
+        # A start token that is in `prompt_suffix` marks every turn, as in SmolLM2, so it is not removed.
         while start and start not in self.template.prompt_suffix and text.lstrip().startswith(start):
             text = text.lstrip().removeprefix(start)
         if message.role == "assistant":
-            # "</s>" also closes an element of HTML.
+            # "</s>" stays if it closes the HTML element <s>.
             foreign = {token for token in KNOWN_END_TOKENS if token != "</s>" or not re.search("<s[ >]", text)}
             text, _ = strip_end_tokens(text, self.template.end_tokens | foreign)
         if message.role == "tool" and "<tool_response>" in str(self._tokenizer.chat_template):

@@ -49,7 +49,7 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
         if free and meaning not in layout.values():
             layout[next((column for column in free if not is_empty(row[column])), free[0])] = meaning
     sides = [column for column, meaning in layout.items() if meaning != "prompt"]
-    # These columns may also say whether a single answer is good.
+    # A column such as "chosen" that holds true or false rates a single answer, so the row is no pair.
     are_verdicts = any(isinstance(row[column], bool) for column in sides)
     return layout if len(sides) == 2 and not are_verdicts else {}
 
@@ -72,22 +72,22 @@ def read_pair(row: Row, layout: Layout, column_map: ColumnMap, *, encoder: Encod
         RefuseDataError: The row asks for something that training does not support.
     """
     columns = {meaning: column for column, meaning in layout.items()}
-    readers = [_side_reader(row, columns, side, column_map=column_map) for side in ("chosen", "rejected")]
-    chosen, rejected = (reader.read() for reader in readers)
+    chosen_reader = _side_reader(row, columns, "chosen", column_map=column_map)
+    rejected_reader = _side_reader(row, columns, "rejected", column_map=column_map)
+    chosen, rejected = chosen_reader.read(), rejected_reader.read()
     if isinstance(chosen, ChatExample) and isinstance(rejected, ChatExample):
         encoded = _encode_chats(chosen, rejected, encoder)
     elif isinstance(chosen, TextExample) and isinstance(rejected, TextExample):
-        _require_no_unknown_prompt(row, layout.keys() | readers[0].used_columns)
+        _require_no_unknown_prompt(row, layout.keys() | chosen_reader.used_columns)
         encoded = _encode_texts(chosen, rejected, encoder)
     else:
         raise DropRowError("one side of the pair is a chat, and the other a plain text")
-    first, second = readers
-    split = first.read_split()
+    split = chosen_reader.read_split()
     return EncodedPair(
-        encoded=EncodedExample(encoded.documents, encoded.notes | first.notes | second.notes),
+        encoded=EncodedExample(encoded.documents, encoded.notes | chosen_reader.notes | rejected_reader.notes),
         split=split,
-        used_columns=first.used_columns | second.used_columns,
-        unused_keys=first.unused_keys | second.unused_keys,
+        used_columns=chosen_reader.used_columns | rejected_reader.used_columns,
+        unused_keys=chosen_reader.unused_keys | rejected_reader.unused_keys,
     )
 
 
@@ -136,7 +136,7 @@ def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) 
 
 
 def _require_no_unknown_prompt(row: Row, used_columns: Collection[str]) -> None:
-    """Refuse a row with text in an unused column. That may be the true prompt, since two answers often begin alike."""
+    """Refuse a row with text in an unused column, which may be the prompt. Two answers can begin alike by chance."""
     for column, cell in row.items():
         if column not in used_columns and isinstance(cell, str) and cell.strip():
             raise RefuseDataError(

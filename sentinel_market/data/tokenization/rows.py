@@ -55,7 +55,7 @@ def encode_files(
     has_examples = False
     for file in sorted(files, key=lambda file: file.is_plain_file):
         if has_examples and file.is_plain_file:
-            # Such a file is a note or a script. Beside texts it is one more text.
+            # Beside tables of examples, a plain file is usually a note or a script. Tables are sorted to come first.
             left_out.append(NoDataError(f"{file.name} is no table, and lies beside tables of examples"))
             continue
         try:
@@ -72,11 +72,11 @@ def encode_files(
         reason = own_report.drops_by_count()[0][0]
         raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")
     if not rows:
-        # Advice about columns helps more than a word about a picture beside the tables.
+        # Prefer a ColumnsError, because its advice helps more than an error about a stray file such as a picture.
         raise max(left_out, key=lambda error: isinstance(error, ColumnsError))
-    texts = sum(row.is_text and not row.group.documents[0].is_chat for row in rows)
-    if texts and not all(row.is_text for row in rows):
-        own_report.notes["a plain text is learned in full, beside the examples of the other rows"] = texts
+    num_plain_texts = sum(row.is_text and not row.group.documents[0].is_chat for row in rows)
+    if num_plain_texts and not all(row.is_text for row in rows):
+        own_report.notes["a plain text is learned in full, beside the examples of the other rows"] = num_plain_texts
     own_report.left_out += map(str, left_out)
     report.add(own_report)
     return rows

@@ -37,6 +37,14 @@ def open_alice(sentinel: CommandLine, net: TestNetwork) -> Party:
     return Party(key, cold_key, *(ChainClient.connect(net.network, key=signer) for signer in (key, cold_key)))
 
 
+def test_a_recipient_that_would_lose_the_money_is_refused(sentinel: CommandLine, net: TestNetwork) -> None:
+    token = net.network.contracts["Token"]
+    assert "is lost" in sentinel("stake", "deposit", "alice", 10, "--recipient", token, code=2).output
+    account = sentinel.json("key", "list")[0]["account"]
+    assert net.reader.vault.get_account(account).free_stake == 0
+    sentinel("stake", "deposit", "alice", 10, "--recipient", account)
+
+
 def test_the_limit_follows_deposits_until_it_is_set_lower(sentinel: CommandLine) -> None:
     account = sentinel.json("stake", "deposit", "alice", 10)
     assert (account["registered_hot_key"], account["hot_key_limit"]) == (

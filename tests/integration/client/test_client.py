@@ -15,9 +15,12 @@ from click.testing import CliRunner
 from sentinel_market.chain.keys.keystore import Keystore
 from sentinel_market.cli.main import cli
 from sentinel_market.client import Client, Options, Quote
+from sentinel_market.client.quoting.quote import EarlierJob
 from sentinel_market.client.quoting.request import LOCAL_RULES, NetworkRules
 from sentinel_market.client.tiny_model import tiny_model
+from sentinel_market.config.job import StartSection
 from sentinel_market.config.settings import load_settings
+from sentinel_market.protocol.messages import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet, TestNetwork
@@ -88,6 +91,25 @@ def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch
     with pytest.raises(ConfigError, match="paid for the same training already"):
         sam.client.tune(quote)
     assert sam.wallet() == FUNDS - quote.budget < quote.budget
+
+
+def test_a_follower_leaves_the_upload_of_a_continuation_to_the_next_try(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, checkpoint = sam.quote(Options(steps=100)), b"a checkpoint"
+    start = StartSection(checkpoint=digest_blob(checkpoint), steps=2, sequences=6)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=(checkpoint,))
+    quote = sam.client.quote_continuation(earlier)
+    sam.coordinator.stop()
+    with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError):
+        patch.setattr("sentinel_market.client.transfers._UPLOAD_ATTEMPTS", 1)
+        sam.client.tune(quote)
+    sam.coordinator.start()
+
+    with Client() as follower:
+        assert "`sentinel job continue` command again" in next(follower.follow(1)).notes[0]
+    assert sam.client.tune(quote) == 1
+    assert sam.client.coordinator.has_blob(sam.client.history(1).job.id, start.checkpoint)
 
 
 def test_a_job_whose_data_is_refused_is_closed_and_refunded(sam: Submitter) -> None:

@@ -20,6 +20,7 @@ from sentinel_market.protocol.messages import HeldOutLossMessage, digest_blob, s
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.transport.api import TOKEN_SECONDS, FeedResponse, parse_access_token
 from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.transport.health import coordinator_answers
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, JobSpecError, MalformedError
 from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
@@ -101,6 +102,21 @@ def test_an_endless_body_ends(hostile: HostileServer, client: CoordinatorClient)
     hostile.answer = lambda: itertools.chain([b"HTTP/1.1 403 X\r\n\r\n"], itertools.repeat(bytes(65536)))
     with pytest.raises(RequestRefusedError):
         client.get_blob(DIGEST, DIGEST, max_bytes=2**40)
+
+
+def test_a_blob_that_is_announced_as_too_large_is_not_read(hostile: HostileServer, client: CoordinatorClient) -> None:
+    hostile.answer = lambda: [OK + b"Content-Length: 1001\r\n\r\n"]  # A client that waited for the body would time out.
+    with pytest.raises(MalformedError):
+        client.get_blob(DIGEST, DIGEST, max_bytes=1000)
+
+
+def test_the_health_check_uses_the_proxy_of_all_other_requests(
+    hostile: HostileServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("all_proxy", "socks5://proxy.invalid")
+    monkeypatch.setenv("http_proxy", hostile.url)
+    monkeypatch.setenv("no_proxy", "")
+    assert coordinator_answers("http://market.invalid")
 
 
 def test_nothing_is_decompressed_and_no_redirect_is_followed(hostile: HostileServer, client: CoordinatorClient) -> None:

@@ -179,7 +179,13 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
     corpus = read_corpus(second, first.data)
     expected, actual = job_batch(first.spec, corpus, 0, 7), job_batch(second, corpus, 0, 5)
     assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
+    assert "have no effect" in quote_continuation(earlier, Options(held_out="other.jsonl"), rules=NETWORK).notes[-1]
     with pytest.raises(UserError, match="stages is 1 in the earlier job"):
         quote_continuation(earlier, Options(stages=2), rules=NETWORK)
     with pytest.raises(UserError, match="say with --steps"):
         quote_continuation(replace(earlier, start=replace(start, steps=40)), Options(), rules=NETWORK)
+
+
+def test_self_is_no_worker() -> None:
+    with pytest.raises(UserError, match="allowed_workers cannot be self"):
+        quote(allowed_workers=("self",))

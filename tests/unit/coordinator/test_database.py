@@ -39,6 +39,26 @@ def test_workers_that_come_and_go_cannot_take_the_space_of_a_verifier(database: 
     database.blobs.check_upload(DIGEST, "third", Party(Role.VERIFIER, "third"), size=100, limits=limits)
 
 
+def test_a_submitter_cannot_take_the_space_of_a_ruling(database: Database) -> None:
+    database.jobs.get_or_create(DIGEST, "submitter")
+    limits = StorageLimits(party=Usage(100, 1), role=Usage(200, 2), submitter_bytes=100)
+    database.blobs.add(DIGEST, "filler", Party(Role.SUBMITTER, "submitter"), size=100, stored_at=0, limits=limits)
+    with pytest.raises(StorageLimitError):
+        database.blobs.check_upload(DIGEST, "vote", Party(Role.VERIFIER, "vera"), size=1, limits=limits)
+    database.blobs.check_upload(DIGEST, "ruling", Party(Role.ARBITRATOR, "ada"), size=1, limits=limits)
+
+
+def test_the_loss_curve_of_many_replicas_reaches_the_last_step(database: Database) -> None:
+    key = SigningKey(bytes(31) + b"\x01")
+    plenty = StorageLimits(party=Usage(10**9, 10**9), role=Usage(10**9, 10**9), submitter_bytes=10**9)
+    database.jobs.get_or_create(DIGEST, "submitter")
+    for cursor in range(3):
+        for replica in range(80):
+            signed = sign_message(key, make_update(cursor, 100 - cursor, replica))
+            database.messages.append(signed, Party(Role.WORKER, key.address), plenty)
+    assert database.progress.list_training_losses(DIGEST, max_points=3)[-1] == (240, 98)
+
+
 def test_a_long_loss_curve_is_thinned_and_counts_the_steps_of_all_replicas(database: Database) -> None:
     key = SigningKey(bytes(31) + b"\x01")
     plenty = StorageLimits(party=Usage(10**9, 10**9), role=Usage(10**9, 10**9), submitter_bytes=10**9)

@@ -39,8 +39,6 @@ def test_the_file_comes_back_under_its_digest() -> None:
     assert targets.tolist() == [[IGNORED, 6, IGNORED], [2, 9, 0]]
     assert tokens.dtype == targets.dtype == torch.int64
     assert corpus.digest == blake3.blake3(FILE).hexdigest() != Corpus(PLAIN, PACKED).digest
-    assert corpus.packed
-    assert not Corpus(PLAIN, PLAIN).packed
 
 
 UNREADABLE = {

@@ -34,6 +34,12 @@ def test_what_nobody_can_reach_is_no_host(host: str) -> None:
         public_url(host, ShareOptions())
 
 
+@pytest.mark.parametrize("host", ["::1", "127.0.0.2"])
+def test_no_loopback_address_opens_all_interfaces(host: str) -> None:
+    with pytest.raises(ConfigError, match=r"give 127\.0\.0\.1"):
+        public_url(host, ShareOptions())
+
+
 def test_a_later_start_remembers_the_options_and_may_change_the_ways() -> None:
     stored = resolve_options(REAL | TLS | {"database": "postgresql://db.example/a", "fee_bps": 0}, None)
     assert resolve_options({}, stored) == stored

@@ -200,6 +200,15 @@ def test_a_downloaded_model_is_kept_once_and_gives_way_to_the_next(hub, tmp_path
     assert list_downloaded_models() == []
 
 
+def test_weights_that_another_cached_revision_uses_are_kept(hub, tmp_path):
+    model = with_base_digest(folder_edits.quote_for(NAME, tmp_path)).model
+    shutil.rmtree(store_folder())
+    (snapshot,) = (tmp_path / "hub").glob(f"*/snapshots/{COMMIT}")
+    older = snapshot.rename(snapshot.with_name("f" * 40))
+    require_base_model(model)
+    assert {path.is_file() for path in older.glob("*.safetensors")} == {True}
+
+
 def test_only_a_real_download_of_weights_shows_a_progress_bar(hub, capfd):
     model, _ = resolve_model(ModelSection(name=NAME, seq_len=16))
     capfd.readouterr()

@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+import safetensors.torch
 import torch
 
 from sentinel_market.config.job import ModelSection
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
 from sentinel_market.training.quantization import SUPPORTED_BITS, QuantizedGradient, quantize_gradient
 from sentinel_market.training.step import train_step
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.training.tensors import NonFiniteError, save_tensors
 from sentinel_market.utils.errors import MalformedError
 from tests.unit.support import HonestReplica
 
@@ -29,10 +30,12 @@ def test_a_verifier_reaches_the_workers_bits_from_bytes_alone(lora: ModelSection
     published = []
     for position in (4, 7, 10):
         worker_state, update = train_step(model, worker_state, job.batch(), config=job.config, position=position)
-        published.append(update.gradient.to_bytes())
+        published.append(save_tensors(update.gradient.to_tensors()))
 
     torch.set_num_threads(2)
-    gradients = [QuantizedGradient.from_bytes(data, size=model.size, bits=bits) for data in published]
+    gradients = [
+        QuantizedGradient.from_tensors(safetensors.torch.load(data), size=model.size, bits=bits) for data in published
+    ]
     replayed = Checkpoint.from_bytes(start.to_bytes(), size=model.size)
     for position, gradient in zip((4, 7, 10), gradients, strict=True):
         replayed = apply_gradient(model, replayed, gradient, config=job.config, position=position)

@@ -34,7 +34,9 @@ def test_it_is_adamw() -> None:
     for step in range(20):
         gradient = torch.randn(640, generator=generator) * 0.1
         kept = gradient.clone()
-        adamw_step_(weights, gradient, m=m, v=v, step=step, config=OPTIM, decay_mask=mask)
+        adamw_step_(
+            weights, gradient, m=m, v=v, step=step, lr=OPTIM.learning_rate_at(step), config=OPTIM, decay_mask=mask
+        )
         assert torch.equal(gradient, kept)
         decayed.grad, plain.grad = gradient[:320].double(), gradient[320:].double()
         for group in reference.param_groups:
@@ -55,7 +57,14 @@ def test_threads_do_not_change_a_bit() -> None:
         mask = (torch.arange(size) % 3 > 0).float()
         for step in range(4):
             adamw_step_(
-                weights, torch.randn(size, generator=generator), m=m, v=v, step=step, config=OPTIM, decay_mask=mask
+                weights,
+                torch.randn(size, generator=generator),
+                m=m,
+                v=v,
+                step=step,
+                lr=0.01,
+                config=OPTIM,
+                decay_mask=mask,
             )
         results.append((weights, m, v))
     for other in results[1:]:
@@ -69,8 +78,8 @@ def test_every_operation_is_rounded_once() -> None:
     weights, grad = torch.randn(64, generator=generator), torch.randn(64, generator=generator)
     m, v = torch.randn(64, generator=generator), torch.rand(64, generator=generator)
     w0, g0, m0, v0 = (t.numpy().copy() for t in (weights, grad, m, v))
-    adamw_step_(weights, grad, m=m, v=v, step=9, config=OPTIM, decay_mask=torch.ones(64))
     lr = OPTIM.learning_rate_at(9)
+    adamw_step_(weights, grad, m=m, v=v, step=9, lr=lr, config=OPTIM, decay_mask=torch.ones(64))
     m1 = m0 * fp32(OPTIM.beta1) + g0 * fp32(1 - OPTIM.beta1)
     v1 = v0 * fp32(OPTIM.beta2) + (g0 * g0) * fp32(1 - OPTIM.beta2)
     w1 = w0 - w0 * fp32(lr * OPTIM.weight_decay)

@@ -12,10 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sentinel_market.training.quantization import SUPPORTED_BITS, QuantizedGradient, quantize_gradient
-from sentinel_market.training.tensors import NonFiniteError, digest_tensors, save_tensors
+from sentinel_market.training.tensors import NonFiniteError, digest_tensors, load_tensors, save_tensors
 from sentinel_market.utils.errors import MalformedError
 
 SIZE = 1024
+
+
+def read_gradient(data: bytes, *, bits: int) -> QuantizedGradient:
+    """Read a file with the two functions that also read an update and evidence."""
+    tensors = load_tensors(data, max_tensors=2, max_payload_bytes=SIZE * bits // 8 + 16)
+    return QuantizedGradient.from_tensors(tensors, size=SIZE, bits=bits)
 
 
 def heavy_tailed() -> torch.Tensor:
@@ -28,8 +34,8 @@ def heavy_tailed() -> torch.Tensor:
 @pytest.mark.parametrize("bits", SUPPORTED_BITS)
 def test_bytes_decode_to_the_same_bits_and_have_the_promised_size(bits: int) -> None:
     quantized = quantize_gradient(heavy_tailed(), bits)
-    data = quantized.to_bytes()
-    assert torch.equal(QuantizedGradient.from_bytes(data, size=SIZE, bits=bits).dequantize(), quantized.dequantize())
+    data = save_tensors(quantized.to_tensors())
+    assert torch.equal(read_gradient(data, bits=bits).dequantize(), quantized.dequantize())
     assert len(data) <= SIZE * bits // 8 + 16 + 160
 
 
@@ -58,7 +64,7 @@ def test_a_gradient_that_is_not_finite_is_neither_sent_nor_read(value: float) ->
     with pytest.raises(NonFiniteError):
         quantize_gradient(gradient, 8)
     with pytest.raises(MalformedError):
-        QuantizedGradient.from_bytes(save_tensors({"codes": gradient.view(4, 256)}), size=SIZE, bits=32)
+        read_gradient(save_tensors({"codes": gradient.view(4, 256)}), bits=32)
 
 
 @pytest.mark.parametrize(
@@ -75,13 +81,13 @@ def test_a_gradient_that_is_not_finite_is_neither_sent_nor_read(value: float) ->
 def test_forbidden_tensors_are_refused(change: dict[str, torch.Tensor]) -> None:
     data = safetensors.torch.save(quantize_gradient(heavy_tailed(), 4).to_tensors() | change)
     with pytest.raises(MalformedError):
-        QuantizedGradient.from_bytes(data, size=SIZE, bits=4)
+        read_gradient(data, bits=4)
 
 
 @pytest.mark.parametrize("data", [b"\xff" * 100, (2**20).to_bytes(8, "little") + b'"' * 2**20, bytes(2**20)], ids=len)
 def test_a_large_file_is_refused_before_it_is_parsed(data: bytes) -> None:
     with pytest.raises(MalformedError, match="larger than the job allows"):
-        QuantizedGradient.from_bytes(data, size=SIZE, bits=4)
+        read_gradient(data, bits=4)
 
 
 @given(
@@ -92,16 +98,16 @@ def test_a_large_file_is_refused_before_it_is_parsed(data: bytes) -> None:
 def test_hostile_headers_raise_only_our_error(dtype: str, shape: list[int], length: int) -> None:
     header = json.dumps({"codes": {"dtype": dtype, "shape": shape, "data_offsets": [0, length]}}).encode()
     with pytest.raises(MalformedError):
-        QuantizedGradient.from_bytes(len(header).to_bytes(8, "little") + header + bytes(length), size=SIZE, bits=32)
+        read_gradient(len(header).to_bytes(8, "little") + header + bytes(length), bits=32)
 
 
 @given(st.lists(st.tuples(st.integers(0, 600), st.integers(0, 255)), max_size=4))
 def test_damaged_bytes_are_refused_or_decode_to_finite_numbers(changes: list[tuple[int, int]]) -> None:
-    data = bytearray(quantize_gradient(heavy_tailed(), 4).to_bytes())
+    data = bytearray(save_tensors(quantize_gradient(heavy_tailed(), 4).to_tensors()))
     for offset, value in changes:
         data[offset] = value
     with suppress(MalformedError):
-        assert QuantizedGradient.from_bytes(bytes(data), size=SIZE, bits=4).dequantize().isfinite().all()
+        assert read_gradient(bytes(data), bits=4).dequantize().isfinite().all()
 
 
 def test_a_digest_binds_names_shapes_types_and_values() -> None:

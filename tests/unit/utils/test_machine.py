@@ -5,6 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import sqlite3
+import subprocess
+import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -13,7 +16,7 @@ import pytest
 
 from sentinel_market.chain.journal import Journal, JournalEntry
 from sentinel_market.utils import memory
-from sentinel_market.utils.files import describe_os_error, write_atomically
+from sentinel_market.utils.files import describe_os_error, sqlite_os_error, write_atomically
 from sentinel_market.utils.memory import free_memory
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -64,6 +67,16 @@ def test_a_journal_on_a_full_disk_is_not_called_damaged(tmp_path: Path, monkeypa
         opened.prepare(JournalEntry("0x01", 0, "a deposit", "0x02", b"", bytes(20_000)))
     assert opened.list_unfinished() == [], "what is not written is not sent"
     opened.close()
+
+
+def test_a_full_disk_does_not_release_the_lock_of_a_database(tmp_path: Path) -> None:
+    path = tmp_path / "database"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("BEGIN EXCLUSIVE")
+        assert sqlite_os_error(Mock(sqlite_errorcode=sqlite3.SQLITE_FULL), path) is not None
+        intruder = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('BEGIN EXCLUSIVE')"
+        result = subprocess.run([sys.executable, "-c", intruder, path], capture_output=True, text=True, check=False)
+    assert "database is locked" in result.stderr
 
 
 def test_a_container_has_no_more_memory_than_its_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

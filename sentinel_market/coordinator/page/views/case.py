@@ -33,7 +33,7 @@ class Accusation:
 
     Attributes:
         id: The case's id. Without a case, it is the numbers of the job and of the finding, such as `7-1`.
-        accused: The worker's slot (its place in the job), and which claim of that slot it held.
+        accused: The worker's slot (its place in the job), and its generation, which counts the holders of that slot.
         worker: The account of the accused worker.
         reporter: The account of the accuser.
     """
@@ -162,15 +162,14 @@ def build_case_view(
 
 def _describe_outcome(accusation: Accusation, job: Job) -> str:
     step_name = "a step" if accusation.step is None else f"step {accusation.step:,}"
-    step = f"{step_name} of job {job.number}"
+    step_of_job = f"{step_name} of job {job.number}"
     if accusation.case is None:
-        return f"A verifier refused a worker's result for {step}, and has opened no case."
-    reported = f"A worker was reported for {step}"
+        return f"A verifier refused a worker's result for {step_of_job}, and has opened no case."
+    reported = f"A worker was reported for {step_of_job}"
+    slashed = show_amount(job.terms.stake // 2)
     return {
         CaseStatus.OPEN: f"{reported}, and the arbitrators have not ruled yet.",
-        CaseStatus.UPHELD: (
-            f"A worker signed a false result for {step}, lost {show_amount(job.terms.stake // 2)}, and was banned."
-        ),
+        CaseStatus.UPHELD: f"A worker signed a false result for {step_of_job}, lost {slashed}, and was banned.",
         CaseStatus.DISMISSED: f"{reported}, but the evidence did not prove it, so the reporter lost its bond.",
         CaseStatus.EXPIRED: f"{reported}, but no ruling came in time, so nobody lost anything.",
         CaseStatus.SUPERSEDED: f"{reported}, and was convicted in another case first.",

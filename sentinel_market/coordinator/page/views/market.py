@@ -171,7 +171,7 @@ def _build_open_job_view(job: Job, spec: JobSpec, fee_bps: int) -> OpenJobView:
 
 
 def _holds_weights(spec: JobSpec, machine: Machine) -> bool:
-    """Return whether a stage's blocks fit in memory. Workers check the full need, which takes torch."""
+    """Return whether a stage's blocks fit in memory. The full need is left to workers, as it requires torch."""
     model = spec.model
     stage_bytes = model.num_layers * model.layer_weights * model.base_bits // 8 // spec.parallelism.stages
     return stage_bytes < (machine.gpu_bytes or machine.host_bytes)

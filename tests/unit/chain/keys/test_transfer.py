@@ -91,12 +91,32 @@ def test_a_wallets_keys_become_an_identity(keys: Keystore, tmp_path: Path) -> No
     assert other.get("wally").account == keys.get("alice").account
 
 
+def test_field_names_are_read_in_any_case(keys: Keystore, tmp_path: Path) -> None:
+    file = keys.path("alice", "cold")
+    content = read_transfer(file)
+    crypto = content.pop("crypto")
+    other = Keystore(tmp_path / "other")
+    assert import_key(other, content | {"Crypto": crypto}, file, name="wally", kind="cold", password="pw")
+
+    costly = crypto["kdfparams"] | {"N": 2**40}  # The decryption would take this one, and not "n".
+    with pytest.raises(KeystoreError, match="too much work"):
+        check_keyfile(content | {"crypto": crypto | {"kdfparams": costly}}, "the file")
+
+
+def test_both_keys_of_an_identity_have_one_password(keys: Keystore, tmp_path: Path) -> None:
+    keys.create("bob", "another", light=True)
+    other = Keystore(tmp_path / "other")
+    other.add_key("wally", "cold", read_transfer(keys.path("alice", "cold")), password="pw")
+    with pytest.raises(KeystoreError, match="wrong password"):
+        other.add_key("wally", "hot", read_transfer(keys.path("bob", "hot")), password="another")
+
+
 def test_a_backup_is_opened_from_what_was_written(keys: Keystore, tmp_path: Path) -> None:
-    keys.create("bob", "pw", light=True)
+    keys.create("manifest", "pw", light=True)
     target = tmp_path / "safe" / "today"
-    assert [identity.name for identity in back_up(keys, target, "pw")] == ["alice", "bob"]
-    manifest = json.loads((target / "manifest.json").read_text())
-    assert [identity["name"] for identity in manifest["identities"]] == ["alice", "bob"]
+    assert [identity.name for identity in back_up(keys, target, "pw")] == ["alice", "manifest"]
+    manifest = json.loads((target / "_manifest.json").read_text())
+    assert [identity["name"] for identity in manifest["identities"]] == ["alice", "manifest"]
     assert all(path.stat().st_mode & 0o077 == 0 for path in target.iterdir())
     with pytest.raises(KeystoreError, match="exists already"):
         back_up(keys, target, "pw")

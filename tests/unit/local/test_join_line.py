@@ -1,0 +1,37 @@
+"""The join line of a network fits the machines that show it and use it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from sentinel_market.chain.network import network_in_use
+from sentinel_market.config.settings import load_settings
+from sentinel_market.local.certificate import leaf_certificate, make_certificate
+from sentinel_market.local.network_folder import find_join_line
+from sentinel_market.membership.network import join_network
+from tests.unit.chain.test_files_and_errors import NETWORK
+
+URL = "https://market.invalid"
+SHARED = replace(NETWORK, local=False, certificate=None)
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
+
+
+def test_a_members_own_settings_do_not_change_the_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_CONFIRMATIONS", "17")
+    settings = load_settings()
+    SHARED.served_at(URL).save(settings.network_file)
+    assert find_join_line(settings, network_in_use(settings)) == SHARED.join_line(URL)
+
+
+def test_an_operator_with_a_public_certificate_can_use_its_own_line() -> None:
+    settings = load_settings()
+    own = replace(SHARED.served_at("https://127.0.0.1:8700"), certificate=leaf_certificate(make_certificate()))
+    own.save(settings.network_file)
+    assert join_network(settings, SHARED.join_line(URL)) == own
