@@ -67,7 +67,7 @@ def test_a_small_job_stays_on_a_cpu_and_in_fp32() -> None:
         ("8B", {"replicas": 64, "hardware": "24gb", "verifiers": VERIFIERS}, "a verifier needs .* of main memory"),
         ("8B", {"method": "full"}, "a coordinator takes at most 8.0 GB"),
         ("1B", {"hardware": "24gb"}, "one audit would take"),
-        ("135M", {"method": "full", "uplink_mbps": 5, "verifiers": VERIFIERS}, "at 5 Mbit/s the update"),
+        ("135M", {"method": "full", "uplink_mbps": 5, "verifiers": VERIFIERS}, "at 5 Mbit/s each checkpoint"),
     ],
 )
 def test_each_advice_in_a_refusal_gives_a_quote(
