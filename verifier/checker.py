@@ -149,7 +149,7 @@ class StepChecker:
 
     def _learn_from_step(self, updates: Sequence[SignedStepClaim], screening: Screening) -> None:
         """Add an accepted step to the baselines. If it was flagged, all its stages have passed an audit."""
-        self._baselines = update_baselines(self._baselines, screening.clean + screening.withheld)
+        self._baselines = update_baselines(self._baselines, screening.observations)
         for update in updates:
             worker = update.signed.message.worker
             flagged = any(flag.stream.stage == update.stage for flag in screening.flags)

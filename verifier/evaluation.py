@@ -70,7 +70,7 @@ class HeldOutEvaluator:
         plan = snapshot.plan
         assert plan.checkpoint is not None
         interval = self._spec.training.eval_steps
-        steps_before = plan.recorded_steps - plan.paid_steps  # `paid_steps` are those of the newest record alone.
+        steps_before = plan.recorded_steps - plan.parent_steps
         crossed_interval = plan.recorded_steps // interval > steps_before // interval
         if snapshot.job.rounds == 1 or snapshot.job.has_ended or crossed_interval:
             self._pending = _PendingEvaluation(

@@ -5,6 +5,9 @@ coordinator. The verifier screens each step for statistical outliers, and audits
 *round record*: a transaction that pays the accepted steps, drops faulty workers, and fixes the *plan* of the next
 round, with its checkpoint and its workers. Each verifier computes that record itself, and publishes its signature as a
 vote. When enough votes agree, one verifier sends the record to the chain.
+
+A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
+identifies the round. A `GenerationId` identifies a worker: it is the n-th worker that has held a certain slot.
 """
 
 from __future__ import annotations
@@ -96,30 +99,30 @@ class JobVerifier:
                 # Each record on the chain begins a new round, from the record's checkpoint.
                 current = self._sync_round(snapshot)
 
-                ends = []
-                if not snapshot.job.has_ended:
-                    # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
+                # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
+                is_running = not snapshot.job.has_ended
+                if is_running and self._check_next_steps(current, snapshot):
+                    continue
+
+                # Vote for each record that is due, unless one more poll brings a further step.
+                due_records = self._find_due_round_ends(current, snapshot) if is_running else []
+                new_records = [record for record in due_records if record not in current.voted_for]
+                if new_records:
+                    session.feed.poll()
                     if self._check_next_steps(current, snapshot):
                         continue
+                for record in new_records:
+                    publish_vote(session, snapshot.plan, record, start=current.start, trackers=current.trackers)
+                    current.voted_for.append(record)
 
-                    # Vote for each record that is due, unless one more poll brings a further step.
-                    ends = self._find_due_round_ends(current, snapshot)
-                    new_ends = [end for end in ends if end not in current.voted_for]
-                    if new_ends:
-                        session.feed.poll()
-                        if self._check_next_steps(current, snapshot):
-                            continue
-                    for end in new_ends:
-                        publish_vote(session, snapshot.plan, end, start=current.start, trackers=current.trackers)
-                        current.voted_for.append(end)
-
-                    # Send a record that has enough votes. The contract pays its steps, and drops its faulty workers.
+                # Send a record that has enough votes. The contract pays its steps, and drops its faulty workers.
+                if is_running:
                     self._send_record(current, snapshot)
 
                 self._evaluator.evaluate_if_due(snapshot)
                 if snapshot.job.has_ended and self._evaluator.is_idle and not self._reporter.pending:
                     break
-                self._wait_for_change(current, snapshot, ends)
+                self._wait_for_change(current, snapshot, due_records)
             except (RecoverableError, TransactionRejectedError) as error:
                 if snapshot.job.has_ended and not self._reporter.pending:
                     break
@@ -136,11 +139,12 @@ class JobVerifier:
 
         feed_id = session.feed.id
         start, blobs = self._load_checkpoint(plan.checkpoint or self._spec.start.checkpoint)
-        # Keep the checkpoint in case the coordinator loses it. A round's uploads are labelled with `plan.parent`, the
-        # digest of the record before the round, so those of the previous round can be deleted now.
+        # Keep the checkpoint in case the coordinator loses it, and delete the uploads of the previous round.
         session.outbox.add(plan.parent, blobs=blobs)
-        old_labels = set() if current is None else {current.snapshot.plan.parent}
-        session.outbox.release(old_labels - {plan.parent})
+        obsolete_labels = []
+        if current is not None and current.snapshot.plan.parent != plan.parent:
+            obsolete_labels.append(current.snapshot.plan.parent)
+        session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         self._context.checker.begin_round()
         trackers = [ReplicaTracker(self._context, snapshot, replica, start=start) for replica in plan.replicas]
         self._round = _Round(snapshot=snapshot, feed_id=feed_id, start=start, trackers=trackers)
@@ -229,8 +233,9 @@ class JobVerifier:
         After a worker has left, it can still be reported during the slashable period. Its steps are paid only in the
         first half of that period, so that there is time left to report a false one.
         """
-        first_end = min(snapshot.generations[member].ends_at for member in tracker.replica_plan.members)
-        is_in_time = snapshot.job.time < first_end + self._session.participant.chain.deployment.slashable_period // 2
+        first_departure = min(snapshot.generations[member].ends_at for member in tracker.replica_plan.members)
+        slashable_period = self._session.participant.chain.deployment.slashable_period
+        is_in_time = snapshot.job.time < first_departure + slashable_period // 2
         return tracker.result() if is_in_time else replace(tracker.result(), steps=0)
 
     def _send_record(self, current: _Round, snapshot: JobSnapshot) -> None:
@@ -252,7 +257,7 @@ class JobVerifier:
         finally:
             current.send_at = time.monotonic() + delay
 
-    def _wait_for_change(self, current: _Round, snapshot: JobSnapshot, ends: Sequence[RoundEnd]) -> None:
+    def _wait_for_change(self, current: _Round, snapshot: JobSnapshot, due_records: Sequence[RoundEnd]) -> None:
         """Wait for a change on the chain or in the feed, and add the time to the delay of each awaited worker.
 
         No worker is blamed while this verifier is disconnected, while a record without timeouts is due, or while the
@@ -261,7 +266,8 @@ class JobVerifier:
         seconds = self._session.wait()
         if not self._session.is_connected:
             return
-        if any(not end.has_timeouts for end in ends):
+        is_waiting_for_votes = any(not record.has_timeouts for record in due_records)
+        if is_waiting_for_votes:
             current.unanswered_seconds += seconds
             return
         for tracker in current.trackers:

@@ -96,15 +96,15 @@ def check_device(device: str, model_name: str) -> Iterator[PrecisionCheck]:
     reference_model = StageModel(section)
 
     for precision in DTYPES:
+        gc.collect()  # A model has reference cycles, and the next one needs its place on the GPU.
         config = TrainingConfig(optimizer=optimizer, batch_size=num_microbatches, precision=precision)
         try:
             result = _check_precision(reference_model, device, config, audited=audited, timed=timed)
         except (NonFiniteError, RuntimeError) as error:  # torch raises the latter for a lack of memory or of a type.
             yield PrecisionCheck(precision=precision, passed=False, audit=str(error).splitlines()[0][:200])
             continue
-        gc.collect()  # A model has reference cycles, and the next one needs its place on the GPU.
-        yield replace(result, peft_tokens_per_second=_time_peft(folder, section, timed, device=device, config=config))
         gc.collect()
+        yield replace(result, peft_tokens_per_second=_time_peft(folder, section, timed, device=device, config=config))
 
 
 def describe_setup(device: str) -> dict[str, str]:

@@ -107,7 +107,7 @@ class Rank:
         assert self.model is not None
         parameters = self.model.trained_parameters
         earlier_gradients = []
-        if is_filler:
+        if is_filler:  # Put the real gradients aside. `zero_grad` sets them to None, so the filler cannot add to them.
             earlier_gradients = [(parameter, parameter.grad) for parameter in parameters]
             self.model.zero_grad()
         try:

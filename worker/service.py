@@ -296,7 +296,11 @@ class _Worker:
         """Build and test the trainer, so that nothing can fail here after stake is locked. Raises ConfigError."""
         if (self._trainer_job_id, self._trainer_stage) != (job.id, stage):
             self._drop_trainer()
-            self._trainer = self._build_trainer(spec, stage)
+            try:
+                self._trainer = self._build_trainer(spec, stage)
+            except ConfigError:
+                self._drop_trainer()  # Some ranks may have loaded their shards already.
+                raise
             self._trainer_job_id = job.id
             self._trainer_stage = stage
 

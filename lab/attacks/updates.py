@@ -75,8 +75,10 @@ def _backdoor_in_rounding(gradient: Tensor, context: AttackContext) -> Tensor:
     signs = _trigger_gradient(context).view_as(blocks).sign()
     quantized = quantize_gradient(gradient, context.config.bits)
     assert quantized.scales is not None
+    # Find how far each element is from the next rounding boundary in the direction of the backdoor.
     distances = ((quantized.codes + 0.5001 * signs) * quantized.scales - blocks).abs()
     distances[(signs == 0) | (quantized.codes * signs == max_code(quantized.bits))] = torch.inf
+    # Push the nearest elements across, until 90 % of the block's tolerance is used.
     nearest, order = distances.sort(dim=1)
     fits = nearest.square().cumsum(dim=1).sqrt() < 0.9 * TOLERANCE * blocks.norm(dim=1, keepdim=True)
     pushes = torch.zeros_like(blocks).scatter(1, order, nearest.masked_fill(~fits, 0))

@@ -136,7 +136,7 @@ class AttackedJob:
                 remaining = [cheat for cheat in self.cheats if cheat.stage != finding.stage]
                 assert len(remaining) < len(self.cheats), f"an honest worker was dropped: {self.finding}"
                 self.cheats = remaining
-                continue
+                continue  # The step is refused. An honest replacement computes it again.
             if lies:
                 self.false_steps.append(step)
             self.apply_step(claims)
@@ -181,7 +181,7 @@ def measure_tiny() -> Iterator[tuple[object, ...]]:
     starts: dict[str, AttackedJob] = {}
     for index, scenario in enumerate(list_scenarios()):
         secret = random.Random(index).randbytes(16)
-        setting = repr(replace(scenario, attack=""))
+        setting = repr(replace(scenario, attack=""))  # Scenarios that differ only in the attack share a start.
         if setting not in starts:
             start = AttackedJob.start(workload, scenario)
             starts[setting] = start.train(scenario, "sample", secret=secret, until=scenario.steps[0])

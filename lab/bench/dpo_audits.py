@@ -47,6 +47,7 @@ def make_workload(name: str, steps: int) -> Workload:
 
 def _with_bytes_only(part: Sequences) -> Sequences:
     """A tiny base has 256 tokens. So all special tokens become the last byte, and keep their marks."""
+    # The first token of a document is stored as ~id, so ~255 is the lowest valid value.
     return Sequences(part.tokens.clamp(~255, 255), part.targets.clamp(max=255))
 
 

@@ -171,7 +171,7 @@ def main() -> None:
         environment |= {"https_proxy": proxy, "no_proxy": ADDRESSES["operator"]}
 
     with ExitStack() as cleanup:
-        folder = arguments.keep or Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        folder = Path(arguments.keep or cleanup.enter_context(tempfile.TemporaryDirectory())).absolute()
         folder.mkdir(exist_ok=True)
         cleanup.enter_context(three_machines())
 
@@ -182,7 +182,7 @@ def main() -> None:
             cleanup.callback(command.stop)
             return command
 
-        run_scenario(folder.absolute(), start, (MODEL,) if arguments.proxy_port else ("tiny", "--offline"))
+        run_scenario(folder, start, (MODEL,) if arguments.proxy_port else ("tiny", "--offline"))
 
 
 if __name__ == "__main__":

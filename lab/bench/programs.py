@@ -35,6 +35,7 @@ from sentinel_market.transport.client import CoordinatorClient
 
 VERIFIER = "verifier-1"
 _WIDTH = 256
+# For each rank, 4 attention matrices add 2 widths each, and 3 MLP matrices add 4 each.
 _ADAPTER_PARAMETERS_PER_RANK = 20 * _WIDTH
 _MAX_RANK = 1024
 _SEQ_LEN = 8

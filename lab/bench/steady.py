@@ -25,6 +25,7 @@ def count_idle_requests() -> None:
     with tempfile.TemporaryDirectory() as folder, LocalNetwork(Path(folder), verifiers=0) as network:
         network.add_staked_party("worker")
         urls = [links["coordinator"].forward(network.url), links["chain"].forward(network.network.rpc[0])]
+        # The worker of `quote_time` has a price, so it measures and lists itself like a real one.
         network.start_program("worker", ["lab.bench.quote_time", "--worker", *urls])
         while "Waiting for a job as" not in network.get_log_file("worker").read_text():
             network.require_alive()

@@ -56,12 +56,12 @@ class TransactionPlan:
         announce: A function that is called with each transaction before it is sent.
 
     Attributes:
-        acknowledgements: The functions that `acknowledge` calls. Each marks one transaction as seen in the journal.
+        on_acknowledge: The functions that `acknowledge` calls. Each marks one transaction as seen in the journal.
     """
 
     def __init__(self, announce: Callable[[PlannedTransaction], None] | None = None) -> None:
         self.transactions: list[PlannedTransaction] = []
-        self.acknowledgements: list[Callable[[], None]] = []
+        self.on_acknowledge: list[Callable[[], None]] = []
         self._announce = announce
 
     def add(self, transaction: PlannedTransaction) -> None:
@@ -75,8 +75,9 @@ class TransactionPlan:
 
         Until then, repeating the command resumes its transactions, so that a crash cannot make it pay twice.
         """
-        while self.acknowledgements:
-            self.acknowledgements.pop()()
+        while self.on_acknowledge:
+            mark_as_seen = self.on_acknowledge.pop()
+            mark_as_seen()
 
     def describe(self) -> str:
         """Return the text that a dry run prints."""
@@ -88,7 +89,9 @@ class TransactionPlan:
             own = [planned for planned in self.transactions if planned.sender == sender]
             balance = own[0].balance
             warning = "; that is too little" if balance < sum(planned.max_cost for planned in own) else ""
-            lines.append(f"{sender} sends {len(own)} and has {format_coin(balance)} of the chain's coin{warning}")
+            lines.append(
+                f"{sender} sends {len(own)} of them, and has {format_coin(balance)} of the chain's coin{warning}"
+            )
         return "\n".join(lines)
 
     def to_json(self) -> dict[str, Any]:

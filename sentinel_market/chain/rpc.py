@@ -66,7 +66,7 @@ class FallbackProvider:
 
     Attributes:
         retry_seconds: How long `retry` tries again.
-        highest: The highest block that is known to exist.
+        highest_block: The highest block that is known to exist.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class FallbackProvider:
             raise ValueError("no RPC endpoint given")
         self.urls = tuple(urls)
         self.retry_seconds = retry_seconds
-        self.highest = 0
+        self.highest_block = 0
         self._certificates = certificates or {}
         self._timeout = timeout
         self._pauses = tuple(pauses)
@@ -104,7 +104,7 @@ class FallbackProvider:
     @property
     def head_hash(self) -> str | None:
         """The hash of the highest block. After `next_endpoint`, it is None until `head` is called."""
-        header = self._headers.get(self.highest)
+        header = self._headers.get(self.highest_block)
         return None if header is None else str(header["hash"])
 
     def retry(self, read: Callable[[], T]) -> T:
@@ -138,7 +138,7 @@ class FallbackProvider:
         Raises:
             ChainUnavailableError: The node is far behind, or serves another chain than before.
         """
-        known_height = self.highest
+        known_height = self.highest_block
         headers = self._headers
         header = self.request("eth_getBlockByNumber", "latest", False)
         number = int(header["number"], 16)
@@ -154,7 +154,7 @@ class FallbackProvider:
             raise self.reject_answer(f"its node is behind: it is at block {number}, and block {known_height} exists")
         if number < known_height:  # A small lag is no error. The known height stays.
             self.next_endpoint()
-            return self.highest
+            return self.highest_block
         # Check that a large jump is real, because one invented height would make every honest node seem behind.
         if number > known_height + POOL_LAG:
             self._require_block(number, endpoint)
@@ -164,11 +164,11 @@ class FallbackProvider:
         if number - 1 in headers and headers[number - 1]["hash"] == header["parentHash"]:
             ancestors = {height: headers[height] for height in headers if number - POOL_LAG < height < number}
         with self._head_lock:
-            if number >= self.highest:
+            if number >= self.highest_block:
                 self._headers = ancestors | {number: header}
-                self.highest = number
+                self.highest_block = number
                 self._head_endpoint = endpoint
-            return self.highest
+            return self.highest_block
 
     def next_endpoint(self) -> None:
         """Switch away from the endpoint that gave this thread its last answer, and forget the cached headers."""

@@ -121,7 +121,7 @@ class Transactor:
         self._key = key
         self._plan = plan
         self._sleep = sleep
-        self._provider.highest = max(self._provider.highest, self.journal.highest_block())
+        self._provider.highest_block = max(self._provider.highest_block, self.journal.highest_block())
 
     def send(self, function: ContractFunction, *, intent: str, once: bool = False) -> TransactionReceipt:
         """Send a transaction and wait for its confirmations.
@@ -129,9 +129,10 @@ class Transactor:
         Args:
             function: A function with bound arguments, such as `market.functions.claimSlot(job, 3, worker)`.
             intent: What the transaction does, such as "claim slot 3". It appears in errors.
-            once: Set it for a call that would take effect twice, such as a deposit. A call with the same contract and
-                intent then reuses this transaction, until the user has seen the result. That is when this method
-                returns or, with a plan, when the plan is acknowledged.
+            once: Set it for a call that would take effect twice. For example, a command is killed after its deposit
+                was mined, and the user runs it again. The second call has the same contract and intent, so it returns
+                the first one's receipt and deposits nothing. That lasts until the user has seen the result: until
+                this method returns or, with a plan, until the plan is acknowledged.
 
         Raises:
             TransactionRejectedError: The contract refuses the call. If the simulation shows that, it costs no gas.
@@ -191,17 +192,17 @@ class Transactor:
                 log.warning("%s: sent before, at %s as %s, and not again now", call.intent, sent_at, entry.hash)
         receipt = self._wait_for_receipt(entry)
         if once and self._plan is not None:
-            self._plan.acknowledgements.append(partial(self.journal.acknowledge, entry.hash))
+            self._plan.on_acknowledge.append(partial(self.journal.acknowledge, entry.hash))
         elif once:
             self.journal.acknowledge(entry.hash)
         return receipt
 
     def _find_earlier_attempt(self, call: _Call, *, once: bool) -> JournalEntry | None:
         """Return the transaction of the journal that makes this call already, if there is one."""
-        pending = self._update_journal()
+        attempts = self._update_journal()
         if once:
             return self.journal.find_unacknowledged(call.target, call.intent)
-        for entry in pending:
+        for entry in attempts:
             if entry.target == call.target and entry.data == call.data:
                 return entry
         return None
@@ -212,7 +213,7 @@ class Transactor:
         pending_nonce = int(self._reader.request("eth_getTransactionCount", self.address, "pending"), 16)
         nonce = self.journal.next_nonce(max(self._read_mined_nonce(), pending_nonce))
         base_fee, tip = self._read_fees()
-        unsigned = JournalEntry("", nonce, call.intent, target=call.target, data=call.data, raw=b"")
+        unsigned = JournalEntry(hash="", nonce=nonce, intent=call.intent, target=call.target, data=call.data, raw=b"")
         raw, tx_hash = self._sign(unsigned, value=call.value, gas=gas, price=2 * base_fee + tip, tip=tip)
         return replace(unsigned, hash=tx_hash, raw=raw)
 
@@ -293,13 +294,18 @@ class Transactor:
         return self._provider.retry(read)
 
     def _update_journal(self) -> list[JournalEntry]:
-        """Record what became of our transactions. Return those that were unfinished and are not lost."""
+        """Record what became of our transactions.
+
+        Returns:
+            The entries that were unfinished and are not lost. Those that turn out to be mined are included, because
+            their caller has not seen a receipt, and may be repeating its call now.
+        """
         # If the chain does not count the nonce of a mined entry as used, a reorganization may have undone the entry.
         for entry in self.journal.list_mined(self._read_mined_nonce()):
             if self._find_receipt(entry) is None:
                 log.warning("transaction %s (%s) was undone by a reorganization", entry.hash, entry.intent)
                 self.journal.reopen(entry.hash)
-        pending = []
+        attempts = []
         for entry in self.journal.list_unfinished():
             if (receipt := self._find_receipt(entry)) is not None:
                 self._record_result(entry, receipt)
@@ -307,8 +313,8 @@ class Transactor:
                 self.journal.finish(entry.hash, "dropped")
                 log.warning("the nonce of transaction %s (%s) was used by another one", entry.hash, entry.intent)
                 continue
-            pending.append(entry)
-        return pending
+            attempts.append(entry)
+        return attempts
 
     def _is_unknown_to_node(self, entry: JournalEntry) -> bool:
         versions = self.journal.list_versions(entry.hash)
@@ -357,14 +363,17 @@ class Transactor:
         """Send a signed transaction. Raise only if it is invalid. Otherwise the receipt tells what became of it."""
         try:
             self._provider.request("eth_sendRawTransaction", "0x" + entry.raw.hex())
-        except (RevertError, ChainUnavailableError) as error:
+        except RevertError:
+            pass  # Hardhat mines a transaction that reverts, and also reports it here. It has a receipt.
+        except ChainUnavailableError as error:
+            # An RpcError is the node's own refusal. Any other error means that no usable answer has come.
             if isinstance(error, RpcError) and _mentions(error, _INVALID_PHRASES) and self._is_unknown_to_node(entry):
                 # Dropping an older entry would leave a gap in the nonces, which blocks all later transactions.
-                has_highest_nonce = self.journal.next_nonce(0) == entry.nonce + 1
+                has_highest_nonce = entry.nonce + 1 == self.journal.next_nonce(chain_nonce=0)
                 if has_highest_nonce:
                     self.journal.finish(entry.hash, "dropped")
                 raise self._explain_refusal(error, entry.intent) from None
-            if not isinstance(error, RevertError) and not _mentions(error, _ALREADY_SENT_PHRASES):
+            if not _mentions(error, _ALREADY_SENT_PHRASES):
                 log.warning("%s: %s; the same transaction is sent again until it is mined", entry.intent, error)
 
     def _find_receipt(self, entry: JournalEntry) -> dict[str, Any] | None:
@@ -382,15 +391,15 @@ class Transactor:
         pause = 0.02
         while True:
             receipt = self._find_receipt(entry)
-            if receipt is not None and self._provider.highest - receipt["blockNumber"] >= self._confirmations:
+            if receipt is not None and self._provider.highest_block - receipt["blockNumber"] >= self._confirmations:
                 return self._check_receipt(entry, receipt)
             timeout = self.receipt_timeout
             if receipt is not None:  # The transaction is mined. Allow one more timeout for each confirmation.
                 timeout *= 2 + self._confirmations
             if waited >= timeout:
                 raise ChainUnavailableError(
-                    f"{entry.intent}: transaction {entry.hash} was not mined in {self.receipt_timeout:.0f} s. Try "
-                    "again: it is in the journal, and will not be sent twice"
+                    f"{entry.intent}: transaction {entry.hash} was not {'confirmed' if receipt else 'mined'} in "
+                    f"{timeout:.0f} s. Try again: it is in the journal, and will not be sent twice"
                 )
             if receipt is None and waited - resent_at >= RESEND_SECONDS:
                 resent_at = waited

@@ -204,12 +204,11 @@ def status(context: CommandContext) -> None:
     """Show the network in use: its join line, its chain, its coordinator, its arbitrators, fees and periods."""
     from sentinel_market.local.devnet import running_pid
     from sentinel_market.local.network_folder import find_join_line
-    from sentinel_market.transport.health import coordinator_answers
+    from sentinel_market.transport.health import find_coordinator_problem
 
     chain = context.reader
     url = context.network.coordinator
-    answers = url is not None and coordinator_answers(url, context.network.certificate)
-    coordinator = f"{url}, which {'answers' if answers else 'DOES NOT ANSWER'}"
+    problem = "none" if url is None else find_coordinator_problem(url, context.network.certificate)
     block = chain.block_number()
     jobs = chain.market.job_count()
     join_line = find_join_line(context.settings, context.network)
@@ -217,7 +216,7 @@ def status(context: CommandContext) -> None:
         "join line": join_line or "none: others cannot join",
         "network file": str(context.settings.network_file.resolve()),
         "chain": f"{context.network.chain_id} at {chain.reader.provider.hosts}, block {block}",
-        "coordinator": coordinator if url else "none",
+        "coordinator": problem or f"{url}, which answers",
         "jobs": str(jobs),
         **_describe_deployment(chain.deployment),
         **context.network.contracts,
@@ -229,7 +228,7 @@ def status(context: CommandContext) -> None:
         "deployment": chain.deployment,
         "block": block,
         "jobs": jobs,
-        "coordinator_answers": answers,
+        "coordinator_answers": problem is None,
         "pid": running_pid(context.settings.home),
     }
     context.print_result(data, format_fields(lines))

@@ -520,7 +520,7 @@ class Client:
             return
         blobs = list(self._start_blobs.get(job.id, ()))
         needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds == 0
-        if needs_start_checkpoint and not blobs:
+        if needs_start_checkpoint and not blobs and not self.coordinator.has_blob(job.id, spec.start.checkpoint):
             # Only the process that posted the job has that checkpoint. The job file would mark the upload as complete.
             raise CoordinatorUnavailableError(
                 f"the upload of job {job.number} is not complete; run its `sentinel job continue` command again"

@@ -194,7 +194,8 @@ def public_url(host: str, options: ShareOptions) -> str:
     port = int(match[2]) if match else default_port
     try:
         address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
-        if address.is_loopback and str(address) != HOST:  # The coordinator would listen on all interfaces.
+        # For any host but 127.0.0.1, the coordinator listens on all interfaces, unless it is behind a proxy.
+        if address.is_loopback and str(address) != HOST and not options.behind_proxy:
             raise ConfigError(f"--share {host!r} cannot be used; for a network of this machine alone, give {HOST}")
         is_valid = not address.is_unspecified and "%" not in name
         name = f"[{address}]" if address.version == 6 else str(address)

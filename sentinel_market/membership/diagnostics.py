@@ -25,7 +25,7 @@ from sentinel_market.chain.staking import gas_reserve
 from sentinel_market.chain.submitter import get_job
 from sentinel_market.config.settings import Settings
 from sentinel_market.runtime.participant import connect_coordinator
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.transport.health import find_coordinator_problem
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.files import describe_os_error
@@ -112,11 +112,12 @@ def _check_network(chain: ChainClient) -> Iterator[Check]:
     else:
         yield Check("clock", "fits the chain's")
     url = chain.network.coordinator
-    if url is not None and coordinator_answers(url, chain.network.certificate):
+    problem = "none is known" if url is None else find_coordinator_problem(url, chain.network.certificate)
+    if problem is None:
         yield Check("coordinator", f"{url} answers")
     else:
         fix = "start one with `sentinel run coordinator`, and set SENTINEL_COORDINATOR to its URL"
-        yield Check("coordinator", f"{url} does not answer" if url else "none is known", fix)
+        yield Check("coordinator", problem, fix)
 
 
 def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:

@@ -40,6 +40,7 @@ from sentinel_market.models.hub import (
     download_weights,
 )
 from sentinel_market.models.store import (
+    PUBLIC_FILE,
     REVISION_FILE,
     add_base_model,
     is_intact,
@@ -110,6 +111,8 @@ def store_weights(model: ModelSection) -> ModelSection:
     folder = download_weights(model) if model.is_on_hub else Path(model.name)
     if has_weights(model):
         model = replace(model, digest=add_base_model(folder, model.digest))
+        if model.is_on_hub:
+            (store_folder() / model.digest / PUBLIC_FILE).touch()
         # A config.json may name another type than its weights have.
         model = replace(model, base_bits=_stored_bits(model))
     require_base_model(model)

@@ -43,6 +43,8 @@ from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 _CHECKSUM_FILE: Final = "checksum"
 REVISION_FILE: Final = "revision"
 """A base model that was downloaded for another user's job has this file. Its mtime is the time of the last use."""
+PUBLIC_FILE: Final = "public"
+"""A base model that this machine's owner has taken from the hub has this file. It is never deleted to make room."""
 _IN_USE_SECONDS: Final = 600
 """A base model stays this long after a program has asked for it. By then the program has mapped the files."""
 _TENSOR_NAME: Final = re.compile(r"\w[\w.]{0,200}", re.ASCII)
@@ -141,6 +143,11 @@ def list_downloaded_models() -> list[DownloadedModel]:
                     DownloadedModel(digest=path.parent.name, revision=revision, size=size, used_at=used_at)
                 )
     return sorted(downloads, key=lambda download: download.used_at)
+
+
+def is_public_model(digest: str) -> bool:
+    """Return whether the store has these weights from the hub."""
+    return any((store_folder() / digest / name).is_file() for name in (REVISION_FILE, PUBLIC_FILE))
 
 
 def make_room_for_model(model: ModelSection, max_bytes: int) -> None:

@@ -72,7 +72,7 @@ class RoundPlan:
         checkpoint: The parent's checkpoint. It is None before the first record, when nobody works.
         cursors: The number of batches that each replica has read before the round.
         replicas: The plans of the replicas that have a worker for each stage, and steps to do.
-        paid_steps: The steps that the parent record has added.
+        parent_steps: The steps that the parent record has added.
     """
 
     job: str
@@ -80,7 +80,7 @@ class RoundPlan:
     checkpoint: str | None
     cursors: tuple[int, ...]
     replicas: tuple[ReplicaPlan, ...]
-    paid_steps: int = 0
+    parent_steps: int = 0
 
     @property
     def recorded_steps(self) -> int:
@@ -140,7 +140,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
         checkpoint=record.checkpoint,
         cursors=record.cursors,
         replicas=tuple(replicas),
-        paid_steps=sum(work.steps for work in record.work) // num_stages,  # `work` counts a step once for each stage.
+        parent_steps=sum(work.steps for work in record.work) // num_stages,  # `work` counts a step for each stage.
     )
 
 

@@ -60,7 +60,7 @@ class Feed:
                 raise
             with self._lock:
                 if self.id != feed_id or self._position < after:
-                    continue  # Another thread has restarted the feed.
+                    continue  # Another thread has restarted the feed, or `forget_recorded` has rewound it.
                 if page.feed_id != self.id:
                     self._restart(page.feed_id)
                     if after > 0:

@@ -14,7 +14,7 @@ from sentinel_market.chain.network import Network
 from sentinel_market.config.job import ModelSection
 from sentinel_market.models.architecture import with_architecture
 from sentinel_market.models.base_model import resolve_model
-from sentinel_market.models.store import list_downloaded_models
+from sentinel_market.models.store import is_public_model
 from sentinel_market.protocol.listing import ANY_PUBLISHER, MAX_PUBLISHERS, Machine, allows_publisher, get_publisher
 from sentinel_market.utils.errors import ConfigError
 
@@ -66,6 +66,6 @@ def require_trusted_model(model: ModelSection, publishers: tuple[str, ...]) -> N
         # Both sides pass through this machine's transformers, which may have other defaults than the submitter's.
         if with_architecture(model, json.loads(model.architecture)).architecture != published.architecture:
             raise ConfigError(f"it gives {model.name} other settings than its config.json on the hub has")
-    elif model.digest in {base.digest for base in list_downloaded_models()}:
+    elif model.is_pretrained and is_public_model(model.digest):
         # Without a revision, the configuration was not compared with the hub's. So it must not run on known weights.
         raise ConfigError("it names the weights of a public model, but not that model")

@@ -9,26 +9,27 @@ from collections import Counter
 from typing import Final
 
 from sentinel_market.protocol.market import Job
-from sentinel_market.utils.errors import (
-    JobUnavailableError,
-)
+from sentinel_market.utils.errors import JobUnavailableError
 from sentinel_market.utils.text import escape_controls
 
 _SKIP_SECONDS: Final = 60
 _MAX_DOUBLINGS: Final = 4
+_REPEAT_SECONDS: Final = 600
 
 
 class WarningLog:
-    """A log for the errors of a retry loop. It does not repeat the previous warning."""
+    """A log for the errors of a retry loop. It repeats the same warning only every ten minutes."""
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger
         self._previous = ""
+        self._repeat_at = 0.0
 
     def warn(self, error: Exception) -> None:
-        """Log the error, unless it is the same as the previous one."""
-        if str(error) != self._previous:
+        """Log the error, unless the same one was logged a short time ago."""
+        if str(error) != self._previous or time.monotonic() >= self._repeat_at:
             self._previous = str(error)
+            self._repeat_at = time.monotonic() + _REPEAT_SECONDS
             self._logger.warning("%s; trying again", error)
 
     def note_success(self, sentence: str) -> None:
@@ -51,15 +52,16 @@ class SkippedJobs:
         return time.monotonic() < self._until.get(job_id, 0.0)
 
     def add(self, job: Job, error: Exception, *, seconds: float = _SKIP_SECONDS) -> None:
-        """Skip a job because of an error, and log the first such error.
+        """Skip a job because of an error, and log the first error and the final one.
 
         After JobUnavailableError the job is skipped for `seconds`, which doubles with each failure. After any other
         error it is skipped forever.
         """
-        if not self._failures[job.id]:
+        is_temporary = isinstance(error, JobUnavailableError)
+        if not self._failures[job.id] or not is_temporary:
             self._logger.warning("Job %d is skipped: %s.", job.number, escape_controls(str(error)))
         pause = math.inf
-        if isinstance(error, JobUnavailableError):
+        if is_temporary:
             pause = seconds * 2 ** min(self._failures[job.id], _MAX_DOUBLINGS)
         self._failures[job.id] += 1
         self._until[job.id] = time.monotonic() + pause

@@ -66,6 +66,8 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
     else:
         records = chain.market.list_records(job, after=previous.plan.parent)
         plan = plan_round(job_id, spec, records[-1] if records else None, job.newest_record)
+        if not records or records[0].parent != previous.plan.parent:
+            paid_steps.clear()  # A reorganization has undone a record, so `records` begins with the job's first.
         for record in records:
             for work in record.work:
                 paid_steps[work.worker] += work.steps

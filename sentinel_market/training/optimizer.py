@@ -3,7 +3,7 @@
 Verifiers repeat each optimizer step of a worker, and must get the same weights. So the order of operations is part of
 the protocol. Each operation on the fp32 buffers is rounded once: there is no fused multiply-add and no fused kernel.
 Scalars are computed in fp64, and are rounded to fp32 where they meet a tensor.
-With t = steps_before + step + 1 and lr = learning_rate_at(step), a step is:
+With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
 
 1. m <- m * beta1                    m <- m + grad * (1 - beta1)
 2. v <- v * beta2                    v <- v + (grad * grad) * (1 - beta2)

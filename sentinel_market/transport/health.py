@@ -7,20 +7,21 @@ from typing import Final
 
 from sentinel_market.config.tls import client_context
 from sentinel_market.transport.http import HttpClient
-from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProtocolMismatchError
 
 _TIMEOUT_SECONDS: Final = 5
 
 
-def coordinator_answers(url: str, certificate: str | None = None) -> bool:
-    """Return whether a coordinator runs at a URL. If a certificate (PEM) is given, it must show that one.
+def find_coordinator_problem(url: str, certificate: str | None = None) -> str | None:
+    """Return why the coordinator at a URL cannot be used, or None. With a certificate (PEM), it must show that one."""
+    try:
+        with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=client_context(certificate))) as http:
+            status = http.request("GET", "/healthz", headers={}).status
+    except (ConfigError, CoordinatorUnavailableError, ProtocolMismatchError) as error:
+        return str(error)
+    return None if status == 200 else f"the coordinator at {url} answers its health check with status {status}"
 
-    Raises:
-        ConfigError: The URL or the proxy is not valid.
-        ProtocolMismatchError: The coordinator has another version of the protocol.
-    """
-    with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=client_context(certificate))) as http:
-        try:
-            return http.request("GET", "/healthz", headers={}).status == 200
-        except CoordinatorUnavailableError:
-            return False
+
+def coordinator_answers(url: str, certificate: str | None = None) -> bool:
+    """Return whether a coordinator runs at a URL, and can be used."""
+    return find_coordinator_problem(url, certificate) is None

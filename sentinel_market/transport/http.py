@@ -175,8 +175,8 @@ class HttpClient:
             with self._pool.stream(method, self.url + path, headers=[*all_headers.items()], content=content) as answer:
                 self._require_same_version(answer.headers)
                 limit = max_bytes if answer.status == 200 else _MAX_ERROR_BYTES
-                if _find_number(answer.headers, "Content-Length") > limit:  # Then nothing needs to be downloaded.
-                    return Response(answer.status, None)
+                if method != "HEAD" and _find_number(answer.headers, "Content-Length") > limit:
+                    return Response(answer.status, None)  # This closes the connection, and downloads nothing.
                 return Response(answer.status, self._read_body(answer.iter_stream(), limit))
         except _NETWORK_ERRORS as error:
             reason = escape_controls(str(error)[:200]) or type(error).__name__

@@ -101,6 +101,11 @@ class Screening:
     clean: tuple[Observation, ...]
     withheld: tuple[Observation, ...]
 
+    @property
+    def observations(self) -> tuple[Observation, ...]:
+        """The measurements of all tensors of the step."""
+        return self.clean + self.withheld
+
 
 def screen_step(baselines: Mapping[TensorStream, Baseline], updates: Sequence[Update], *, offset: int = 0) -> Screening:
     """Screen the well-formed updates of one step of one replica.

@@ -1,11 +1,12 @@
-"""A log of the screen's metrics in the last steps, for a plot on the web page. No decision depends on it.
+"""Keeps the recent metrics of the outlier test, for a plot on the web page. No decision depends on them.
 
-The *screen* flags a step if a metric of its tensors is outside two thresholds. `verifier.checker` calls `log_step` for
-each step. When it refuses one, `build_history` picks one metric for the message that announces the refusal.
+That test, the *screen*, flags a step if a metric of its tensors is outside two thresholds. `verifier.checker` calls
+`log_step` for each step. When it refuses one, `build_history` picks the metric that the page will plot.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -22,9 +23,9 @@ class MetricValue(NamedTuple):
 
     @property
     def excursion(self) -> float:
-        """The distance from the middle of the thresholds: 0 at the middle, 1 at a threshold, and -1 without any."""
+        """The distance from the middle of the thresholds: 0 at the middle, and 1 at either threshold."""
         if self.thresholds is None:
-            return -1.0
+            return -math.inf  # A metric in its warm-up ranks below all others.
         lower, upper = self.thresholds
         return abs(2 * self.value - lower - upper) / (upper - lower)
 
@@ -39,31 +40,27 @@ The cursor is the number of batches before a step. A stream is the tensors of on
 def log_step(log: ScreenLog, cursor: int, screening: Screening) -> ScreenLog:
     """Return a log that ends with this step. Of several microbatches, it keeps the one with the largest excursion."""
     metric_values: dict[tuple[TensorStream, str], MetricValue] = {}
-    for observation in screening.clean + screening.withheld:
+    for observation in screening.observations:
         for metric, value in observation.metrics.items():
             key = (observation.stream, metric)
             metric_value = MetricValue(value, observation.thresholds.get(metric))
             if key not in metric_values or metric_value.excursion > metric_values[key].excursion:
                 metric_values[key] = metric_value
-    earlier = {step: entry for step, entry in log.items() if cursor - MAX_SCREEN_POINTS < step < cursor}
+    # After a worker is replaced, steps are done again. Then the entries from `cursor` on are out of date.
+    earlier = {logged: log[logged] for logged in log if cursor - MAX_SCREEN_POINTS < logged < cursor}
     return earlier | {cursor: metric_values}
 
 
 def build_history(log: ScreenLog, stage: int, flag: ScreenFlag | None) -> ScreenHistory:
     """Return the history of the flagged metric. Without a flag, take the stage's metric with the largest excursion."""
-    if flag is not None:
-        key = (flag.stream, flag.metric)
-    else:
-        newest = log[max(log)]
-        key = max((key for key in newest if key[0].stage == stage), key=lambda key: newest[key].excursion)
+    stream, metric = (flag.stream, flag.metric) if flag else _find_largest_excursion(log, stage)
     points = []
     for cursor, metric_values in log.items():
-        if key not in metric_values:
+        if (stream, metric) not in metric_values:
             continue
-        value, thresholds = metric_values[key]
+        value, thresholds = metric_values[stream, metric]
         lower, upper = (None, None) if thresholds is None else map(to_millionths, thresholds)
         points.append((cursor, to_millionths(value), lower, upper))
-    stream, metric = key
     return ScreenHistory(
         stage=stream.stage,
         tensor=stream.kind,
@@ -71,3 +68,10 @@ def build_history(log: ScreenLog, stage: int, flag: ScreenFlag | None) -> Screen
         is_logarithm=METRICS[metric].is_logarithm,
         points=tuple(points),
     )
+
+
+def _find_largest_excursion(log: ScreenLog, stage: int) -> tuple[TensorStream, str]:
+    """Return the stream and the metric of a stage that are farthest from their usual values in the newest step."""
+    newest = log[max(log)]
+    candidates = [(stream, metric) for stream, metric in newest if stream.stage == stage]
+    return max(candidates, key=lambda candidate: newest[candidate].excursion)

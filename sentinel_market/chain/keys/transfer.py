@@ -116,11 +116,12 @@ def import_key(keystore: Keystore, data: Mapping[str, Any], file: Path, *, name:
 
 def check_keyfile(content: Any, where: str) -> None:
     """Raise KeystoreError unless this is a version 3 keystore whose derivation takes bounded memory and time."""
-    content = _lowercase_keys(content, depth=3)  # eth-keyfile reads it so, and ethers.js writes "Crypto".
+    original = content
+    content = _lowercase_keys(original, depth=3)  # eth-keyfile reads it so, and ethers.js writes "Crypto".
     if _require_field(content, "version", int, where=where) != 3:
         advice = "leave out --as: it is an exported identity" if content.get("format") == FORMAT else "only 3 is read"
         raise KeystoreError(f"{where} is a keystore of version {content['version']}; {advice}")
-    _require_field(content, "address", str, where=where)
+    _require_field(original, "address", str, where=where)  # The keystore reads this field without eth-keyfile.
     crypto = _require_field(content, "crypto", dict, where=where)
     kdf_params = _require_field(crypto, "kdfparams", dict, where=where)
     kdf = _require_field(crypto, "kdf", str, where=where)

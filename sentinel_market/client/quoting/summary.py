@@ -62,7 +62,7 @@ def summarize(
         fee_bps: The coordinator's fee, in basis points of the pay.
     """
     machines = workload.machines
-    data_sentences = report.sentences() if report else ["That of the earlier job."]
+    data_sentences = report.sentences() if report else ["The same data as in the earlier job."]
     sections = {
         "Model": _wrap([*_describe_model(spec, model_name, local=machines.local), *preparation]),
         "Data": _wrap([*data_sentences, _describe_readers(terms, local=machines.local)]),
@@ -138,7 +138,8 @@ def _describe_workers(spec: JobSpec, workload: Workload) -> list[str]:
     ]
     if math.isfinite(workload.machines.worker.uplink):
         sentences.append(
-            f"With {training.bits} bits and an uplink of {workload.machines.worker.uplink / 1e6:,.4g} Mbit/s, "
+            f"With gradients of {training.bits} bits "
+            f"and an uplink of {workload.machines.worker.uplink / 1e6:,.4g} Mbit/s, "
             f"a worker keeps {100 * computing_share(workload, spec):.0f} % of its speed."
         )
         if stages > 1:
@@ -159,7 +160,7 @@ def _describe_bids(spec: JobSpec, workers: WorkerBids | None) -> list[str]:
     if hub_revision := spec.model.revision:
         num_ready = sum(hub_revision in bid.listing.bases for bid in workers.bids)
         size = format_gigabytes(mapped_bytes(spec))
-        sentences.append(f"Having the base already: {num_ready}. Any other downloads {size} first.")
+        sentences.append(f"The base model is on {num_ready} of them. Any other downloads {size} first.")
     return [*sentences, "Speeds and prices are what the workers say of themselves."]
 
 
@@ -212,7 +213,7 @@ def _describe_checks(spec: JobSpec, terms: Terms, workload: Workload) -> list[st
             f"{false_steps} false steps are caught with probability {min(percent, 99)} %."
         )
     if precision != "fp32":
-        sentences.append("In 16 bits a failed audit drops a worker, but only what no rounding explains is slashed.")
+        sentences.append("In 16 bits, a worker that fails an audit is slashed only if rounding cannot explain it.")
         sentences.append(f"The rounding of {precision} can hide a planted behaviour, even from --audit all.")
     if SELF in terms.verifiers and not machines.local:
         command = f"sentinel run verifier NAME{' --device cuda' if machines.verifier.has_gpu else ''}"

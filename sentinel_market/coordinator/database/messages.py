@@ -61,7 +61,7 @@ class MessageRepository:
         job_id = signed.message.job
         usage = Usage(size=len(signed.envelope.text), messages=1)
         with self._engine.begin() as connection:
-            submitter_bytes = lock_submitter(connection, job_id)
+            submitter_bytes = lock_submitter(connection, job_id)  # The lock also gives each message its own position.
             existing_position = _find_position(connection, signed)
             if existing_position is not None:
                 return existing_position

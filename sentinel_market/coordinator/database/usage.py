@@ -69,7 +69,7 @@ def require_space(
     """
     if submitter_bytes is None:
         raise JobDeletedError(job_id)
-    # A submitter who fills its own limit must not be able to block the rulings on its workers.
+    # A submitter who fills its own limit must not be able to block the ruling on an open case.
     if party.role is not Role.ARBITRATOR and submitter_bytes + usage.size > limits.submitter_bytes:
         raise StorageLimitError(
             f"the jobs of one submitter may store {limits.submitter_bytes:,} bytes together, and those of this one "

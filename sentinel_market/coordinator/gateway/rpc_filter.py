@@ -30,6 +30,7 @@ REVERTED: Final = 3
 """A forbidden call gets the code of a revert, because clients do not try those again."""
 
 _FAUCET_SELECTOR: Final = function_signature_to_4byte_selector("faucet(address,uint256)")
+_MAX_LIST_LENGTH: Final = 4
 _ADDRESS: Final = re.compile("0x[0-9a-fA-F]{40}")
 _HASH: Final = re.compile("0x[0-9a-fA-F]{64}")
 _BYTES: Final = re.compile("0x(?:[0-9a-fA-F]{2})*+")
@@ -123,7 +124,11 @@ def _matches(value: Any, schema: Any) -> bool:
     if isinstance(schema, tuple):
         return any(_matches(value, alternative) for alternative in schema)
     if isinstance(schema, list):
-        return isinstance(value, list) and len(value) <= 4 and all(_matches(element, schema[0]) for element in value)
+        return (
+            isinstance(value, list)
+            and len(value) <= _MAX_LIST_LENGTH
+            and all(_matches(element, schema[0]) for element in value)
+        )
     if isinstance(schema, dict):
         return isinstance(value, dict) and all(name in schema and _matches(value[name], schema[name]) for name in value)
     return value is schema
@@ -158,7 +163,8 @@ def _require_allowed_transaction(raw: bytes, contracts: Mapping[str, str]) -> No
 
 def _require_allowed_call(target: str, data: bytes, contracts: Mapping[str, str]) -> None:
     contract = contracts.get(target.lower())
-    if not _ADDRESS.fullmatch(target) or (data and contract is None):
+    is_plain_transfer = not data and _ADDRESS.fullmatch(target) is not None
+    if contract is None and not is_plain_transfer:
         raise RefusedCallError(
             REVERTED, "the coordinator passes on only calls of the network's contracts, and plain transfers"
         )

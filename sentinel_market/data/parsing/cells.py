@@ -60,8 +60,15 @@ def read_text(cell: Any) -> str:
 
 def require_valid_characters(cell: Any) -> None:
     """Raise DropRowError if a text anywhere in the cell has characters that no tokenizer takes."""
-    if _NUL_OR_SURROGATE.search(cell if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False, default=str)):
-        raise DropRowError("the text has NUL or broken characters")
+    pending = [cell]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict):
+            pending += [*value, *value.values()]
+        elif isinstance(value, list):
+            pending += value
+        elif isinstance(value, str) and _NUL_OR_SURROGATE.search(value):
+            raise DropRowError("the text has NUL or broken characters")
 
 
 def read_any_as_text(cell: Any) -> str:

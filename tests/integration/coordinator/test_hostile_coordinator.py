@@ -18,9 +18,9 @@ import pytest
 from sentinel_market.protocol.market import Domain
 from sentinel_market.protocol.messages import HeldOutLossMessage, digest_blob, sign_message
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.transport.api import TOKEN_SECONDS, FeedResponse, parse_access_token
+from sentinel_market.transport.api import TOKEN_SECONDS, VERSION_HEADER, FeedResponse, parse_access_token
 from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.transport.health import coordinator_answers, find_coordinator_problem
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, JobSpecError, MalformedError
 from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
@@ -108,6 +108,17 @@ def test_a_blob_that_is_announced_as_too_large_is_not_read(hostile: HostileServe
     hostile.answer = lambda: [OK + b"Content-Length: 1001\r\n\r\n"]  # A client that waited for the body would time out.
     with pytest.raises(MalformedError):
         client.get_blob(DIGEST, DIGEST, max_bytes=1000)
+
+
+def test_asking_for_a_blob_keeps_the_connection(hostile: HostileServer, client: CoordinatorClient) -> None:
+    hostile.answer = lambda: [OK + b"Content-Length: 1001\r\n\r\n"]
+    assert client.has_blob(DIGEST, DIGEST) and client.has_blob(DIGEST, DIGEST)
+    assert hostile.connections == 1
+
+
+def test_the_health_check_names_another_protocol_version(hostile: HostileServer) -> None:
+    hostile.answer = lambda: [response(b"", headers=f"{VERSION_HEADER}: 999\r\n")]
+    assert "update this program" in str(find_coordinator_problem(hostile.url))
 
 
 def test_the_health_check_uses_the_proxy_of_all_other_requests(

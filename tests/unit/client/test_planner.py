@@ -38,7 +38,7 @@ def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Pat
     quoted = quote_texts(models["8B"], hardware="24gb", verifiers=VERIFIERS)
     assert quoted.spec.training.precision == "fp16" and worker_device_bytes(quoted.spec) < 24e9
     assert max(map(len, str(quoted).splitlines())) <= 80
-    for part in ("has not been tried in fp16", "on its GPU and", "only what no rounding explains is slashed"):
+    for part in ("has not been tried in fp16", "on its GPU and", "slashed only if rounding cannot explain it"):
         assert part in summary_text(quoted)
     assert "fp16 can hide a planted behaviour" in summary_text(quoted)
 

@@ -180,6 +180,12 @@ def test_a_model_must_be_of_a_trusted_publisher_and_have_the_published_settings(
         require_trusted_model(replace(model, revision=""), ("some",))
 
 
+def test_no_job_runs_its_own_settings_on_public_weights_that_the_owner_has_stored(hub):
+    model = store_weights(resolve_model(ModelSection(name=NAME, seq_len=8))[0])  # `sentinel doctor --device` does so.
+    with pytest.raises(ConfigError, match="weights of a public model, but not that model"):
+        require_trusted_model(replace(model, revision=""), ("some",))
+
+
 def test_a_downloaded_model_is_kept_once_and_gives_way_to_the_next(hub, tmp_path):
     model = strangers_model(tmp_path)
     needed = missing_disk_bytes(model)

@@ -98,6 +98,9 @@ def test_field_names_are_read_in_any_case(keys: Keystore, tmp_path: Path) -> Non
     other = Keystore(tmp_path / "other")
     assert import_key(other, content | {"Crypto": crypto}, file, name="wally", kind="cold", password="pw")
 
+    with pytest.raises(KeystoreError, match="'address' is missing"):
+        check_keyfile({"version": 3, "crypto": crypto, "Address": content["address"]}, "the file")
+
     costly = crypto["kdfparams"] | {"N": 2**40}  # The decryption would take this one, and not "n".
     with pytest.raises(KeystoreError, match="too much work"):
         check_keyfile(content | {"crypto": crypto | {"kdfparams": costly}}, "the file")
