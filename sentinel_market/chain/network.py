@@ -204,6 +204,8 @@ def network_in_use(settings: Settings) -> Network:
     """Load the network file, apply the overrides of the settings, and make its currency that of the process."""
     network = load_network(settings.network_file)
     use_currency(network.currency)
+    if settings.coordinator and network.rpc == (f"{network.coordinator}/rpc",):
+        network = replace(network, rpc=(f"{settings.coordinator.rstrip('/')}/rpc",))  # The relay moves with it.
     return replace(
         network,
         rpc=settings.rpc or network.rpc,

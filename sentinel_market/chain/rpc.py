@@ -19,6 +19,7 @@ from tenacity import RetryCallState, Retrying, retry_if_exception, wait_exponent
 
 from sentinel_market.chain.connection import FAILURES, Connection
 from sentinel_market.chain.rpc_schemas import BadAnswerError, validate_result
+from sentinel_market.config.proxy import describe_route
 from sentinel_market.config.settings import host_of
 from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.text import escape_controls
@@ -201,7 +202,7 @@ class FallbackProvider:
                     refusal = _parse_error(method, answer.get("error"), url)
                     result = None if refusal else validate_result(method, params, answer.get("result"))
                 except (*FAILURES, RecursionError) as error:
-                    failures[host_of(url)] = _describe_failure(error)
+                    failures[host_of(url) + describe_route(url)] = _describe_failure(error)
                     self._node_is_listening |= isinstance(error, TimeoutError)
                     continue
                 self._local.endpoint = endpoint

@@ -32,7 +32,7 @@ def send(context: CommandContext, *, amount: str, recipient: str, key: str | Non
     name = key or choose_only_identity(context.keystore)
     sender = context.keystore.get(name).account
     recipient = context.resolve_account(recipient)
-    require_recipient(context.reader, sender, recipient, identities=context.keystore.identities())
+    require_recipient(context.reader, sender, recipient, keystore=context.keystore)
     if base_units is None:
         context.print_note(format_paragraph(_describe_all(context, sender)))
     shown = "all" if base_units is None else exact_amount(base_units)

@@ -53,7 +53,7 @@ def deposit(context: CommandContext, *, name: str, amount: str, limit: str | Non
     hot_key_limit = None if limit is None else context.parse_amount(limit)
     if recipient is not None:
         recipient = parse_address(recipient)
-        require_can_receive(context.reader, recipient, identities=context.keystore.identities())
+        require_can_receive(context.reader, recipient, keystore=context.keystore)
     chain = context.cold_client(name)
     deposit_stake(chain, base_units, hot_key=context.keystore.get(name).hot, limit=hot_key_limit)
     if recipient is not None:

@@ -27,6 +27,7 @@ from sentinel_market.utils.errors import ConfigError
 
 TEST_TOKEN: Final = "test"
 """The value of `--token` that deploys an ERC-20 which anybody can mint."""
+_NUMBER: Final = re.compile("[0-9]+|0[xX][0-9a-fA-F]*")
 _HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(\.(?!-)[A-Za-z0-9-]{1,63})*")
 _FIXED: Final = (
     "token",
@@ -195,12 +196,17 @@ def public_url(host: str, options: ShareOptions) -> str:
     try:
         address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
         # For any host but 127.0.0.1, the coordinator listens on all interfaces, unless it is behind a proxy.
-        if address.is_loopback and str(address) != HOST and not options.behind_proxy:
+        if (
+            (getattr(address, "ipv4_mapped", None) or address).is_loopback
+            and str(address) != HOST
+            and not options.behind_proxy
+        ):
             raise ConfigError(f"--share {host!r} cannot be used; for a network of this machine alone, give {HOST}")
         is_valid = not address.is_unspecified and "%" not in name
         name = f"[{address}]" if address.version == 6 else str(address)
     except ValueError:
-        is_valid = _HOST_NAME.fullmatch(name) is not None
+        # The system would read a name that ends in a number, such as 127.1, as an IP address.
+        is_valid = _HOST_NAME.fullmatch(name) is not None and not _NUMBER.fullmatch(name.rpartition(".")[2])
     if not is_valid or not 0 < port < 2**16:
         raise ConfigError(
             f"--share {host!r} is no host; give the name or the IP address under which others reach this machine"

@@ -7,14 +7,13 @@ An identity has two addresses that need gas: its account, and its hot key, which
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.chain.abis import ZERO_ADDRESS
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.keys import Identity
+from sentinel_market.chain.keys import Identity, Keystore
 from sentinel_market.chain.plan import format_coin
 from sentinel_market.chain.staking import gas_reserve, withdraw_all_due
 from sentinel_market.chain.testnet.local_chain import LocalChain
@@ -189,17 +188,17 @@ def _missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> 
     return int(max(default, min_stake)) - stake
 
 
-def require_recipient(chain: ChainClient, sender: str, recipient: str, *, identities: Sequence[Identity]) -> None:
+def require_recipient(chain: ChainClient, sender: str, recipient: str, *, keystore: Keystore) -> None:
     """Raise ConfigError if the recipient is the sender, or cannot use money. See `require_can_receive`."""
     if recipient == sender:
         raise ConfigError(f"{recipient} is the sender itself; name another address")
-    require_can_receive(chain, recipient, identities=identities)
+    require_can_receive(chain, recipient, keystore=keystore)
 
 
-def require_can_receive(chain: ChainClient, recipient: str, *, identities: Sequence[Identity]) -> None:
-    """Raise ConfigError if the recipient is a hot key of `identities`, a network's contract or the zero address."""
-    for identity in identities:
-        if recipient == identity.hot:
+def require_can_receive(chain: ChainClient, recipient: str, *, keystore: Keystore) -> None:
+    """Raise ConfigError if the recipient is a present or retired hot key, a contract of ours, or zero."""
+    for identity in keystore.identities():
+        if recipient in keystore.hot_keys(identity.name):
             raise ConfigError(f"{recipient} is a hot key, which holds no money; name its account, {identity.name}")
     if recipient in (ZERO_ADDRESS, *chain.network.contracts.values()):
         raise ConfigError(f"money that is sent to {recipient} is lost; name the address of an account")

@@ -85,7 +85,7 @@ def fetch_manifest(line: JoinLine) -> Manifest:
     except CoordinatorUnavailableError as error:
         raise ConfigError(
             f"{error}, when the network's certificate is required; if a proxy opens your TLS connections, "
-            "use a link without it"
+            "use a link without it, and otherwise tell the operator"
         ) from None
     return manifest
 

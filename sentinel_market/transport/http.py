@@ -16,12 +16,12 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 
 import httpcore
 
 from sentinel_market.config.job import PROTOCOL_VERSION
-from sentinel_market.config.proxy import find_proxy, host_and_port
+from sentinel_market.config.proxy import describe_route, find_proxy, host_and_port
 from sentinel_market.config.tls import client_context
 from sentinel_market.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND, VERSION_HEADER
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProtocolMismatchError
@@ -180,7 +180,8 @@ class HttpClient:
                 return Response(answer.status, self._read_body(answer.iter_stream(), limit))
         except _NETWORK_ERRORS as error:
             reason = escape_controls(str(error)[:200]) or type(error).__name__
-            raise CoordinatorUnavailableError(f"the coordinator at {self.url} does not answer: {reason}") from None
+            message = f"the coordinator at {self.url} does not answer{describe_route(self.url)}: {reason}"
+            raise CoordinatorUnavailableError(message) from None
 
     def _require_same_version(self, headers: list[tuple[bytes, bytes]]) -> None:
         version = _find_number(headers, VERSION_HEADER)
@@ -225,5 +226,5 @@ def _build_proxy(url: str) -> httpcore.Proxy | None:
     proxy = find_proxy(urlsplit(url))
     if proxy is None:
         return None
-    auth = (unquote(proxy.username), unquote(proxy.password or "")) if proxy.username else None
+    auth = (unquote_to_bytes(proxy.username), unquote_to_bytes(proxy.password or "")) if proxy.username else None
     return httpcore.Proxy(f"http://{host_and_port(proxy)}", auth=auth)

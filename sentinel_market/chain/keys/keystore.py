@@ -124,6 +124,7 @@ class Keystore:
         self, name: str, *, cold: dict[str, Any], hot: dict[str, Any], retired: list[dict[str, Any]], password: str
     ) -> None:
         """Add the encrypted keys of an identity. Nothing is overwritten, and the password must open them all."""
+        _require_different_keys(name, cold, hot)
         files = {self.path(name, "cold"): cold, self.path(name, "hot"): hot}
         for content in retired:
             address = _parse_address(content, self.path(name, "hot")).lower()
@@ -135,6 +136,7 @@ class Keystore:
         other_file = self.path(name, "hot" if kind == "cold" else "cold")
         if other_file.exists():
             self._decrypt_file(other_file, name, password)
+            _require_different_keys(name, self.read_encrypted(other_file, name), content)
         file = self.path(name, kind)
         self._add_files({file: dict(content)}, password)
         return self._read_address(file, name)
@@ -213,7 +215,11 @@ def decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
         ) from None
     except (KeyError, TypeError, NotImplementedError) as error:
         raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
-    if SigningKey(secret).address != _parse_address(content, file):
+    try:
+        address = SigningKey(secret).address
+    except ValueError:
+        raise KeystoreError(f"{file} holds no valid key; restore it from a backup") from None
+    if address != _parse_address(content, file):
         raise KeystoreError(f"{file} holds the key of another address than it says; restore it from a backup")
     return secret
 
@@ -231,6 +237,11 @@ def _parse_address(content: dict[str, Any], file: Path) -> str:
     if not re.fullmatch(r"[0-9a-f]{40}", text):
         raise KeystoreError(f"{file} holds no address; restore it from a backup")
     return to_checksum_address(text)
+
+
+def _require_different_keys(name: str, first: Mapping[str, Any], second: Mapping[str, Any]) -> None:
+    if first["address"].lower().removeprefix("0x") == second["address"].lower().removeprefix("0x"):
+        raise KeystoreError(f"the hot key of {name} would be the key that owns its money; import another one as hot")
 
 
 def _require_name(name: str) -> str:

@@ -11,8 +11,10 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 import tempfile
+import uuid
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +33,8 @@ MAX_SCRYPT_BYTES: Final = 1 << 29
 """A key derivation may take this much memory. It needs 128 x n x r bytes."""
 MAX_ROUNDS: Final = 10_000_000
 """PBKDF2 may take this many iterations."""
+_CIPHER: Final = "aes-128-ctr"
+_PRF: Final = "hmac-sha256"
 
 
 def export_identity(keystore: Keystore, name: str) -> dict[str, Any]:
@@ -99,47 +103,55 @@ def import_identity(
     retired = data.get("retired", [])
     if not isinstance(retired, list) or len(retired) > MAX_RETIRED:
         raise KeystoreError(f"{file}: 'retired' must be a list of at most {MAX_RETIRED} keystores")
-    cold, hot = data.get("cold"), data.get("hot")
-    named = {"cold": cold, "hot": hot, **{f"retired[{index}]": key for index, key in enumerate(retired)}}
-    for label, content in named.items():
-        check_keyfile(content, f"{file}: '{label}'")
-    assert isinstance(cold, dict) and isinstance(hot, dict)
-    keystore.add_identity(chosen, cold=cold, hot=hot, retired=retired, password=password)
+    keystore.add_identity(
+        chosen,
+        cold=parse_keyfile(data.get("cold"), f"{file}: 'cold'"),
+        hot=parse_keyfile(data.get("hot"), f"{file}: 'hot'"),
+        retired=[parse_keyfile(key, f"{file}: 'retired[{index}]'") for index, key in enumerate(retired)],
+        password=password,
+    )
     return keystore.get(chosen)
 
 
 def import_key(keystore: Keystore, data: Mapping[str, Any], file: Path, *, name: str, kind: Kind, password: str) -> str:
     """Import a wallet's key (Web3 Secret Storage version 3) into an identity, and return its address."""
-    check_keyfile(data, str(file))
-    return keystore.add_key(name, kind, data, password=password)
+    return keystore.add_key(name, kind, parse_keyfile(data, str(file)), password=password)
 
 
-def check_keyfile(content: Any, where: str) -> None:
-    """Raise KeystoreError unless this is a version 3 keystore whose derivation takes bounded memory and time."""
-    original = content
-    content = _lowercase_keys(original, depth=3)  # eth-keyfile reads it so, and ethers.js writes "Crypto".
+def parse_keyfile(content: Any, where: str) -> dict[str, Any]:
+    """Return the fields of a stranger's keystore that its decryption needs. All other fields are left out.
+
+    Raises:
+        KeystoreError: It is not of version 3, or its key derivation would take too much memory or time.
+    """
     if _require_field(content, "version", int, where=where) != 3:
         advice = "leave out --as: it is an exported identity" if content.get("format") == FORMAT else "only 3 is read"
         raise KeystoreError(f"{where} is a keystore of version {content['version']}; {advice}")
-    _require_field(original, "address", str, where=where)  # The keystore reads this field without eth-keyfile.
-    crypto = _require_field(content, "crypto", dict, where=where)
-    kdf_params = _require_field(crypto, "kdfparams", dict, where=where)
+    # ethers.js writes "Crypto".
+    crypto = _require_field(content, "Crypto" if "Crypto" in content else "crypto", dict, where=where)
     kdf = _require_field(crypto, "kdf", str, where=where)
-    for key, kind in (("cipher", str), ("ciphertext", str), ("mac", str), ("cipherparams", dict)):
-        _require_field(crypto, key, kind, where=where)
-    _check_key_derivation(kdf, kdf_params, where)
+    cipher_params = _require_field(crypto, "cipherparams", dict, where=where)
+    if (cipher := _require_field(crypto, "cipher", str, where=where)) != _CIPHER:
+        raise KeystoreError(f"{where} uses the cipher {cipher!r:.40}; only {_CIPHER} is read")
+    keyfile = {
+        "version": 3,
+        "address": _require_hex(content, "address", 20, 20, where=where),
+        "crypto": {
+            "cipher": cipher,
+            "cipherparams": {"iv": _require_hex(cipher_params, "iv", 1, 16, where=where)},
+            "ciphertext": _require_hex(crypto, "ciphertext", 32, 32, where=where),
+            "kdf": kdf,
+            "kdfparams": _parse_kdf_params(kdf, _require_field(crypto, "kdfparams", dict, where=where), where),
+            "mac": _require_hex(crypto, "mac", 32, 32, where=where),
+        },
+    }
+    return keyfile | {"id": str(uuid.uuid4())}  # Some wallets need an id to read the file again.
 
 
-def _lowercase_keys(content: Any, *, depth: int) -> Any:
-    if depth == 0 or not isinstance(content, dict):
-        return content
-    return {key.lower(): _lowercase_keys(value, depth=depth - 1) for key, value in content.items()}
-
-
-def _check_key_derivation(kdf: str, params: dict[str, Any], where: str) -> None:
-    _require_field(params, "salt", str, where=where)
+def _parse_kdf_params(kdf: str, params: dict[str, Any], where: str) -> dict[str, Any]:
     if _require_field(params, "dklen", int, where=where) != 32:
         raise KeystoreError(f"{where}: dklen is {params['dklen']}, it must be 32")
+    common = {"dklen": 32, "salt": _require_hex(params, "salt", 1, 128, where=where)}
     if kdf == "scrypt":
         n = _require_field(params, "n", int, where=where)
         r = _require_field(params, "r", int, where=where)
@@ -148,11 +160,21 @@ def _check_key_derivation(kdf: str, params: dict[str, Any], where: str) -> None:
         is_valid = n >= 2 and n.bit_count() == 1 and 1 <= r <= 64 and 1 <= p <= 16
         if not is_valid or 128 * n * r > MAX_SCRYPT_BYTES:
             raise KeystoreError(f"{where} asks scrypt for n = {n}, r = {r}, p = {p}: too much work, or no such setting")
-    elif kdf == "pbkdf2":
-        if not 1 <= _require_field(params, "c", int, where=where) <= MAX_ROUNDS:
-            raise KeystoreError(f"{where} asks pbkdf2 for {params['c']} rounds; at most {MAX_ROUNDS} are done")
-    else:
-        raise KeystoreError(f"{where} uses the key derivation {kdf!r}; scrypt and pbkdf2 are read")
+        return common | {"n": n, "r": r, "p": p}
+    if kdf == "pbkdf2":
+        if not 1 <= (rounds := _require_field(params, "c", int, where=where)) <= MAX_ROUNDS:
+            raise KeystoreError(f"{where} asks pbkdf2 for {rounds} rounds; at most {MAX_ROUNDS} are done")
+        if params.get("prf") != _PRF:
+            raise KeystoreError(f"{where} uses the prf {params.get('prf')!r:.40}; only {_PRF} is read")
+        return common | {"c": rounds, "prf": _PRF}
+    raise KeystoreError(f"{where} uses the key derivation {kdf!r:.40}; scrypt and pbkdf2 are read")
+
+
+def _require_hex(source: dict[str, Any], key: str, min_bytes: int, max_bytes: int, *, where: str) -> str:
+    text: str = _require_field(source, key, str, where=where).removeprefix("0x")
+    if not re.fullmatch(f"(?:[0-9a-fA-F]{{2}}){{{min_bytes},{max_bytes}}}", text):
+        raise KeystoreError(f"{where} is damaged: {key!r} is not hex of the right length; export the key again")
+    return text
 
 
 def _require_field(source: Any, key: str, kind: type, *, where: str) -> Any:
@@ -165,6 +187,12 @@ def _require_field(source: Any, key: str, kind: type, *, where: str) -> Any:
 def back_up(keystore: Keystore, directory: Path, password: str) -> list[Identity]:
     """Export all identities and a manifest into a new folder, and check that each key opens from there."""
     identities = keystore.identities()
+    complete = {keystore.path(identity.name, "cold") for identity in identities}
+    if left_out := sorted(set(keystore.directory.glob("*.cold.json")) - complete):
+        raise KeystoreError(
+            f"{left_out[0]} has no hot key, and the backup would leave it out; import one with --as hot, or move the "
+            "file to a safe place"
+        )
     if not identities:
         raise KeystoreError(f"there are no keys in {keystore.directory}; set SENTINEL_HOME to where they are")
     try:

@@ -305,6 +305,8 @@ def _continuing_options(earlier: EarlierJob, options: Options) -> Options:
         earlier_value = inherited[name] if name in inherited else getattr(spec.model, name)
         if getattr(options, name) not in (None, earlier_value):
             raise ConfigError(f"{name} is {earlier_value!r} in the earlier job, and cannot change; leave it out")
+    if spec.verification.audit == "all" and options.num_audits is None:  # The checks never get weaker unasked.
+        inherited["audit"] = "all"
     if options.learning_rate is None:
         inherited["min_learning_rate"] = training.min_learning_rate
     # The warmup must fit into the steps of both jobs. With `epochs`, it is only known that the new job has a step.

@@ -40,9 +40,11 @@ def open_alice(sentinel: CommandLine, net: TestNetwork) -> Party:
 def test_a_recipient_that_would_lose_the_money_is_refused(sentinel: CommandLine, net: TestNetwork) -> None:
     token = net.network.contracts["Token"]
     assert "is lost" in sentinel("stake", "deposit", "alice", 10, "--recipient", token, code=2).output
-    account = sentinel.json("key", "list")[0]["account"]
-    assert net.reader.vault.get_account(account).free_stake == 0
-    sentinel("stake", "deposit", "alice", 10, "--recipient", account)
+    (alice,) = sentinel.json("key", "list")
+    assert net.reader.vault.get_account(alice["account"]).free_stake == 0
+    sentinel("stake", "deposit", "alice", 10, "--recipient", alice["account"])
+    sentinel("key", "rotate", "alice")
+    assert "is a hot key" in sentinel("stake", "deposit", "alice", 0, "--recipient", alice["hot"], code=2).output
 
 
 def test_the_limit_follows_deposits_until_it_is_set_lower(sentinel: CommandLine) -> None:

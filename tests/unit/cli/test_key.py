@@ -26,6 +26,8 @@ def test_keys_travel_and_are_backed_up(sentinel: CommandLine, tmp_path: Path) ->
     cold = sentinel.home / "keys" / "tess.cold.json"
     assert "give --name" in sentinel("key", "import", cold, "--as", "cold", code=2).output
     assert "its hot key is missing" in sentinel("key", "import", cold, "--as", "cold", "--name", "half").output
+    assert "the backup would leave it out" in sentinel("key", "backup", tmp_path / "safe", code=2).output
+    (sentinel.home / "keys" / "half.cold.json").unlink()
     assert sentinel.json("key", "backup", tmp_path / "safe")["identities"] == ["tess", "twin"]
 
 

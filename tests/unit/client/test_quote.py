@@ -11,6 +11,7 @@ import pytest
 
 from sentinel_market.client import Options
 from sentinel_market.client.quoting.quote import EarlierJob, quote_continuation, with_base_digest
+from sentinel_market.client.quoting.request import LOCAL_RULES
 from sentinel_market.config.job import StartSection
 from sentinel_market.costs import estimates, rates
 from sentinel_market.costs.workload import computing_share
@@ -184,6 +185,14 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
         quote_continuation(earlier, Options(stages=2), rules=NETWORK)
     with pytest.raises(UserError, match="say with --steps"):
         quote_continuation(replace(earlier, start=replace(start, steps=40)), Options(), rules=NETWORK)
+
+
+def test_a_continued_job_still_audits_every_step() -> None:
+    first = quote(local=True, steps=40, audit="all")
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+    assert quote_continuation(earlier, Options(), rules=LOCAL_RULES).spec.verification.audit == "all"
+    assert quote_continuation(earlier, Options(audit="sample"), rules=LOCAL_RULES).spec.verification.audit == "sample"
 
 
 def test_self_is_no_worker() -> None:

@@ -30,6 +30,13 @@ def test_a_members_own_settings_do_not_change_the_line(monkeypatch: pytest.Monke
     assert find_join_line(settings, network_in_use(settings)) == SHARED.join_line(URL)
 
 
+def test_another_coordinator_also_relays_the_chain_with_the_pinned_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_COORDINATOR", "https://second.invalid")
+    settings, certificate = load_settings(), leaf_certificate(make_certificate())
+    replace(SHARED, certificate=certificate).served_at(URL).save(settings.network_file)
+    assert network_in_use(settings).pinned_endpoints == {"https://second.invalid/rpc": certificate}
+
+
 def test_an_operator_with_a_public_certificate_can_use_its_own_line() -> None:
     settings = load_settings()
     own = replace(SHARED.served_at("https://127.0.0.1:8700"), certificate=leaf_certificate(make_certificate()))

@@ -28,13 +28,15 @@ def test_a_host_becomes_a_url(host: str, url: str) -> None:
     assert public_url(host, ShareOptions()) == url
 
 
-@pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "https://market.example", "a b", "market.example:99999"])
+@pytest.mark.parametrize(
+    "host", ["", "0", "127.1", "0x7f000001", "0.0.0.0", "::", "https://market.example", "a b", "market.example:99999"]
+)
 def test_what_nobody_can_reach_is_no_host(host: str) -> None:
     with pytest.raises(ConfigError, match="is no host"):
         public_url(host, ShareOptions())
 
 
-@pytest.mark.parametrize("host", ["::1", "127.0.0.2"])
+@pytest.mark.parametrize("host", ["::1", "127.0.0.2", "::ffff:127.0.0.1"])
 def test_no_loopback_address_opens_all_interfaces(host: str) -> None:
     with pytest.raises(ConfigError, match=r"give 127\.0\.0\.1"):
         public_url(host, ShareOptions())

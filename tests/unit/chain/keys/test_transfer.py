@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from sentinel_market.chain.keys import Keystore
 from sentinel_market.chain.keys.transfer import (
     back_up,
-    check_keyfile,
     export_identity,
     import_identity,
     import_key,
+    parse_keyfile,
     read_transfer,
     write_private,
 )
@@ -91,19 +91,24 @@ def test_a_wallets_keys_become_an_identity(keys: Keystore, tmp_path: Path) -> No
     assert other.get("wally").account == keys.get("alice").account
 
 
-def test_field_names_are_read_in_any_case(keys: Keystore, tmp_path: Path) -> None:
+def test_a_file_of_ethers_js_is_read_and_unknown_fields_are_left_out(keys: Keystore, tmp_path: Path) -> None:
     file = keys.path("alice", "cold")
     content = read_transfer(file)
     crypto = content.pop("crypto")
+    crypto["kdfparams"]["N"] = 2**40  # eth-keyfile would take this for "n".
     other = Keystore(tmp_path / "other")
-    assert import_key(other, content | {"Crypto": crypto}, file, name="wally", kind="cold", password="pw")
+    wallet = content | {"Crypto": crypto, "padding": "x" * 70_000}
+    import_key(other, wallet, file, name="wally", kind="cold", password="pw")
+    assert other.open_cold("wally", "pw").address == keys.get("alice").account
 
-    with pytest.raises(KeystoreError, match="'address' is missing"):
-        check_keyfile({"version": 3, "crypto": crypto, "Address": content["address"]}, "the file")
 
-    costly = crypto["kdfparams"] | {"N": 2**40}  # The decryption would take this one, and not "n".
-    with pytest.raises(KeystoreError, match="too much work"):
-        check_keyfile(content | {"crypto": crypto | {"kdfparams": costly}}, "the file")
+def test_the_key_of_the_money_cannot_become_the_hot_key(keys: Keystore, tmp_path: Path) -> None:
+    other, cold = Keystore(tmp_path / "other"), read_transfer(keys.path("alice", "cold"))
+    other.add_key("wally", "cold", cold, password="pw")
+    with pytest.raises(KeystoreError, match="key that owns its money"):
+        other.add_key("wally", "hot", cold, password="pw")
+    with pytest.raises(KeystoreError, match="key that owns its money"):
+        other.add_identity("twin", cold=cold, hot=cold, retired=[], password="pw")
 
 
 def test_both_keys_of_an_identity_have_one_password(keys: Keystore, tmp_path: Path) -> None:
@@ -152,7 +157,10 @@ def replace_field(content: dict[str, Any], path: tuple[str, ...], value: object)
         (("crypto", "kdfparams", "p"), 10**9, "too much work"),
         (("crypto", "kdfparams", "dklen"), 2**31, "dklen"),
         (("crypto", "kdfparams", "salt"), 5, "'salt'"),
+        (("crypto", "kdfparams", "salt"), "zz", "'salt' is not hex"),
         (("crypto", "ciphertext"), None, "'ciphertext'"),
+        (("crypto", "ciphertext"), "00" * 5, "'ciphertext' is not hex"),
+        (("crypto", "cipherparams", "iv"), "00" * 40, "'iv' is not hex"),
     ],
 )
 def test_a_hostile_keystore_is_refused_before_its_work_is_done(
@@ -160,7 +168,7 @@ def test_a_hostile_keystore_is_refused_before_its_work_is_done(
 ) -> None:
     export = export_identity(keys, "alice")
     with pytest.raises(KeystoreError, match=part):
-        check_keyfile(replace_field(export["hot"], path, value), "it")
+        parse_keyfile(replace_field(export["hot"], path, value), "it")
     other, file = Keystore(tmp_path / "other"), tmp_path / "x.json"
     with pytest.raises(KeystoreError, match=part):
         import_identity(other, replace_field(export, ("hot", *path), value), file, name=None, password="pw")
@@ -172,7 +180,9 @@ def test_a_hostile_keystore_is_refused_before_its_work_is_done(
 def test_pbkdf2_has_its_bound_too(keys: Keystore) -> None:
     content = replace_field(export_identity(keys, "alice")["hot"], ("crypto", "kdf"), "pbkdf2")
     with pytest.raises(KeystoreError, match="rounds"):
-        check_keyfile(replace_field(content, ("crypto", "kdfparams", "c"), 10**12), "it")
+        parse_keyfile(replace_field(content, ("crypto", "kdfparams", "c"), 10**12), "it")
+    with pytest.raises(KeystoreError, match="the prf None"):
+        parse_keyfile(replace_field(content, ("crypto", "kdfparams", "c"), 1), "it")
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b"5", b"\xff\xfe", b"[" * 100_000, b"{}" + b" " * (1 << 20)])
