@@ -12,6 +12,7 @@ import click
 from sentinel_market import __version__
 from sentinel_market.cli.errors import EXIT_CODES, run_and_exit
 from sentinel_market.config.settings import SETTINGS, hide_password
+from sentinel_market.utils.interrupts import repeat_lost_interrupts
 
 CommandTable = dict[str, tuple[str, str]]
 """Each command's name, with its `module:attribute` and one line of help."""
@@ -106,6 +107,7 @@ def cli() -> None:
 def main() -> NoReturn:
     """Run the command line of this process."""
     hide_password()
+    repeat_lost_interrupts()
     # By default torch's threads spin while they wait for each other. If another program uses a core, generating one
     # answer then takes minutes. torch reads both variables when it is imported.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

@@ -1,0 +1,34 @@
+"""Makes sure that Ctrl-C is not lost."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from typing import Final
+
+_DELAY_SECONDS: Final = 0.05
+
+
+def repeat_lost_interrupts() -> None:
+    """Send the signal again whenever Python drops a KeyboardInterrupt.
+
+    Python drops every exception of a finalizer, such as `__del__`. If Ctrl-C arrives while one runs, the program would
+    print a traceback and keep running.
+    """
+    report_error = sys.unraisablehook
+
+    def hook(unraisable: sys.UnraisableHookArgs) -> None:
+        if not issubclass(unraisable.exc_type, KeyboardInterrupt):
+            report_error(unraisable)
+            return
+        # A background process ignores SIGINT. Then the interrupt has come from the handler of SIGTERM or SIGHUP.
+        ignores_sigint = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
+        stop_signal = signal.SIGTERM if ignores_sigint else signal.SIGINT
+        # The signal must arrive after this hook has returned, because the hook's exceptions are dropped too.
+        timer = threading.Timer(_DELAY_SECONDS, os.kill, (os.getpid(), stop_signal))
+        timer.daemon = True
+        timer.start()
+
+    sys.unraisablehook = hook
