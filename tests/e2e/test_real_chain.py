@@ -78,12 +78,13 @@ def test_a_job_is_paid_in_a_token_of_six_decimals(tmp_path: Path, monkeypatch: p
         )
         cleanup.enter_context(process)
         cleanup.callback(process.kill)
-        while "Your page" not in (tmp_path / "worker.log").read_text():
-            assert process.poll() is None, (tmp_path / "worker.log").read_text()
-            time.sleep(0.5)
 
         tune = ["tune", "tiny", DATA, "--offline", "--network", line, "--steps", "10", "--out", "my-model", "--yes"]
-        wallet.pay(submitter(*tune, code=2).output)
+        # The worker lists itself only after it has staked and measured its machine.
+        while "no worker is online" in (refusal := submitter(*tune, code=2).output):
+            assert process.poll() is None, (tmp_path / "worker.log").read_text()
+            time.sleep(2)
+        wallet.pay(refusal)
         submitter(*tune)
         assert json.loads((tmp_path / "my-model" / "receipt.json").read_text())["job_number"] == 1
         assert line in operator("network", "status").output
