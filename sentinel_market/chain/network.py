@@ -127,6 +127,11 @@ class Network(Manifest):
     local: bool = False
 
     @property
+    def uses_rpc_relay(self) -> bool:
+        """Whether the chain is reached only through the coordinator, and not through a node of one's own."""
+        return self.rpc == (f"{self.coordinator}/rpc",)
+
+    @property
     def pinned_endpoints(self) -> dict[str, str]:
         """The RPC endpoints that the coordinator serves, each with the certificate that it must show."""
         if self.certificate is None or self.coordinator is None:
@@ -204,8 +209,8 @@ def network_in_use(settings: Settings) -> Network:
     """Load the network file, apply the overrides of the settings, and make its currency that of the process."""
     network = load_network(settings.network_file)
     use_currency(network.currency)
-    if settings.coordinator and network.rpc == (f"{network.coordinator}/rpc",):
-        network = replace(network, rpc=(f"{settings.coordinator.rstrip('/')}/rpc",))  # The relay moves with it.
+    if settings.coordinator and network.uses_rpc_relay:  # Then the other coordinator relays the chain too.
+        network = replace(network, rpc=network.served_at(settings.coordinator).rpc)
     return replace(
         network,
         rpc=settings.rpc or network.rpc,

@@ -275,6 +275,11 @@ class JobSpec:
         """
         return self.from_bytes(self.to_bytes())
 
+    @property
+    def audits_every_step(self) -> bool:
+        """Whether the verifiers compute every step again. Enough random audits have that effect too."""
+        return self.verification.audit == "all" or self.verification.num_audits >= self.training.steps
+
     def _contradictions(self) -> list[str]:
         """Return a sentence for each problem that the limits of the single fields do not catch."""
         training = self.training

@@ -106,8 +106,7 @@ def join_network(settings: Settings, text: str) -> Network:
     network = fetch_manifest(line).served_at(line.url)
     if earlier is not None:
         _require_same_network(settings, earlier, network)
-        has_own_rpc_node = earlier.rpc != (f"{earlier.coordinator}/rpc",)
-        if has_own_rpc_node:
+        if not earlier.uses_rpc_relay:
             network = replace(network, rpc=earlier.rpc)
     # Connecting checks that the chain has the contracts.
     ChainClient.connect(replace(network, rpc=settings.rpc or network.rpc)).close()

@@ -103,7 +103,7 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
     rows["steps"] = f"{receipt.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
     rows["peak learning rate"] = spec.training.learning_rate
-    if spec.verification.audit == "all" or spec.verification.num_audits >= spec.training.steps:
+    if spec.audits_every_step:
         rows["audits"] = "every step"
     else:
         rows["audits"] = f"suspect steps, and about {spec.verification.num_audits} random steps"

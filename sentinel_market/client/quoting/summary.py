@@ -203,7 +203,7 @@ def _describe_checks(spec: JobSpec, terms: Terms, workload: Workload) -> list[st
     sentences = [f"{_count(num_verifiers, 'verifier')} on {_name_hardware(machines.verifier)}{signers}."]
     if not machines.local:
         sentences += [account for account in terms.verifiers if account != SELF]
-    if spec.verification.audit == "all" or num_audits >= steps:
+    if spec.audits_every_step:
         sentences.append("Every step is computed twice.")
     else:
         false_steps = min(_FALSE_STEPS, steps)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from sentinel_market.coordinator.storage.limits import (
     Usage,
 )
 from sentinel_market.protocol.messages import (
+    UpdateMessage,
     sign_message,
 )
 from sentinel_market.protocol.signing import SigningKey
@@ -48,25 +50,23 @@ def test_a_submitter_cannot_take_the_space_of_a_ruling(database: Database) -> No
     database.blobs.check_upload(DIGEST, "ruling", Party(Role.ARBITRATOR, "ada"), size=1, limits=limits)
 
 
-def test_the_loss_curve_of_many_replicas_reaches_the_last_step(database: Database) -> None:
+def store_updates(database: Database, updates: Iterable[UpdateMessage]) -> None:
     key = SigningKey(bytes(31) + b"\x01")
     plenty = StorageLimits(party=Usage(10**9, 10**9), role=Usage(10**9, 10**9), submitter_bytes=10**9)
     database.jobs.get_or_create(DIGEST, "submitter")
-    for cursor in range(3):
-        for replica in range(80):
-            signed = sign_message(key, make_update(cursor, 100 - cursor, replica))
-            database.messages.append(signed, Party(Role.WORKER, key.address), plenty)
+    for update in updates:
+        database.messages.append(sign_message(key, update), Party(Role.WORKER, key.address), plenty)
+
+
+def test_the_loss_curve_of_many_replicas_reaches_the_last_step(database: Database) -> None:
+    steps = product(range(3), range(80))
+    store_updates(database, [make_update(cursor, 100 - cursor, replica) for cursor, replica in steps])
     assert database.progress.list_training_losses(DIGEST, max_points=3)[-1] == (240, 98)
 
 
 def test_a_long_loss_curve_is_thinned_and_counts_the_steps_of_all_replicas(database: Database) -> None:
-    key = SigningKey(bytes(31) + b"\x01")
-    plenty = StorageLimits(party=Usage(10**9, 10**9), role=Usage(10**9, 10**9), submitter_bytes=10**9)
-    database.jobs.get_or_create(DIGEST, "submitter")
-    for cursor in range(30):
-        for replica in range(2):
-            signed = sign_message(key, make_update(cursor, 100 - cursor + 2 * replica, replica))
-            database.messages.append(signed, Party(Role.WORKER, key.address), plenty)
+    steps = product(range(30), range(2))
+    store_updates(database, [make_update(cursor, 100 - cursor + 2 * replica, replica) for cursor, replica in steps])
     assert database.progress.list_training_losses(DIGEST, max_points=3) == [(2, 101), (22, 91), (42, 81), (60, 72)]
 
 
