@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before a test imports eth-account.
+from sentinel_market.config.device import with_deterministic_settings
 
 # Properties are held to what they compute, not to how fast: a busy machine stands still for seconds. And they are tried
 # with the same examples each time, so that a run fails only for what changed.
@@ -21,6 +22,8 @@ settings.load_profile("steady")
 
 # The tests share the cores. torch's threads would spin while they wait for each other.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+# This process and all that it starts are in one compute class, so a test can compute what a job must give.
+os.environ.update(with_deterministic_settings(os.environ), OMP_NUM_THREADS="1")
 
 # A test's threads and processes wake each other very often. As batch work, they do not also interrupt each other.
 with suppress(AttributeError, OSError):  # not Linux, or a sandbox that refuses it
@@ -45,6 +48,9 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 def pytest_collection_finish() -> None:
     """All libraries are imported by now. The garbage collector need not walk through them again and again."""
+    from sentinel_market.compute.classes import apply_settings
+
+    apply_settings(threads=1)
     gc.freeze()
 
 

@@ -1,7 +1,7 @@
 """The verifier: it screens and audits the workers' steps, replays the optimizer, and signs the round records.
 
-To *screen* a step is to test it for statistical outliers, and to *audit* it is to compute it again. A *round record* is
-the transaction that ends a round of steps, and pays for them.
+To *screen* a step is to test it for statistical outliers, and to *audit* it is to replay it bit for bit. A *round
+record* is the transaction that ends a round of steps, and pays for them.
 
 Start at `loop.JobVerifier.run`, which is the loop for one job. `service.serve` is the program around it.
 
@@ -9,6 +9,7 @@ Start at `loop.JobVerifier.run`, which is the loop for one job. `service.serve` 
 |---|---|
 | a step's messages are collected | `collector.StepCollector` |
 | the step is screened and audited | `checker.StepChecker.check_step` |
+| a worker's first audited step is kept | `qualification.Qualifications` |
 | the optimizer is replayed | `replica.ReplicaTracker.check_next_step` |
 | the steps to pay and the workers to drop are chosen | `decision.decide_round_ends` |
 | the round record is signed and sent | `votes`; then contracts/Market.sol pays |

@@ -1,33 +1,43 @@
 """Screen each step, audit it if there is a cause, and find the guilty pipeline stage.
 
-`verifier.replica` calls `StepChecker.check_step` for each complete step. The *screen* compares the step's tensors with
-*baselines*, which are moving averages of earlier steps, and flags outliers. An *audit* recomputes a *step claim*: the
-weights, inputs and outputs that a worker has signed. A flag alone never refuses a step. It causes an audit, and puts
-the worker on *probation*, which doubles its rate of random audits for some steps.
+`verifier.replica` calls `StepChecker.check_step` for each complete step, and `audit_step` for the one step of a round
+that it audits before the record.
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
-from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 
 from sentinel_market.config.job import JobSpec
 from sentinel_market.protocol.market import GenerationId
 from sentinel_market.protocol.messages import Cause, ScreenHistory
 from sentinel_market.training.job import training_config
-from sentinel_market.training.model import StageModel
-from sentinel_market.verification.audit import AuditOutcome, AuditResult, audit_claim
+from sentinel_market.training.stage import Stage
+from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.rules import find_broken_rule
-from sentinel_market.verification.sampling import Probation, audit_rate, is_drawn
+from sentinel_market.verification.sampling import audit_rate, is_drawn
 from sentinel_market.verification.screen import ScreenFlag, Screening, TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_log import ScreenLog, build_history, log_step
 from sentinel_market.verification.screen_metrics import Baseline
-from verifier.collector import SignedStepClaim
+from verifier.collector import SignedStep, SignedStepClaim
+from verifier.qualification import Qualifications
 
 log = logging.getLogger(__name__)
+
+Causes = Mapping[int, tuple[Cause, str]]
+"""For each stage that is audited: why, and the figures behind that."""
+
+
+@dataclass(frozen=True)
+class FailedAudit:
+    """A claim that differs from its replay. `result` is that of `AuditResult`."""
+
+    claim: SignedStepClaim
+    result: str | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,43 +45,51 @@ class StageFault:
     """The reason why the worker of a stage is dropped.
 
     Attributes:
-        reason: What is wrong with the step.
-        cause: Why the step was checked.
+        cursor: The step that is refused.
+        reason: What is wrong with it.
+        cause: Why it was checked.
         details: The screen's figures, or the broken rule.
-        violation: The false step claim, if it is gross enough for a report to the court.
+        audit: The audit that it has failed. It is None for a step that is malformed.
         screen: The history of the metric that the web page plots.
     """
 
     stage: int
+    cursor: int
     reason: str
     cause: Cause = "rule"
     details: str = ""
-    violation: SignedStepClaim | None = None
+    audit: FailedAudit | None = None
     screen: ScreenHistory | None = None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class CheckResult:
-    """The result for a complete step: the stages that were audited, and the fault if an audit has failed."""
+    """The result for a complete step.
 
-    audited: frozenset[int]
-    fault: StageFault | None
+    Attributes:
+        audited: The stages that were audited.
+        drawn: The stages that the random draw has selected.
+        fault: Why the step is refused, if it is.
+    """
+
+    audited: frozenset[int] = frozenset()
+    drawn: frozenset[int] = frozenset()
+    fault: StageFault | None = None
 
 
 class StepChecker:
-    """The state of one verifier's checks in one job: the screen's baselines, probations, and its secret for draws."""
+    """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws."""
 
-    def __init__(self, spec: JobSpec, stages: Sequence[StageModel]) -> None:
-        self._spec = spec
+    def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifications: Qualifications) -> None:
         self._stages = stages
+        self._qualifications = qualifications
         self._config = training_config(spec)
+        self._audit_rate = audit_rate(spec)
         # Workers must not know which steps are drawn for an audit, nor which rows of a large tensor are screened.
         self._secret = secrets.token_bytes(32)
         self._screen_offset = secrets.randbits(31)
         self._baselines: dict[TensorStream, Baseline] = {}
         self._screen_logs: dict[int, ScreenLog] = defaultdict(dict)  # The key is the replica.
-        self._probation: dict[GenerationId, Probation] = defaultdict(Probation)
-        self._accepted_steps: Counter[GenerationId] = Counter()
         # A round is checked again when a worker becomes a suspect. So remember the steps that have entered the
         # baselines, and the results of audits. Both are keyed by the digest of the signed message.
         self._screened: set[str] = set()
@@ -82,96 +100,86 @@ class StepChecker:
         self._screened.clear()
         self._results.clear()
 
-    def check_step(
-        self,
-        updates: Sequence[SignedStepClaim],
-        tensors: Sequence[SignedStepClaim],
-        *,
-        suspects: Collection[GenerationId],
-    ) -> CheckResult:
-        """Screen the updates of one step, and audit those for which there is a cause.
-
-        Args:
-            updates: The claim of each stage about the whole step.
-            tensors: The claims about single microbatches, in causal order. They show which stage has lied first.
-            suspects: Every step of these workers is audited.
-        """
-        # Screen all stages.
-        published = [update.claim.update for update in updates]
+    def check_step(self, step: SignedStep, *, suspects: Collection[GenerationId]) -> CheckResult:
+        """Screen a step, and audit the stages for which there is a cause. Every step of the `suspects` has one."""
+        published = [update.claim.update for update in step.updates]
         screening = screen_step(self._baselines, published, offset=self._screen_offset)
-        step = updates[0].signed.message
         screen_log = log_step(self._screen_logs[step.replica], step.cursor, screening)
 
-        # Audit a stage for a broken rule, a flag, a random draw, or an earlier finding.
-        causes = {update.stage: self._find_cause(update, screening, suspects) for update in updates}
-        audited = [update for update in updates if causes[update.stage] is not None]
-        failed = [update for update in audited if self._audit(update).outcome is not AuditOutcome.ACCEPTED]
+        drawn = frozenset(update.stage for update in step.updates if self._is_drawn(update))
+        causes = {}
+        for update in step.updates:
+            if cause := self._find_cause(update, screening, is_drawn=update.stage in drawn, suspects=suspects):
+                causes[update.stage] = cause
+        if fault := self._audit_stages(step, causes, screen_log, flags=screening.flags):
+            return CheckResult(fault=fault)
 
-        if failed:
-            guilty = self._find_guilty(failed, tensors)
-            # The guilty stage may have had no cause of its own, if the audit of another stage has led to it.
-            cause, details = causes[guilty.stage] or causes[failed[0].stage] or ("rule", "")
-            history = build_history(screen_log, guilty.stage, _find_flag(screening, guilty.stage))
-            fault = replace(self._make_fault(guilty, cause, details), screen=history)
-            return CheckResult(audited=frozenset(), fault=fault)
-
+        # If the round is checked again, the audits of the first time count too.
+        results = [self._results.get(update.signed.digest) for update in step.updates]
+        audited = [update for update, result in zip(step.updates, results, strict=True) if result and result.passed]
+        for update in audited:
+            self._qualifications.add(update)
         # The baselines learn from each accepted step once, even if its round is checked again.
-        if updates[0].signed.digest not in self._screened:
-            self._screened.add(updates[0].signed.digest)
+        if step.updates[0].signed.digest not in self._screened:
+            self._screened.add(step.updates[0].signed.digest)
             self._screen_logs[step.replica] = screen_log
-            self._learn_from_step(updates, screening)
-        return CheckResult(audited=frozenset(update.stage for update in audited), fault=None)
+            self._baselines = update_baselines(self._baselines, screening.observations)
+            if screening.flags:
+                log.info("Step %d has passed its audit, though the %s.", step.cursor + 1, screening.flags[0])
+        return CheckResult(audited=frozenset(update.stage for update in audited), drawn=drawn)
+
+    def audit_step(self, step: SignedStep, stages: Collection[int]) -> StageFault | None:
+        """Audit these stages of a step that `check_step` has accepted, and return the fault if one fails."""
+        screen_log = {
+            cursor: entry for cursor, entry in self._screen_logs[step.replica].items() if cursor <= step.cursor
+        }
+        return self._audit_stages(step, dict.fromkeys(stages, ("random audit", "")), screen_log)
 
     def audit_tensors(self, tensors: Sequence[SignedStepClaim]) -> StageFault | None:
         """Audit the tensors of an incomplete step. Return the fault of the first false one, or None."""
-        first_false = self._find_first_false_tensor(tensors)
+        first_false = self._find_first_false(tensors)
         if first_false is None:
             return None
         return self._make_fault(first_false, "suspect", "a later stage could not go on")
 
+    def _is_drawn(self, update: SignedStepClaim) -> bool:
+        message = update.signed.message
+        return is_drawn(self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=self._audit_rate)
+
     def _find_cause(
-        self, update: SignedStepClaim, screening: Screening, suspects: Collection[GenerationId]
+        self, update: SignedStepClaim, screening: Screening, *, is_drawn: bool, suspects: Collection[GenerationId]
     ) -> tuple[Cause, str] | None:
         """Return why an update must be audited, with the figures, or None."""
-        message = update.signed.message
+        worker = update.signed.message.worker
+        if worker not in self._qualifications:
+            return "first step", ""
         if broken_rule := find_broken_rule(self._stages[update.stage], update.claim, self._config):
             return "rule", broken_rule
-        if flag := _find_flag(screening, update.stage):
+        if flag := _find_flag(screening.flags, update.stage):
             # A flag taints the other stages too. Their values may enter the averages only after an audit.
             return "screen", str(flag)
-        verification, total_steps = self._spec.verification, self._spec.training.steps
-        num_audits = total_steps if verification.audit == "all" else verification.num_audits
-        rate = audit_rate(num_audits, total_steps, on_probation=self._probation[message.worker].is_active)
-        steps_before = self._accepted_steps[message.worker]
-        if is_drawn(self._secret, str(message.worker), steps_before, rate=rate):
-            return "random audit", "" if steps_before else "a worker's first step is always audited"
-        return ("suspect", "") if message.worker in suspects else None
+        if is_drawn:
+            return "random audit", ""
+        return ("suspect", "") if worker in suspects else None
 
-    def _learn_from_step(self, updates: Sequence[SignedStepClaim], screening: Screening) -> None:
-        """Add an accepted step to the baselines. If it was flagged, all its stages have passed an audit."""
-        self._baselines = update_baselines(self._baselines, screening.observations)
-        for update in updates:
-            worker = update.signed.message.worker
-            flagged = any(flag.stream.stage == update.stage for flag in screening.flags)
-            self._probation[worker] = self._probation[worker].after_step(flagged=flagged)
-            self._accepted_steps[worker] += 1
-        if screening.flags:
-            step_number = updates[0].signed.message.cursor + 1
-            log.info("Step %d has passed its audit, though the %s.", step_number, screening.flags[0])
+    def _audit_stages(
+        self, step: SignedStep, causes: Causes, screen_log: ScreenLog, *, flags: Sequence[ScreenFlag] = ()
+    ) -> StageFault | None:
+        """Audit the stages that have a cause. If one fails, blame the first false claim of the step in causal order.
 
-    def _find_guilty(self, failed: Sequence[SignedStepClaim], tensors: Sequence[SignedStepClaim]) -> SignedStepClaim:
-        """Return the claim of the stage to drop, after at least one update has failed its audit.
-
-        A violation is false whatever the inputs were. But an honest stage is rejected if a false input overflows in it.
-        Then the sender of the first false tensor is guilty, and its whole update is the better evidence.
+        So the inputs of the guilty claim were true, and no stage can provoke a slash of its neighbour.
         """
-        if all(self._audit(update).outcome is AuditOutcome.VIOLATION for update in failed):
-            return failed[0]
-        first_false = self._find_first_false_tensor(tensors) or failed[0]
-        return next((update for update in failed if update.stage == first_false.stage), first_false)
+        failed = self._find_first_false([update for update in step.updates if update.stage in causes])
+        if failed is None:
+            return None
+        guilty = self._find_first_false(step.tensors) or failed
+        # The guilty stage may have had no cause of its own, if the audit of another stage has led to it.
+        cause, details = causes.get(guilty.stage, ("suspect", f"stage {failed.stage} has failed its audit"))
+        history = build_history(screen_log, guilty.stage, _find_flag(flags, guilty.stage)) if screen_log else None
+        return self._make_fault(guilty, cause, details, screen=history)
 
-    def _find_first_false_tensor(self, tensors: Sequence[SignedStepClaim]) -> SignedStepClaim | None:
-        return next((tensor for tensor in tensors if self._audit(tensor).outcome is not AuditOutcome.ACCEPTED), None)
+    def _find_first_false(self, claims: Sequence[SignedStepClaim]) -> SignedStepClaim | None:
+        return next((claim for claim in claims if not self._audit(claim).passed), None)
 
     def _audit(self, claim: SignedStepClaim) -> AuditResult:
         """Audit a step claim, or return the result from earlier in this round."""
@@ -180,13 +188,22 @@ class StepChecker:
             self._results[digest] = audit_claim(self._stages[claim.stage], claim.claim, self._config)
         return self._results[digest]
 
-    def _make_fault(self, claim: SignedStepClaim, cause: Cause, details: str) -> StageFault:
+    def _make_fault(
+        self, claim: SignedStepClaim, cause: Cause, details: str, *, screen: ScreenHistory | None = None
+    ) -> StageFault:
         result = self._audit(claim)
-        violation = claim if result.outcome is AuditOutcome.VIOLATION else None
-        return StageFault(stage=claim.stage, reason=result.reason, cause=cause, details=details, violation=violation)
+        return StageFault(
+            stage=claim.stage,
+            cursor=claim.signed.message.cursor,
+            reason=result.reason,
+            cause=cause,
+            details=details,
+            audit=FailedAudit(claim, result.result),
+            screen=screen,
+        )
 
 
-def _find_flag(screening: Screening, stage: int) -> ScreenFlag | None:
+def _find_flag(flags: Sequence[ScreenFlag], stage: int) -> ScreenFlag | None:
     """Return the first flag of a stage, or else the first flag of the step."""
-    own_flags = [flag for flag in screening.flags if flag.stream.stage == stage]
-    return next(iter(own_flags or screening.flags), None)
+    own_flags = [flag for flag in flags if flag.stream.stage == stage]
+    return next(iter(own_flags or flags), None)

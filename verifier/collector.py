@@ -5,7 +5,7 @@ the verifier knows which worker to blame.
 
 `verifier.replica` makes a `StepCollector` for each step. It finds the messages in the job's feed (the message list at
 the coordinator), and downloads their tensors. Each message gives a *step claim*: the weights, inputs and outputs that
-the worker has signed, and that an audit can recompute.
+the worker has signed, and that an audit can replay.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from sentinel_market.training.batches import Batch
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.job import training_config
-from sentinel_market.training.model import StageModel
 from sentinel_market.training.payloads import decode_output, decode_update, max_output_bytes, max_update_bytes
+from sentinel_market.training.stage import Stage
 from sentinel_market.training.step import Update, mean_loss
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import StepClaim
@@ -37,6 +37,21 @@ class SignedStepClaim:
     stage: int
     claim: StepClaim
     signed: Signed[UpdateMessage] | Signed[TensorMessage]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SignedStep:
+    """A complete step of one replica.
+
+    Attributes:
+        updates: The claim of each stage about the whole step.
+        tensors: The claims about single microbatches, in causal order. They show which stage has lied first.
+    """
+
+    replica: int
+    cursor: int
+    updates: Sequence[SignedStepClaim]
+    tensors: Sequence[SignedStepClaim]
 
 
 @dataclass(frozen=True)
@@ -57,14 +72,13 @@ class StepCollector:
 
     Attributes:
         tensors: The claims about single microbatches that have passed between stages.
-        updates: The claims about the whole step, by stage.
         compute_ms: The milliseconds that each stage's worker states for the step.
     """
 
     def __init__(
         self,
         session: JobSession,
-        stages: Sequence[StageModel],
+        stages: Sequence[Stage],
         replica: ReplicaPlan,
         *,
         members: Sequence[Generation],
@@ -76,7 +90,7 @@ class StepCollector:
         self.cursor = cursor
         self.batch = batch
         self.tensors: list[SignedStepClaim] = []
-        self.updates: dict[int, SignedStepClaim] = {}
+        self._updates: dict[int, SignedStepClaim] = {}
         self.compute_ms: dict[int, int] = {}
         self._session = session
         self._stages = stages
@@ -85,6 +99,7 @@ class StepCollector:
         self._states = states
         self._previous = previous
         self._config = training_config(session.spec)
+        self._class_id = session.spec.compute_class.id
         # Both are indexed by stage and then by microbatch. They are filled in as the tensors arrive.
         self._inputs = [list(batch.microbatches) for _ in stages]
         self._outputs = [[MicrobatchOutput()] * len(batch.microbatches) for _ in stages]
@@ -94,6 +109,11 @@ class StepCollector:
     def awaited_stage(self) -> int | None:
         """The stage whose message is due next, or None if the step is complete."""
         return self._expected[0].stage if self._expected else None
+
+    def complete_step(self) -> SignedStep:
+        """Return the step, once no stage is awaited."""
+        updates = [self._updates[model.stage] for model in self._stages]
+        return SignedStep(replica=self._replica.replica, cursor=self.cursor, updates=updates, tensors=self.tensors)
 
     def awaited_stage_has_diverged(self) -> bool:
         """Return whether the awaited worker has said that it got NaN or Inf in this step."""
@@ -138,7 +158,7 @@ class StepCollector:
         claim = StepClaim(
             self._states[stage].weights, replace(self.batch, microbatches=(microbatch,)), Update((output,), None)
         )
-        require_signed_claim(model, claim, signed.message.claim, config=self._config)
+        require_signed_claim(model, claim, signed.message.claim, config=self._config, class_id=self._class_id)
 
         self.tensors.append(SignedStepClaim(stage, claim, signed))
         self._outputs[stage][index] = output
@@ -168,16 +188,11 @@ class StepCollector:
         outputs = tuple(replace(sent, losses=published.losses) for sent, published in pairs)
         batch = replace(self.batch, microbatches=tuple(self._inputs[stage]))
         claim = StepClaim(self._states[stage].weights, batch, Update(outputs, update.gradient))
-        require_signed_claim(model, claim, message.claim, config=self._config)
-        if model.is_last:
-            # The stated loss is an integer in millionths of a nat, and may be off by one through rounding.
-            is_loss_right = message.loss is not None and abs(message.loss - to_micronats(mean_loss(outputs))) <= 1
-        else:
-            is_loss_right = message.loss is None
-        if not is_loss_right:
+        require_signed_claim(model, claim, message.claim, config=self._config, class_id=self._class_id)
+        if message.loss != (to_micronats(mean_loss(outputs)) if model.is_last else None):
             raise MalformedError("the stated loss is not the mean of the losses")
 
-        self.updates[stage] = SignedStepClaim(stage, claim, signed)
+        self._updates[stage] = SignedStepClaim(stage, claim, signed)
         self.compute_ms[stage] = message.compute_ms
         return True
 

@@ -27,7 +27,7 @@ class RoundState:
         timed_out: The workers that have kept it waiting for too long, each with the reason.
         accused: The workers that any verifier has found at fault.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
-        diverged: Whether this verifier has confirmed that training diverges.
+        failure: Why the job cannot go on: training diverges, or the job's process keeps failing. Or None.
         seconds: The time since this verifier began the round.
         unanswered_seconds: The time that it has waited for a record that is due.
     """
@@ -37,7 +37,7 @@ class RoundState:
     timed_out: Mapping[GenerationId, str]
     accused: Collection[GenerationId]
     compute_ms: Mapping[GenerationId, int]
-    diverged: bool
+    failure: str | None
     seconds: float
     unanswered_seconds: float
 
@@ -51,7 +51,7 @@ class RoundEnd:
         roster: The workers of the next round.
         dropped: The workers to drop, each with the reason.
         last: Whether the job ends with this record.
-        diverged: Whether it ends because the next step gives NaN or Inf.
+        failure: Why it ends early, if it cannot go on.
         has_timeouts: Whether a worker is dropped for a timeout, about which verifiers may disagree.
     """
 
@@ -59,7 +59,7 @@ class RoundEnd:
     roster: tuple[GenerationId, ...]
     dropped: Mapping[GenerationId, str]
     last: bool
-    diverged: bool
+    failure: str | None
     has_timeouts: bool
 
 
@@ -71,7 +71,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
     # Clocks differ. So a verifier also signs what it would sign if nobody had timed out.
     ends.append(_end_if_due(spec, plan, job, state=state, dropped=state.faulty))
 
-    # An update at the edge of the tolerance can pass at one verifier and fail at another. If no record gets
+    # If a step is not deterministic, it can pass at one verifier and fail at another. If no record gets
     # enough votes in time, each verifier also signs one that drops the accused, and pays their replicas nothing.
     members = {member for result in state.results for member in result.plan.members}
     accused = members.intersection(state.accused)
@@ -81,7 +81,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
             is_disputed = not accused.isdisjoint(result.plan.members)
             results.append(replace(result, steps=0) if is_disputed else result)
         dropped = dict.fromkeys(accused, "the verifiers disagree about its steps")
-        disputed = replace(state, results=results, compute_ms={}, diverged=False)
+        disputed = replace(state, results=results, compute_ms={}, failure=None)
         ends.append(_end_if_due(spec, plan, job, state=disputed, dropped=dropped))
     return [end for end in ends if end is not None]
 
@@ -105,7 +105,7 @@ def _end_if_due(
     roster = state.results[0].plan.members if runs_ahead else build_roster(spec, workers, state.compute_ms)
 
     # A record is due if the job ends, a worker is dropped, a further replica can start, or the steps are done.
-    last = steps == remaining or state.diverged or (job.is_closed and all_finished and not runs_ahead)
+    last = steps == remaining or state.failure is not None or (job.is_closed and all_finished and not runs_ahead)
     lets_replica_work = not job.is_closed and min(count_staffed_replicas(spec, roster), remaining) > len(intact)
     is_complete = steps > 0 and (all_finished or state.seconds >= spec.rounds.seconds)
     if not (last or dropped or lets_replica_work or is_complete):
@@ -115,6 +115,6 @@ def _end_if_due(
         roster=roster,
         dropped=dropped,
         last=last,
-        diverged=state.diverged,
+        failure=state.failure,
         has_timeouts=any(worker in dropped for worker in state.timed_out),
     )

@@ -1,7 +1,7 @@
 """The verifier's loop for one job. It checks the steps behind the workers, and votes whenever a round can end.
 
 `verifier.service` calls `JobVerifier.run`. Workers publish their steps in the *feed*, the job's message list at the
-coordinator. The verifier screens each step for statistical outliers, and audits (recomputes) some. A round ends with a
+coordinator. The verifier screens each step for statistical outliers, and audits (replays) some. A round ends with a
 *round record*: a transaction that pays the accepted steps, drops faulty workers, and fixes the *plan* of the next
 round, with its checkpoint and its workers. Each verifier computes that record itself, and publishes its signature as a
 vote. When enough votes agree, one verifier sends the record to the chain.
@@ -21,16 +21,24 @@ from typing import Final
 
 from sentinel_market.protocol.market import GenerationId
 from sentinel_market.protocol.messages import (
+    DIVERGED_REASON,
     MAX_INDEX_BYTES,
     CheckpointManifest,
     FindingMessage,
     VoteMessage,
 )
 from sentinel_market.protocol.rounds import ReplicaResult
+from sentinel_market.runtime.job_process import require_working_devices
 from sentinel_market.runtime.retry import WarningLog
 from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.training.checkpoint import Checkpoint, max_checkpoint_bytes
-from sentinel_market.utils.errors import RecoverableError, TransactionRejectedError
+from sentinel_market.utils.errors import (
+    JobUnavailableError,
+    ProcessFailedError,
+    RecoverableError,
+    StoppedError,
+    TransactionRejectedError,
+)
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
 from verifier.evaluation import HeldOutEvaluator
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
@@ -41,6 +49,8 @@ log = logging.getLogger(__name__)
 
 # Verifiers take turns to send a record. Each waits this long for the one before it.
 _SEND_DELAY_SECONDS: Final = 3.0
+MAX_PROCESS_FAILURES: Final = 3
+"""When the job's process has failed this often in one round, the verifier votes to end the job."""
 
 
 @dataclass(kw_only=True)
@@ -55,6 +65,7 @@ class _Round:
         voted_for: The records for which this verifier has published a vote.
         send_at: When it is this verifier's turn to send a record, once that has enough votes.
         unanswered_seconds: The time that it has waited for a record that is due.
+        process_failures: The errors with which the job's process has failed in this round.
     """
 
     snapshot: JobSnapshot
@@ -65,6 +76,21 @@ class _Round:
     voted_for: list[RoundEnd] = field(default_factory=list)
     send_at: float | None = None
     unanswered_seconds: float = 0.0
+    process_failures: list[ProcessFailedError] = field(default_factory=list)
+
+    @property
+    def can_compute(self) -> bool:
+        """Whether the job's process is still worth starting again."""
+        return len(self.process_failures) < MAX_PROCESS_FAILURES
+
+    @property
+    def failure(self) -> str | None:
+        """Why the job cannot go on, or None."""
+        if any(tracker.has_diverged for tracker in self.trackers):
+            return DIVERGED_REASON
+        if not self.can_compute:
+            return f"a verifier cannot replay its steps: {self.process_failures[-1]}"
+        return None
 
 
 class JobVerifier:
@@ -74,7 +100,7 @@ class JobVerifier:
         self._context = context
         self._session = context.session
         self._spec = context.session.spec
-        self._reporter = Reporter(context.session)
+        self._reporter = Reporter(context.session, context.qualifications)
         self._evaluator = HeldOutEvaluator(context)
         self._round: _Round | None = None
         # The seconds that each worker has kept this verifier waiting, beyond what its steps allow.
@@ -87,6 +113,8 @@ class JobVerifier:
 
         Raises:
             MalformedError: A recorded checkpoint or roster does not fit the job.
+            ProcessFailedError: The job's process has failed before the first round could begin.
+            DeviceError: The device no longer works.
         """
         session = self._session
         warnings = WarningLog(log)
@@ -104,12 +132,13 @@ class JobVerifier:
                 if is_running and self._check_next_steps(current, snapshot):
                     continue
 
-                # Vote for each record that is due, unless one more poll brings a further step.
+                # Vote for each record that is due, unless one more poll brings a further step, or the audit that
+                # each slot gets before a record fails.
                 due_records = self._find_due_round_ends(current, snapshot) if is_running else []
                 new_records = [record for record in due_records if record not in current.voted_for]
                 if new_records:
                     session.feed.poll()
-                    if self._check_next_steps(current, snapshot):
+                    if self._check_next_steps(current, snapshot) or not self._audit_before_record(current):
                         continue
                 for record in new_records:
                     publish_vote(session, snapshot.plan, record, start=current.start, trackers=current.trackers)
@@ -123,12 +152,25 @@ class JobVerifier:
                 if snapshot.job.has_ended and self._evaluator.is_idle and not self._reporter.pending:
                     break
                 self._wait_for_change(current, snapshot, due_records)
-            except (RecoverableError, TransactionRejectedError) as error:
+            except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
                 if snapshot.job.has_ended and not self._reporter.pending:
                     break
                 warnings.warn(error)
                 session.wait()
+            except ProcessFailedError as error:
+                self._note_process_failure(error, snapshot)
+            except StoppedError:
+                break
         session.flush()
+
+    def _note_process_failure(self, error: ProcessFailedError, snapshot: JobSnapshot) -> None:
+        """Count a failure against the job, unless the device is at fault. The next computation starts a new process."""
+        if self._round is None:
+            raise error
+        require_working_devices(self._session.participant.devices)
+        self._round.process_failures.append(error)
+        consequence = "It is started again" if self._round.can_compute else "This verifier votes to end the job"
+        log.warning("Job %d: %s. %s.", snapshot.job.number, error, consequence)
 
     def _sync_round(self, snapshot: JobSnapshot) -> _Round:
         """Return the current round. Begin a new one after a record, and when the coordinator has lost the feed."""
@@ -146,6 +188,7 @@ class JobVerifier:
             obsolete_labels.append(current.snapshot.plan.parent)
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         self._context.checker.begin_round()
+        self._context.qualifications.keep_only(snapshot.generations)  # No other worker can have a step audited.
         trackers = [ReplicaTracker(self._context, snapshot, replica, start=start) for replica in plan.replicas]
         self._round = _Round(snapshot=snapshot, feed_id=feed_id, start=start, trackers=trackers)
         if plan.checkpoint is not None:
@@ -170,6 +213,8 @@ class JobVerifier:
 
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
+        if not current.can_compute:
+            return False
         self._suspects |= self._find_accused(snapshot)
         has_progressed = False
         for index, tracker in enumerate(current.trackers):
@@ -196,12 +241,26 @@ class JobVerifier:
             for member in members:
                 self._delays[member] = max(0.0, self._delays[member] - self._spec.rounds.step_seconds)
         elif status is StepStatus.REFUSED:
-            assert tracker.fault is not None
-            self._reporter.publish(tracker.replica_plan, tracker.cursor, tracker.fault)
-            self._delays.update(dict.fromkeys(members, 0.0))  # The other stages may have waited for the guilty one.
+            self._publish_fault(tracker)
         elif status is StepStatus.DIVERGED:
             self._suspects.update(members)  # A false step may have led there.
         return status is not StepStatus.INCOMPLETE
+
+    def _audit_before_record(self, current: _Round) -> bool:
+        """Make sure that each slot has had a random audit in this round. Return whether these audits have passed."""
+        for tracker in current.trackers if current.can_compute else ():
+            if tracker.audit_before_record() is StepStatus.REFUSED:
+                self._publish_fault(tracker)
+                return False
+        return True
+
+    def _publish_fault(self, tracker: ReplicaTracker) -> None:
+        assert tracker.fault is not None
+        self._reporter.publish(tracker.replica_plan, tracker.fault)
+        if tracker.fault.cause == "first step":
+            log.warning("%s", self._context.process.describe_mismatch())
+        # The other stages may have waited for the guilty one.
+        self._delays.update(dict.fromkeys(tracker.replica_plan.members, 0.0))
 
     def _find_due_round_ends(self, current: _Round, snapshot: JobSnapshot) -> list[RoundEnd]:
         """Gather the state of all replicas, and return the records that this verifier should sign now."""
@@ -221,14 +280,14 @@ class JobVerifier:
             timed_out=timed_out,
             accused=self._find_accused(snapshot),
             compute_ms=compute_ms,
-            diverged=any(tracker.has_diverged for tracker in trackers),
+            failure=current.failure,
             seconds=time.monotonic() - current.began_at,
             unanswered_seconds=current.unanswered_seconds,
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
 
     def _payable_result(self, tracker: ReplicaTracker, snapshot: JobSnapshot) -> ReplicaResult:
-        """Return a replica's accepted steps, or zero steps if it is too late to pay them.
+        """Return a replica's accepted steps, or zero steps if it is too late to pay them, or a suspect is unaudited.
 
         After a worker has left, it can still be reported during the slashable period. Its steps are paid only in the
         first half of that period, so that there is time left to report a false one.
@@ -236,7 +295,8 @@ class JobVerifier:
         first_departure = min(snapshot.generations[member].ends_at for member in tracker.replica_plan.members)
         slashable_period = self._session.participant.chain.deployment.slashable_period
         is_in_time = snapshot.job.time < first_departure + slashable_period // 2
-        return tracker.result() if is_in_time else replace(tracker.result(), steps=0)
+        is_trusted = tracker.unaudited.isdisjoint(self._suspects)  # It is false only if audits have become impossible.
+        return tracker.result() if is_in_time and is_trusted else replace(tracker.result(), steps=0)
 
     def _send_record(self, current: _Round, snapshot: JobSnapshot) -> None:
         """Send a record that has enough votes, unless another verifier has done so before it is this one's turn."""

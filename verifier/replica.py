@@ -8,23 +8,24 @@ A step is named by its *cursor*: the number of batches that the replica has read
 from __future__ import annotations
 
 import enum
+import secrets
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.protocol.market import GenerationId
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
+from sentinel_market.runtime.job_process import JobProcess, RemoteStage
 from sentinel_market.runtime.session import JobSession
 from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.precision import emulate_tensor_cores
 from sentinel_market.training.step import train_pipeline_step
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError
 from verifier.checker import StageFault, StepChecker
-from verifier.collector import StepCollector
+from verifier.collector import SignedStep, StepCollector
+from verifier.qualification import Qualifications
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,8 +34,14 @@ class JobContext:
 
     session: JobSession
     corpus: Corpus
-    stages: Sequence[StageModel]
+    process: JobProcess
     checker: StepChecker
+    qualifications: Qualifications
+
+    @property
+    def stages(self) -> Sequence[RemoteStage]:
+        """All stages of the model, which compute in the job's process."""
+        return self.process.stages
 
 
 class StepStatus(enum.Enum):
@@ -44,6 +51,14 @@ class StepStatus(enum.Enum):
     ACCEPTED = enum.auto()
     REFUSED = enum.auto()
     DIVERGED = enum.auto()
+
+
+@dataclass(frozen=True)
+class _Candidate:
+    """A step that was accepted with an audit of only these stages."""
+
+    step: SignedStep
+    audited: frozenset[int]
 
 
 class ReplicaTracker:
@@ -56,7 +71,7 @@ class ReplicaTracker:
         audited: The cursors of the steps of which all stages were audited (computed again).
         unaudited: The workers of which a step was accepted without an audit.
         compute_ms: The milliseconds that each worker states for its newest accepted step.
-        fault: Why the next step is refused, if it is.
+        fault: Why a step is refused, if one is.
         has_diverged: Whether the next step gives NaN or Inf here too.
     """
 
@@ -77,6 +92,11 @@ class ReplicaTracker:
         self._config = training_config(context.session.spec)
         self._newest_updates = plan.previous
         self._step = self._begin_step()
+        # Since the last `audit_before_record`: the stages without a random audit, the number of steps that were not
+        # audited in all stages, and one of those steps, chosen uniformly by reservoir sampling.
+        self._undrawn = set(range(len(context.stages)))
+        self._num_candidates = 0
+        self._candidate: _Candidate | None = None
 
     @property
     def cursor(self) -> int:
@@ -95,8 +115,12 @@ class ReplicaTracker:
         return self.replica_plan.members[stage] if self.is_open and stage is not None else None
 
     def result(self) -> ReplicaResult:
-        """Return the accepted steps, in the form from which a round record (the transaction that pays) is built."""
-        return ReplicaResult(plan=self.replica_plan, steps=self.steps, newest_updates=self._newest_updates)
+        """Return the accepted steps, in the form from which a round record (the transaction that pays) is built.
+
+        A false step voids them all. Otherwise skipping the last step of each round would risk only that step's pay.
+        """
+        steps = 0 if self.fault is not None and self.fault.audit is not None else self.steps
+        return ReplicaResult(plan=self.replica_plan, steps=steps, newest_updates=self._newest_updates)
 
     def check_next_step(self, suspects: Collection[GenerationId]) -> StepStatus:
         """Accept or refuse the next step, if it has arrived. An accepted step advances `states`.
@@ -106,6 +130,7 @@ class ReplicaTracker:
 
         Raises:
             CoordinatorUnavailableError: The coordinator does not answer.
+            ProcessFailedError: The job's process has failed. The call can be repeated.
         """
         # Collect the messages, and match their signed digests with this verifier's weights and batch.
         step = self._step
@@ -113,15 +138,16 @@ class ReplicaTracker:
             step.collect()
         except MalformedError as error:
             assert step.awaited_stage is not None
-            return self._refuse(StageFault(stage=step.awaited_stage, reason=str(error)))
+            return self._refuse(StageFault(stage=step.awaited_stage, cursor=self.cursor, reason=str(error)))
         if step.awaited_stage is not None:
             if step.awaited_stage_has_diverged():
                 return self._check_divergence(step.awaited_stage)
             return StepStatus.INCOMPLETE
 
         # Screen the step, and audit it if there is a cause.
-        updates = [step.updates[model.stage] for model in self._context.stages]
-        result = self._context.checker.check_step(updates, step.tensors, suspects=suspects)
+        signed_step = step.complete_step()
+        updates = signed_step.updates
+        result = self._context.checker.check_step(signed_step, suspects=suspects)
         if result.fault is not None:
             return self._refuse(result.fault)
 
@@ -134,11 +160,16 @@ class ReplicaTracker:
             try:
                 states.append(apply_gradient(model, state, gradient, config=self._config, position=position))
             except NonFiniteError as error:
-                return self._refuse(StageFault(stage=model.stage, reason=str(error)))
+                return self._refuse(StageFault(stage=model.stage, cursor=self.cursor, reason=str(error)))
 
         # Accept the step.
+        self._undrawn -= result.drawn
         if len(result.audited) == len(updates):
             self.audited.append(self.cursor)
+        else:
+            self._num_candidates += 1
+            if secrets.randbelow(self._num_candidates) == 0:
+                self._candidate = _Candidate(signed_step, result.audited)
         for stage, member in enumerate(self.replica_plan.members):
             self.compute_ms[member] = step.compute_ms[stage]
             if stage not in result.audited:
@@ -147,6 +178,20 @@ class ReplicaTracker:
         self.steps += 1
         self._newest_updates = tuple(update.signed.digest for update in updates)
         self._step = self._begin_step()
+        return StepStatus.ACCEPTED
+
+    def audit_before_record(self) -> StepStatus:
+        """Audit one of the accepted steps at random, in the stages for which the draws have selected none."""
+        num_stages = len(self._context.stages)
+        if (candidate := self._candidate) is not None and self.result().steps > 0:
+            if fault := self._context.checker.audit_step(candidate.step, self._undrawn):
+                return self._refuse(fault)
+            if len(candidate.audited | self._undrawn) == num_stages:
+                self.audited.append(candidate.step.cursor)
+        # A vote tells the workers that this audit is over. So steps that come after it get an audit of their own.
+        self._undrawn = set(range(num_stages))
+        self._num_candidates = 0
+        self._candidate = None
         return StepStatus.ACCEPTED
 
     def audit_awaited_inputs(self) -> StepStatus:
@@ -166,16 +211,14 @@ class ReplicaTracker:
         stages = self._context.stages
         position = self._round_plan.position(self.replica_plan, self.cursor)
         try:
-            with emulate_tensor_cores(stages[0].device, self._config.precision):
-                train_pipeline_step(stages, self.states, self._step.batch, config=self._config, position=position)
+            train_pipeline_step(stages, self.states, self._step.batch, config=self._config, position=position)
         except NonFiniteError:
             self.has_diverged = True
             return StepStatus.DIVERGED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
             return StepStatus.REFUSED
-        return self._refuse(
-            StageFault(stage=stage, reason="it said that training has diverged, but the step is finite")
-        )
+        reason = "it said that training has diverged, but the step is finite"
+        return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason))
 
     def _begin_step(self) -> StepCollector:
         context = self._context

@@ -1,8 +1,7 @@
 """Publish a worker's fault to the other verifiers, and report a violation to the Court contract.
 
-`verifier.loop` calls `Reporter.publish` for each step that it refuses. That posts a *finding*, a message that makes all
-verifiers audit the worker. A *violation* is a step that is too wrong for any rounding error. Its tensors are uploaded
-as evidence, and then `send_reports` opens a case on the chain, in which arbitrators can slash the worker's stake.
+`verifier.loop` calls `Reporter.publish` for each step that it refuses. That posts a finding, which makes all verifiers
+audit the worker. If the step is a violation, its evidence is uploaded, and `send_reports` opens a case on the chain.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ from sentinel_market.protocol.messages import EvidenceIndex, FindingMessage, dig
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.runtime.session import JobSession
 from sentinel_market.utils.errors import TransactionRejectedError
-from sentinel_market.verification.evidence import EvidenceNote, encode_evidence
-from verifier.checker import StageFault
+from verifier.checker import FailedAudit, StageFault
+from verifier.qualification import Qualifications, pack_step
 
 log = logging.getLogger(__name__)
 
@@ -31,38 +30,39 @@ class Reporter:
         pending: The reports that wait for the upload of their evidence.
     """
 
-    def __init__(self, session: JobSession) -> None:
+    def __init__(self, session: JobSession, qualifications: Qualifications) -> None:
         self.accused: set[GenerationId] = set()
         self.pending: list[Report] = []
         self._session = session
+        self._qualifications = qualifications
         self._reported: set[GenerationId] = set()
 
-    def publish(self, replica: ReplicaPlan, cursor: int, fault: StageFault) -> None:
-        """Publish a finding about the step at `cursor`, which is the number of batches that the replica read before it.
+    def publish(self, replica: ReplicaPlan, fault: StageFault) -> None:
+        """Publish a finding about a refused step.
 
         Each worker gets one finding. It gets a second one only for a violation, if the first was about a lesser fault.
         """
         session, worker = self._session, replica.members[fault.stage]
-        if worker in self._reported or (fault.violation is None and worker in self.accused):
+        if worker in self._reported:
+            return
+        blobs = self._pack_violation(worker, fault.audit)
+        if not blobs and worker in self.accused:
             return
         self.accused.add(worker)
         details, reason = to_printable(fault.details), to_printable(fault.reason)
-        log.warning("Step %d of %s is refused: %s. Cause: %s. %s", cursor + 1, worker, reason, fault.cause, details)
+        step = fault.cursor + 1
+        log.warning("Step %d of %s is refused: %s. Cause: %s. %s", step, worker, reason, fault.cause, details)
 
-        blobs = []
         evidence = None
-        if fault.violation is not None:
-            tensors = encode_evidence(fault.violation.claim, EvidenceNote(cause=fault.cause, details=details))
-            index = EvidenceIndex(message=fault.violation.signed.envelope, tensors=digest_blob(tensors)).to_bytes()
-            blobs = [tensors, index]
-            evidence = digest_blob(index)
+        if blobs and fault.audit is not None:
+            evidence = digest_blob(blobs[-1])
             self._reported.add(worker)
             self.pending.append(
                 Report(
                     job=session.job_id,
                     accused=worker,
                     reporter=session.participant.account,
-                    violation=fault.violation.signed.digest,
+                    violation=fault.audit.claim.signed.digest,
                     evidence=evidence,
                 )
             )
@@ -70,7 +70,7 @@ class Reporter:
             job=session.job_id,
             accused=worker,
             replica=replica.replica,
-            cursor=cursor,
+            cursor=fault.cursor,
             cause=fault.cause,
             details=details,
             reason=reason,
@@ -78,6 +78,23 @@ class Reporter:
             screen=fault.screen,
         )
         session.publish(finding, label=_LABEL, blobs=blobs)
+
+    def _pack_violation(self, worker: GenerationId, audit: FailedAudit | None) -> list[bytes]:
+        """Return the blobs of the evidence with its index last, or none if the step is no violation.
+
+        A violation is a step that differs from a finite replay, by a worker that has qualified, in a compute class in
+        which the network slashes.
+        """
+        session = self._session
+        is_slashable = session.spec.compute_class.is_slashable(session.participant.chain.network.slashing_classes)
+        if audit is None or audit.result is None or not is_slashable:
+            return []
+        if (qualification := self._qualifications.read(worker)) is None:
+            return []
+        qualifying_step, qualifying_tensors = qualification
+        false_step, false_tensors = pack_step(audit.claim)
+        index = EvidenceIndex(qualifying_step=qualifying_step, false_step=false_step, result=audit.result)
+        return [qualifying_tensors, false_tensors, index.to_bytes()]
 
     def send_reports(self) -> None:
         """Send the reports whose evidence is at the coordinator. Raises ChainUnavailableError."""

@@ -55,10 +55,10 @@ def publish_vote(
 
     audited = []
     for tracker in paid:
-        audited += [(tracker.replica_plan.replica, cursor) for cursor in tracker.audited]
+        audited += [(tracker.replica_plan.replica, cursor) for cursor in sorted(tracker.audited)]
     reasons = [end.dropped[worker] for worker in record.dropped]
-    if end.diverged:
-        reasons.append("training has diverged: the next step gives NaN or Inf")
+    if end.failure is not None:
+        reasons.append(end.failure)
     record_digest = session.participant.chain.domain.record_digest(record)
     vote = VoteMessage(
         job=session.job_id,

@@ -3,6 +3,6 @@
 Start at `loop.TrainingRun.train`, which is the training loop. `service.serve` is the program around it.
 
 - `job_selection` decides which job and slot to take, and `pay_tracker` when to pause or leave.
-- `trainer` runs the forward and backward passes. `distributed` and `sharding` do that on several GPUs.
-- `device_check` tests a device before it works for money.
+- `trainer` is the stage that the loop trains. It computes in the job's child process, on one device or several.
+- `device_check` is `sentinel doctor --device`.
 """

@@ -1,9 +1,6 @@
-"""`torchrun --nproc-per-node 4 -m worker NAME` runs `sentinel run worker NAME` as one worker on several devices."""
+"""`torchrun --nproc-per-node 4 -m worker NAME` runs `sentinel run worker NAME --num-devices 4`."""
 
-import sys
-
-from sentinel_market.cli.main import main
+from sentinel_market.cli.main import main_under_torchrun
 
 if __name__ == "__main__":
-    sys.argv[1:1] = ["run", "worker"]
-    main()
+    main_under_torchrun("worker")

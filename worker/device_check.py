@@ -1,181 +1,212 @@
-"""Measure a device before it works for money: would its steps pass their audits, and how fast are they?
+"""`sentinel doctor --device`: does a device repeat a step to the bit, and how fast is it?
 
-`sentinel doctor` calls `check_device`. In an audit, a verifier computes a worker's step again, and refuses it if the
-results differ too much. Here the CPU of this machine plays the verifier.
+The step runs in job processes, as a worker's does. Its tokens and weights are the same on every machine, so all
+machines of one compute class must print the same digest for the same model.
 """
 
 from __future__ import annotations
 
-import gc
-import importlib.metadata
-import platform
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import torch
 
-from sentinel_market.config.device import is_cpu
-from sentinel_market.config.job import ModelSection, Precision
+from sentinel_market.compute.classes import class_fields, portable_class
+from sentinel_market.config.device import Devices
+from sentinel_market.config.job import (
+    ComputeClass,
+    DataSection,
+    JobSpec,
+    ModelSection,
+    Precision,
+    RoundsSection,
+    TrainingSection,
+)
 from sentinel_market.models.architecture import lora_config, max_seq_len
 from sentinel_market.models.base_model import has_weights, resolve_model, store_weights
-from sentinel_market.models.device import require_device
-from sentinel_market.result.generation import load_tokenizer
+from sentinel_market.models.initialization import seeded_normals
+from sentinel_market.runtime.isolation import START_SECONDS, run_isolated
+from sentinel_market.runtime.job_process import JobProcess, native_class
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.optimizer import AdamWConfig
+from sentinel_market.training.job import training_config
 from sentinel_market.training.precision import DTYPES, autocast
 from sentinel_market.training.step import train_step
 from sentinel_market.training.tensors import NonFiniteError
-from sentinel_market.utils.errors import ConfigError
-from sentinel_market.verification.audit import AuditOutcome, audit_claim
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError
+from sentinel_market.verification.claims import digest_update
 
-# Rounding depends on the input, so the audited steps read real sentences. There is one step for each text,
-# so the second step runs with adapters that have been trained.
-_TEXTS: Final = (
-    "The ferry leaves the harbour at seven, unless the wind is too strong, and it reaches the island before noon.",
-    "To add two fractions, give them the same denominator first. So one half and one third make five sixths.",
-)
-# These are the microbatches of a timed step, and the tokens of each. A CPU takes seconds for a few tokens in 16 bits.
-_TIMED_STEP_ON_GPU: Final = (16, 1024)
-_TIMED_STEP_ON_CPU: Final = (1, 16)
-_PACKAGES: Final = ("sentinel-market", "torch", "transformers", "peft")
+# These are the microbatches of a step and the tokens of each, by the kind of class. Some CPUs are very slow in bf16.
+# The portable step is the same on every device, so that a GPU's digest can be compared with a CPU's.
+_STEP_SIZES: Final = {"cuda": (16, 1024), "cpu": (1, 64), "portable": (1, 64)}
+_WEIGHT_STD: Final = 0.01
 
 
 @dataclass(frozen=True, kw_only=True)
-class PrecisionCheck:
-    """How a device computes in one precision.
+class DeviceSetup:
+    """What decides the digests: the device's two classes, the fields of the native one, and the model."""
+
+    device: str
+    native: ComputeClass
+    fields: dict[str, str]
+    portable: ComputeClass
+    model: ModelSection
+    model_folder: Path
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepCheck:
+    """The outcome of repeating one step.
 
     Attributes:
-        passed: Whether a verifier would accept all steps that were tried.
-        audit: A phrase that compares the worst error with its limit, or says why the steps could not be computed.
-        tokens_per_second: The speed of a worker's step, with the optimizer. It is None if that could not run.
-        peft_tokens_per_second: The same for a plain loop of `peft` and `torch.optim.AdamW`.
+        name: A precision of the native class, or `portable`.
+        digests: The digest of the first run, and the first one that differs from it, if any does.
+        num_runs: How often the step has run, in two processes.
+        error: Why the step could not be computed.
+        tokens_per_second: The speed of a worker's step, with the optimizer.
+        peft_tokens_per_second: The same for `peft` with `torch.optim.AdamW`, or None if that has failed.
     """
 
-    precision: Precision
-    passed: bool
-    audit: str
+    name: str
+    digests: tuple[str, ...] = ()
+    num_runs: int = 0
+    error: str | None = None
     tokens_per_second: float | None = None
     peft_tokens_per_second: float | None = None
 
-    def describe_speed(self) -> str:
-        """Return both speeds in a few words."""
-        if self.tokens_per_second is None:
-            return "not measured"
-        if self.peft_tokens_per_second is None:
-            return f"{self.tokens_per_second:,.0f} tokens/s; plain peft is out of memory"
-        share = self.tokens_per_second / self.peft_tokens_per_second
-        return f"{self.tokens_per_second:,.0f} tokens/s, {share:.2f} of plain peft"
+    @property
+    def passed(self) -> bool:
+        """Whether all runs have given the same digest."""
+        return len(self.digests) == 1
 
 
-def check_device(device: str, model_name: str) -> Iterator[PrecisionCheck]:
-    """Train adapters of a model on the device in each precision, and audit the steps on the CPU.
+def inspect_device(device: str, model_name: str) -> DeviceSetup:
+    """Identify the device's classes, and download the model.
 
     Raises:
         UserError: The device or the model cannot be used.
     """
-    require_device(device)
-    section, folder = resolve_model(ModelSection(name=model_name))
-    if not has_weights(section):
+    native = native_class(Devices(device))
+    model, folder = resolve_model(ModelSection(name=model_name))
+    if not has_weights(model):
         raise ConfigError(f"{model_name} has no weights; name a trained model with --model")
-    tokenizer = load_tokenizer(folder)
-    num_microbatches, length = _TIMED_STEP_ON_CPU if is_cpu(device) else _TIMED_STEP_ON_GPU
-    section = store_weights(replace(section, seq_len=min(max_seq_len(section), _TIMED_STEP_ON_GPU[1])))
-    texts = [tokenizer.encode(text) for text in _TEXTS]
-    texts[-1] *= max(1, length // len(texts[-1]))  # Attention rounds more on a long sequence.
-    audited = [_make_batch(torch.tensor([tokens[: section.seq_len]])) for tokens in texts]
-    timed = _make_batch(torch.randint(section.vocab_size, (num_microbatches, min(length, section.seq_len))))
-    optimizer = AdamWConfig(learning_rate=1e-4, min_learning_rate=1e-4, warmup_steps=0, total_steps=len(_TEXTS))
-    reference_model = StageModel(section)
-
-    for precision in DTYPES:
-        gc.collect()  # A model has reference cycles, and the next one needs its place on the GPU.
-        config = TrainingConfig(optimizer=optimizer, batch_size=num_microbatches, precision=precision)
-        try:
-            result = _check_precision(reference_model, device, config, audited=audited, timed=timed)
-        except (NonFiniteError, RuntimeError) as error:  # torch raises the latter for a lack of memory or of a type.
-            yield PrecisionCheck(precision=precision, passed=False, audit=str(error).splitlines()[0][:200])
-            continue
-        gc.collect()
-        yield replace(result, peft_tokens_per_second=_time_peft(folder, section, timed, device=device, config=config))
-
-
-def describe_setup(device: str) -> dict[str, str]:
-    """Return the facts that a bug report about a device needs. They name no person and no path."""
-    facts = {"system": platform.platform(), "python": platform.python_version()}
-    facts |= {package: importlib.metadata.version(package) for package in _PACKAGES}
-    if torch.device(device).type != "cuda":
-        return facts | {"device": f"{device}, CPU with {torch.backends.cpu.get_cpu_capability()}"}
-    gpu = torch.cuda.get_device_properties(device)
-    description = f"{gpu.name}, {gpu.total_memory / 2**30:.1f} GiB, compute capability {gpu.major}.{gpu.minor}"
-    return facts | {"device": description, "cuda": str(torch.version.cuda)}
-
-
-def _make_batch(rows: torch.Tensor) -> Batch:
-    """Turn token ids of shape [n, T] into n microbatches for next-token prediction."""
-    microbatches = tuple(Microbatch(row[None, :-1], row[None, 1:]) for row in rows)
-    return Batch(microbatches, rows[:, 1:].numel())
-
-
-def _check_precision(
-    reference_model: StageModel, device: str, config: TrainingConfig, *, audited: list[Batch], timed: Batch
-) -> PrecisionCheck:
-    """Train one step on each batch of `audited`, and audit it with `reference_model`. Then time a step on `timed`."""
-    model = StageModel(reference_model.section, device=device, only_precision=config.precision)
-    state = Checkpoint.initial(model, config.seed)
-    results = []
-    for position, batch in enumerate(audited):
-        next_state, update = train_step(model, state, batch, config=config, position=position)
-        results.append(audit_claim(reference_model, StepClaim(state.weights, batch, update), config))
-        state = next_state
-    worst = max(results, key=lambda result: (result.outcome is not AuditOutcome.ACCEPTED, result.error_ratio))
-    return PrecisionCheck(
-        precision=config.precision,
-        passed=worst.outcome is AuditOutcome.ACCEPTED,
-        audit=worst.reason,
-        tokens_per_second=_time_step(partial(train_step, model, state, timed, config=config, position=0), timed),
+    return DeviceSetup(
+        device=device,
+        native=native,
+        fields=run_isolated(class_fields, device, timeout=START_SECONDS, builds_models=False),
+        portable=portable_class(),
+        model=store_weights(replace(model, seq_len=1)),
+        model_folder=folder,
     )
 
 
-def _time_peft(
-    folder: Path, section: ModelSection, batch: Batch, *, device: str, config: TrainingConfig
-) -> float | None:
-    """Return the tokens per second of a plain `peft` training step, or None if the device runs out of memory."""
+def check_steps(setup: DeviceSetup, *, burn_in_seconds: float = 0.0) -> Iterator[StepCheck]:
+    """Repeat a LoRA step in each precision of the native class, and in the portable class.
+
+    Args:
+        burn_in_seconds: The steps share this time for further runs. The first digest that differs ends a burn-in.
+    """
+    specs = {str(precision): _make_spec(setup.model, setup.native, precision) for precision in DTYPES}
+    specs["portable"] = _make_spec(setup.model, setup.portable, "fp32")
+    for name, spec in specs.items():
+        try:
+            check = _check_step(name, spec, setup, burn_in_seconds / len(specs))
+        except (ConfigError, NonFiniteError, ProcessFailedError) as error:
+            check = StepCheck(name=name, error=str(error))
+        yield check
+        if burn_in_seconds and len(check.digests) > 1:
+            return
+
+
+def _make_spec(model: ModelSection, compute_class: ComputeClass, precision: Precision) -> JobSpec:
+    """Return a job of one step. Its gradient is not quantized, so that the digest covers every bit."""
+    batch_size, length = _STEP_SIZES[compute_class.kind]
+    return JobSpec(
+        name="doctor",
+        model=replace(model, seq_len=min(length, max_seq_len(model))),
+        data=DataSection(digest="0" * 64, size=1),
+        training=TrainingSection(
+            steps=1, batch_size=batch_size, microbatch_size=1, bits=32, precision=precision, learning_rate=1e-4
+        ),
+        rounds=RoundsSection(steps=1),
+        compute_class=compute_class,
+    )
+
+
+def _make_batch(spec: JobSpec) -> Batch:
+    shape = (spec.training.batch_size, 1, spec.model.seq_len + 1)
+    numbers = torch.from_numpy(seeded_normals(0, "tokens", torch.Size(shape).numel()))
+    rows = (numbers * 2**16).long().view(shape) % spec.model.vocab_size
+    return Batch(tuple(Microbatch(row[:, :-1], row[:, 1:]) for row in rows), rows[..., 1:].numel())
+
+
+def _check_step(name: str, spec: JobSpec, setup: DeviceSetup, burn_in_seconds: float) -> StepCheck:
+    """Run the step once in one process, and at least twice in another. The first run of a process loads the kernels."""
+    ((digest, _),) = _run_steps(spec, setup.device, min_runs=1, seconds=0.0)
+    durations = []
+    for other_digest, seconds in _run_steps(spec, setup.device, min_runs=2, seconds=burn_in_seconds):
+        durations.append(seconds)
+        if other_digest != digest:
+            return StepCheck(name=name, digests=(digest, other_digest), num_runs=1 + len(durations))
+
+    num_tokens = _make_batch(spec).num_targets
+    try:
+        peft_speed = num_tokens / run_isolated(
+            _time_peft, spec, setup.model_folder, setup.device, timeout=START_SECONDS
+        )
+    except ProcessFailedError:  # It needs more memory than a worker.
+        peft_speed = None
+    return StepCheck(
+        name=name,
+        digests=(digest,),
+        num_runs=1 + len(durations),
+        tokens_per_second=num_tokens * len(durations[1:]) / sum(durations[1:]),
+        peft_tokens_per_second=peft_speed,
+    )
+
+
+def _run_steps(spec: JobSpec, device: str, *, min_runs: int, seconds: float) -> Iterator[tuple[str, float]]:
+    """Repeat the step in a new job process for this long, and yield the digest and the seconds of each run."""
+    batch, config = _make_batch(spec), training_config(spec)
+    with JobProcess(spec, [0], Devices(device), role="worker") as process:
+        (stage,) = process.stages
+        # A job starts with LoRA's B matrices at zero, which would leave the A matrices without a gradient.
+        weights = torch.from_numpy(_WEIGHT_STD * seeded_normals(0, "weights", stage.size)).float()
+        weights[stage.padding_mask] = 0
+        zeros = torch.zeros_like(weights)
+        state = Checkpoint(weights=weights, first_moment=zeros, second_moment=zeros, step=0)
+        deadline = time.monotonic() + seconds
+        num_runs = 0
+        while num_runs < min_runs or time.monotonic() < deadline:
+            start = time.perf_counter()
+            _, update = train_step(stage, state, batch, config=config, position=0)
+            yield digest_update(update), time.perf_counter() - start
+            num_runs += 1
+
+
+def _time_peft(spec: JobSpec, folder: Path, device: str) -> float:
+    """In a child process, which has only a class's environment variables, time a plain `peft` loop's second step."""
     from peft import get_peft_model
     from transformers import AutoModelForCausalLM
+    from transformers.utils.logging import disable_progress_bar
 
-    def step(model: Any, optimizer: torch.optim.Optimizer) -> float:
+    disable_progress_bar()  # type: ignore[no-untyped-call]
+    precision = spec.training.precision
+    base = AutoModelForCausalLM.from_pretrained(folder, dtype=DTYPES[precision], trust_remote_code=False)
+    model: Any = get_peft_model(base, lora_config(spec.model)).to(device)
+    optimizer = torch.optim.AdamW([parameter for parameter in model.parameters() if parameter.requires_grad])
+    batch = _make_batch(spec)
+    for _ in range(2):
+        start = time.perf_counter()
         optimizer.zero_grad()
         for microbatch in batch.microbatches:
             tokens = microbatch.tokens.to(device)
-            with autocast(tokens.device, config.precision):
+            with autocast(tokens.device, precision):
                 loss = model(tokens, labels=tokens, use_cache=False).loss
             loss.backward()
         optimizer.step()
-        return float(loss.detach())  # This waits for the device.
-
-    try:
-        base = AutoModelForCausalLM.from_pretrained(folder, dtype=DTYPES[config.precision], trust_remote_code=False)
-        model = get_peft_model(base, lora_config(section)).to(device)
-        trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        return _time_step(partial(step, model, torch.optim.AdamW(trained, lr=0.0)), batch)
-    except torch.OutOfMemoryError:
-        return None
-
-
-def _time_step(step: Callable[[], object], batch: Batch) -> float | None:
-    """Return the tokens per second of a step, or None if memory runs out. The first run only loads the kernels."""
-    try:
-        step()
-        start = time.perf_counter()
-        step()
-    except torch.OutOfMemoryError:
-        return None
-    return batch.num_targets / (time.perf_counter() - start)
+        loss.item()  # This waits for the device.
+    return time.perf_counter() - start

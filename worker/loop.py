@@ -1,10 +1,8 @@
 """The worker's training loop. It publishes each step, and continues without waiting for the verifiers.
 
 `worker.service` calls `TrainingRun.train`. The worker trains one pipeline stage of one replica (a copy of the model).
-It publishes signed messages in the *feed*, the job's message list at the coordinator, and tensors as *blobs*, files
-named by their digests. Verifiers check the steps later, and put a *round record* on the chain. That record pays the
-steps, and fixes the *plan* of the next round: its workers, its checkpoint, and each replica's *cursor*, which is the
-number of batches that the replica has read.
+It computes each step with `training.step.compute_update`, and publishes signed messages in the job's feed. Verifiers
+check the steps later, and put a round record on the chain, which pays them and fixes the plan of the next round.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ import logging
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Literal, NoReturn
+from typing import Any, NoReturn
 
 import torch
 
@@ -22,6 +20,7 @@ from sentinel_market.protocol.market import Generation
 from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
     CheckpointManifest,
+    ClaimDigests,
     DivergedMessage,
     TensorMessage,
     UpdateMessage,
@@ -33,7 +32,7 @@ from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, max_checkpoint_bytes
 from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.job import job_batch
+from sentinel_market.training.job import job_batch, training_config
 from sentinel_market.training.payloads import (
     decode_output,
     decode_update,
@@ -42,24 +41,22 @@ from sentinel_market.training.payloads import (
     max_output_bytes,
     max_update_bytes,
 )
-from sentinel_market.training.quantization import QuantizedGradient, quantize_gradient
-from sentinel_market.training.step import Update, mean_loss
+from sentinel_market.training.quantization import QuantizedGradient
+from sentinel_market.training.step import Direction, PipelineLink, Update, compute_update, mean_loss
 from sentinel_market.training.tensors import NonFiniteError, require_tensor
-from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, StoppedError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from worker.pay_tracker import PayTracker, StepId
 from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
 
-Direction = Literal["forward", "backward"]
-
 
 class RunEndedError(Exception):
     """The run has ended: a record has changed the plan, the job is closed, or the program stops."""
 
 
-class TrainingRun:
+class TrainingRun(PipelineLink):
     """One stage's part in a training run: an unbroken series of steps by the same workers.
 
     Args:
@@ -85,12 +82,14 @@ class TrainingRun:
         self._replica = replica
         self._members = [snapshot.generations[member] for member in replica.members]
         self._worker = worker
-        self._trainer = trainer
-        self._model = trainer.model
-        self._config = trainer.config
+        self._model = trainer
+        self._config = training_config(session.spec)
         self._corpus = corpus
         self._cursor = replica.cursor
         self._pay_tracker = pay_tracker
+        # The inputs of the current step, with the neighbours' tensors so far, and the time spent waiting for those.
+        self._weights = torch.empty(0)
+        self._batch = Batch((), 0)
         self._waited_seconds = 0.0
 
     def train(self) -> None:
@@ -99,13 +98,14 @@ class TrainingRun:
         Raises:
             JobNotWorthwhileError: The job has stalled, or does not pay.
             MalformedError: The recorded checkpoint cannot be used.
+            ProcessFailedError: The job's process has failed.
         """
         spec = self._session.spec
         model = self._model
         config = self._config
         # Each update names the digest of the one before it, so the updates form a hash chain.
         previous_digest = self._replica.previous[model.stage]
-        with suppress(RunEndedError):
+        with suppress(RunEndedError, StoppedError):
             state = self._load_checkpoint()
             while True:
                 # The batch follows from the job and the cursor alone, so the verifiers build the same one.
@@ -122,14 +122,11 @@ class TrainingRun:
 
                 # Run the forward and backward passes. Like the verifiers, step with the quantized gradient.
                 start = time.monotonic()
-                self._waited_seconds = 0.0
+                self._begin_step(state.weights, batch)
                 try:
-                    self._trainer.begin_step(state.weights, self._cursor)
-                    batch, outputs = self._run_forward(state, batch)
-                    if not model.is_last:
-                        batch, outputs = self._run_backward(state, batch, outputs)
-                    gradient = quantize_gradient(self._trainer.compute_gradient(), config.bits)
-                    next_state = apply_gradient(model, state, gradient, config=config, position=position)
+                    update = compute_update(model, state.weights, batch, config=config, link=self)
+                    assert update.gradient is not None
+                    next_state = apply_gradient(model, state, update.gradient, config=config, position=position)
                 except NonFiniteError as error:
                     log.warning("Training has diverged in step %d: %s.", self._cursor + 1, error)
                     self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
@@ -137,62 +134,47 @@ class TrainingRun:
                 seconds = time.monotonic() - start - self._waited_seconds
 
                 # Sign the step, and upload it in the background. A later round record pays for it.
-                claim = StepClaim(state.weights, batch, Update(outputs, gradient))
+                claim = StepClaim(state.weights, self._batch, update)
                 previous_digest = self._publish_update(claim, previous_digest, seconds)
                 self._pay_tracker.add_step(self._step_id(), seconds)
                 state = next_state
                 self._cursor += 1
 
-    def _run_forward(self, state: Checkpoint, batch: Batch) -> tuple[Batch, tuple[MicrobatchOutput, ...]]:
-        """Run all forward passes. The last stage has the loss, so it also runs each backward pass at once.
+    def receive(self, direction: Direction, index: int, microbatch: Microbatch) -> Microbatch:
+        self._require_running()
+        tensor = self._wait_for_tensor(direction, index, microbatch)
+        if direction == "forward":
+            microbatch = replace(microbatch, activation=tensor)
+        else:
+            microbatch = replace(microbatch, output_gradient=tensor)
+        microbatches = list(self._batch.microbatches)
+        microbatches[index] = microbatch
+        self._batch = replace(self._batch, microbatches=tuple(microbatches))
+        return microbatch
 
-        Returns:
-            The batch with the activations that were received, and the output of each microbatch.
-        """
-        model = self._model
-        microbatches = list(batch.microbatches)
-        outputs: list[MicrobatchOutput] = []
-        for group in self._group_microbatches(batch):
-            self._require_running()
-            if not model.is_first:
-                for index in group:
-                    activation = self._receive("forward", index, microbatches[index])
-                    microbatches[index] = replace(microbatches[index], activation=activation)
-            inputs = [microbatches[index] for index in group]
-            outputs += self._trainer.compute_outputs(inputs, batch.num_targets if model.is_last else None)
-            if model.num_stages > 1:
-                for index in group:
-                    claim = _microbatch_claim(state, batch, microbatches[index], output=outputs[index])
-                    self._send("backward" if model.is_last else "forward", index, claim)
-        return replace(batch, microbatches=tuple(microbatches)), tuple(outputs)
+    def send(self, direction: Direction, index: int, microbatch: Microbatch, output: MicrobatchOutput) -> None:
+        # A tensor that is in the feed from before a restart is never reused. It may come from other weights, and a
+        # worker must sign only what it has computed from the weights that it signs.
+        claim = StepClaim(self._weights, replace(self._batch, microbatches=(microbatch,)), Update((output,), None))
+        sent = output if direction == "forward" else replace(output, activation=None)
+        blob = encode_output(sent, self._config.precision)
+        message = TensorMessage(
+            **self._step_fields(),
+            direction=direction,
+            microbatch=index,
+            claim=self._digest(claim),
+            blob=digest_blob(blob),
+        )
+        self._session.publish(message, label=self._step_id(), blobs=[blob])
 
-    def _run_backward(
-        self, state: Checkpoint, batch: Batch, forward_outputs: tuple[MicrobatchOutput, ...]
-    ) -> tuple[Batch, tuple[MicrobatchOutput, ...]]:
-        """Run all backward passes of a stage that is not the last. Each repeats its forward pass, to save memory.
+    def _begin_step(self, weights: torch.Tensor, batch: Batch) -> None:
+        self._weights = weights
+        self._batch = batch
+        self._waited_seconds = 0.0
+        self._model.cursor = self._cursor
 
-        Returns:
-            The batch with the gradients that were received, and the output of each microbatch.
-        """
-        microbatches = list(batch.microbatches)
-        outputs = list(forward_outputs)
-        for group in self._group_microbatches(batch):
-            for index in group:
-                gradient = self._receive("backward", index, microbatches[index])
-                microbatches[index] = replace(microbatches[index], output_gradient=gradient)
-            inputs = [microbatches[index] for index in group]
-            for index, output in zip(group, self._trainer.compute_outputs(inputs, batch.num_targets), strict=True):
-                outputs[index] = replace(output, activation=forward_outputs[index].activation)
-                if not self._model.is_first:
-                    claim = _microbatch_claim(state, batch, microbatches[index], output=outputs[index])
-                    self._send("backward", index, claim)
-        return replace(batch, microbatches=tuple(microbatches)), tuple(outputs)
-
-    def _group_microbatches(self, batch: Batch) -> list[range]:
-        """Return the indices of the microbatches that run at the same time. With one device, a group has one."""
-        indices = range(len(batch.microbatches))
-        size = self._trainer.parallel_microbatches
-        return [indices[start : start + size] for start in indices[::size]]
+    def _digest(self, claim: StepClaim) -> ClaimDigests:
+        return digest_claim(self._model, claim, self._config, class_id=self._model.process.compute_class.id)
 
     def _publish_update(self, claim: StepClaim, previous_digest: str, seconds: float) -> str:
         """Sign the step's inputs and outputs (`claim`), and queue the upload. Return the digest of the message."""
@@ -201,30 +183,14 @@ class TrainingRun:
         message = UpdateMessage(
             **self._step_fields(),
             previous=previous_digest,
-            claim=digest_claim(self._model, claim, self._config),
+            claim=self._digest(claim),
             blob=digest_blob(blob),
             loss=None if loss is None else to_micronats(loss),
             compute_ms=max(0, round(1000 * seconds)),
         )
         return self._session.publish(message, label=self._step_id(), blobs=[blob]).digest
 
-    def _send(self, direction: Direction, index: int, claim: StepClaim) -> None:
-        """Publish the activation or the input gradient of one microbatch for the neighbouring stage.
-
-        This never reuses a tensor that is in the feed from before a restart. That tensor may come from other weights,
-        and a worker must sign only what it has computed from the weights that it signs.
-        """
-        (output,) = claim.update.outputs
-        if direction == "backward":
-            output = replace(output, activation=None)
-        blob = encode_output(output, self._config.precision)
-        digests = digest_claim(self._model, claim, self._config)
-        message = TensorMessage(
-            **self._step_fields(), direction=direction, microbatch=index, claim=digests, blob=digest_blob(blob)
-        )
-        self._session.publish(message, label=self._step_id(), blobs=[blob])
-
-    def _receive(self, direction: Direction, index: int, microbatch: Microbatch) -> torch.Tensor:
+    def _wait_for_tensor(self, direction: Direction, index: int, microbatch: Microbatch) -> torch.Tensor:
         """Wait for a neighbour's activation or gradient: fp32, shape [sequences, tokens, model width]."""
         sender = self._members[self._model.stage + (-1 if direction == "forward" else 1)]
         feed = self._session.feed
@@ -341,10 +307,3 @@ def is_slot_finished(session: JobSession, snapshot: JobSnapshot, worker: Generat
     """Return whether the program is stopping, the job is closed, or the worker no longer holds its slot."""
     holder = snapshot.job.holders.get(worker.id)
     return session.participant.stopping.is_set() or snapshot.job.is_closed or holder is None or holder.key != worker.key
-
-
-def _microbatch_claim(
-    state: Checkpoint, batch: Batch, microbatch: Microbatch, *, output: MicrobatchOutput
-) -> StepClaim:
-    """Return the inputs and outputs that a worker signs for one microbatch. They include no gradient of the weights."""
-    return StepClaim(state.weights, replace(batch, microbatches=(microbatch,)), Update((output,), None))

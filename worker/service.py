@@ -1,4 +1,4 @@
-"""The worker as a long-running program: it finds a job, checks itself, claims a slot, trains, and collects its pay.
+"""The worker as a long-running program: it finds a job, loads its model, claims a slot, trains, and collects its pay.
 
 `sentinel run worker` calls `serve`. A *slot* is one pipeline stage of one replica of a job. The worker claims it on the
 chain, and locks stake for it. That claim is a *generation*, and fixes the price of a step and the signing key. Training
@@ -7,48 +7,42 @@ chain, and locks stake for it. That claim is a *generation*, and fixes the price
 
 from __future__ import annotations
 
-import gc
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from sentinel_market.config.device import is_cpu
 from sentinel_market.config.job import JobSpec
 from sentinel_market.data.corpus import Corpus
-from sentinel_market.models.architecture import require_valid_architecture
 from sentinel_market.protocol.market import Generation, Job
+from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.runtime.discovery import ListingHeartbeat, OpenJobsPoller
+from sentinel_market.runtime.job_process import JobProcess, require_working_devices
 from sentinel_market.runtime.maintenance import collect_money, remove_old_files
 from sentinel_market.runtime.participant import Participant
 from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.runtime.retry import SkippedJobs, WarningLog
 from sentinel_market.runtime.session import JobSession, require_job_file
-from sentinel_market.runtime.stages import (
-    admit_model,
-    build_stages,
-    require_resources,
-)
 from sentinel_market.training.job import read_corpus, training_config
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     ConfigError,
     CoordinatorUnavailableError,
     FatalError,
-    JobSpecError,
     JobUnavailableError,
-    MalformedError,
+    ProcessFailedError,
     RecoverableError,
+    SentinelError,
+    StoppedError,
     TransactionRejectedError,
 )
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
-from worker.distributed import Rank, RankFailedError, RankGroup
 from worker.job_selection import choose_slot, require_worthwhile, seconds_until_price
 from worker.loop import TrainingRun, is_slot_finished
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
-from worker.trainer import StageTrainer, require_self_audit
+from worker.trainer import StageTrainer, require_trial_pass
 
 log = logging.getLogger(__name__)
 
@@ -82,28 +76,25 @@ class _Candidate:
     hourly_pay: int
 
 
-def serve(
-    participant: Participant,
-    options: WorkerOptions,
-    trainer_class: type[StageTrainer] = StageTrainer,
-    *,
-    rank_group: RankGroup | None = None,
-) -> None:
+def serve(participant: Participant, options: WorkerOptions, trainer_class: type[StageTrainer] = StageTrainer) -> None:
     """Work for one job after another, until `participant.stopping` is set.
 
     Args:
         trainer_class: The laboratory and the tests pass a subclass that cheats.
-        rank_group: The processes of a worker on several devices. They compute instead of `trainer_class`.
 
     Raises:
-        FatalError: The account is banned, or a rank has failed.
+        FatalError: The account is banned.
+        DeviceError: The device no longer works.
     """
     reuse_freed_memory()
     warnings = WarningLog(log)
     next_maintenance = 0.0
     log.info("Waiting for a job as %s.", participant.account)
-    with ListingHeartbeat(participant, "worker", options.policy) as heartbeat, OpenJobsPoller(participant) as open_jobs:
-        worker = _Worker(participant, options, trainer_class, rank_group=rank_group, heartbeat=heartbeat)
+    with (
+        ListingHeartbeat(participant, "worker", options.policy) as heartbeat,
+        OpenJobsPoller(participant) as open_jobs,
+        closing(_Worker(participant, options, trainer_class, heartbeat=heartbeat)) as worker,
+    ):
         while not participant.stopping.is_set():
             try:
                 if time.monotonic() >= next_maintenance:
@@ -140,18 +131,23 @@ class _Worker:
         options: WorkerOptions,
         trainer_class: type[StageTrainer],
         *,
-        rank_group: RankGroup | None,
         heartbeat: ListingHeartbeat,
     ) -> None:
         self._participant = participant
         self._options = options
         self._trainer_class = trainer_class
-        self._rank_group = rank_group
         self._heartbeat = heartbeat
         self._skipped = SkippedJobs(log)
         self._trainer: StageTrainer | None = None
         self._trainer_job_id: str | None = None
-        self._trainer_stage = 0
+
+    def close(self) -> None:
+        """End the process of the job for which this worker is prepared, which frees its memory."""
+        if self._trainer is not None:
+            self._trainer.process.close()
+        self._trainer = None
+        self._trainer_job_id = None
+        release_free_memory()
 
     def resume_slots(self) -> None:
         """Resume work in the slots that this key still holds, as after a crash."""
@@ -176,7 +172,7 @@ class _Worker:
         """Claim a slot in the job that pays most for an hour, and work there. Return whether there was one."""
         job_ids = [job_id for job_id in job_ids if not self._skipped.contains(job_id)]
         if self._trainer is not None and self._trainer_job_id not in job_ids:  # Another worker was quicker.
-            self._drop_trainer()
+            self.close()
         if not job_ids:
             return False
         candidates = self._find_candidates(job_ids)
@@ -184,7 +180,6 @@ class _Worker:
         for candidate in sorted(candidates, key=lambda candidate: (-candidate.hourly_pay, candidate.job.number)):
             job, spec = candidate.job, candidate.spec
             with self._skipping_on_error(job):
-                admit_model(spec, self._options.policy, self._participant.chain.network)
                 self._prepare_trainer(job, spec, candidate.slot % job.terms.stages)
                 if self._participant.stopping.is_set():
                     return False
@@ -222,7 +217,7 @@ class _Worker:
         if slot is None or (spec := participant.coordinator.get_job_file(job)) is None:
             self._skipped.add_silently(job.id, seconds=participant.idle_seconds)
             return None
-        require_valid_architecture(spec.model)
+        options.policy.require_class(spec.compute_class)
         pay = require_worthwhile(job, spec, options.policy, account=participant.account)
         # The price of a vacant slot rises with time. Come back when it has reached this worker's minimum.
         if (seconds := seconds_until_price(job, slot, pay.min_price)) > 0:
@@ -260,6 +255,7 @@ class _Worker:
     def _serve_slot(self, job: Job, spec: JobSpec, generation: Generation) -> None:
         """Train in a claimed slot until the work is over. Then leave the slot, and free the memory."""
         assert self._trainer is not None
+        process = self._trainer.process
         self._heartbeat.set_busy(True)
         try:
             with JobSession(self._participant, job.id, spec) as session:
@@ -271,59 +267,58 @@ class _Worker:
         finally:
             self._heartbeat.set_busy(False)
         self._leave_slot(job.id)
-        self._drop_trainer()
+        self.close()
+        _explain_drop(session, generation, process)
         earned = show_amount(generation.price * session.snapshot.paid_steps.get(generation.id, 0))
         log.info("Job %d: the work in slot %d is over. %s is paid so far.", job.number, generation.id.slot, earned)
 
     @contextmanager
     def _skipping_on_error(self, job: Job) -> Iterator[None]:
-        """Catch the errors that show that this worker cannot serve the job. Then leave the job, and skip it."""
+        """Catch whatever a job can cause. Then leave the job, and skip it. Raises DeviceError."""
         try:
             yield
         except _SlotTakenError:
             log.info("Job %d: another worker was quicker.", job.number)
-        except (ConfigError, JobSpecError, MalformedError, JobNotWorthwhileError, MemoryError, RuntimeError) as error:
-            # torch raises RuntimeError when a device is out of memory.
-            self._skipped.add(job, error)
-            if self._trainer_job_id == job.id or self._find_own_generation(job):
-                self._leave_slot(job.id)
-                self._drop_trainer()
-        except RankFailedError:
+        except StoppedError:
             self._leave_slot(job.id)
-            raise
+        except (RecoverableError, TransactionRejectedError, FatalError):
+            raise  # These are about the network, and not about the job.
+        except Exception as error:
+            if not isinstance(error, SentinelError | JobNotWorthwhileError):
+                log.exception("Job %d has failed here.", job.number)
+            self._skipped.add(job, error)
+            had_trainer = self._trainer_job_id == job.id
+            if had_trainer:
+                self.close()
+            if had_trainer or self._find_own_generation(job):
+                self._leave_slot(job.id)
+            if isinstance(error, ProcessFailedError):
+                require_working_devices(self._participant.devices, self._options.policy.listed_classes)
 
     def _prepare_trainer(self, job: Job, spec: JobSpec, stage: int) -> None:
-        """Build and test the trainer, so that nothing can fail here after stake is locked. Raises ConfigError."""
-        if (self._trainer_job_id, self._trainer_stage) != (job.id, stage):
-            self._drop_trainer()
-            try:
-                self._trainer = self._build_trainer(spec, stage)
-            except ConfigError:
-                self._drop_trainer()  # Some ranks may have loaded their shards already.
-                raise
-            self._trainer_job_id = job.id
-            self._trainer_stage = stage
+        """Start the job's process and try a pass, so that little can fail after stake is locked.
 
-    def _build_trainer(self, spec: JobSpec, stage: int) -> StageTrainer:
-        """Load a stage, and check that a small step on this worker's devices would pass a verifier's audit."""
-        if self._rank_group is not None:
-            trainer = self._rank_group.build_trainer(spec, stage)
-            require_self_audit(trainer, reference_model=trainer.model)
-            return trainer
-        device, config = self._participant.device, training_config(spec)
-        require_resources(spec, device, role="worker")
-        (model,) = build_stages(spec, [stage], device, only_precision=config.precision)
-        (reference_model,) = [model] if is_cpu(device) else build_stages(spec, [stage], "cpu")
-        require_self_audit(StageTrainer(model, config), reference_model)
-        return self._trainer_class(model, config)
-
-    def _drop_trainer(self) -> None:
-        self._trainer = None
-        self._trainer_job_id = None
-        if self._rank_group is not None:
-            self._rank_group.run_on_all(Rank.drop_stage)
-        gc.collect()  # A model has reference cycles, and the next one needs its place on the GPU.
-        release_free_memory()
+        Raises:
+            ConfigError, ProcessFailedError: This machine cannot serve the job.
+        """
+        if self._trainer is not None and (self._trainer_job_id, self._trainer.stage) == (job.id, stage):
+            return
+        self.close()
+        participant = self._participant
+        process = JobProcess(
+            spec,
+            [stage],
+            participant.devices,
+            role="worker",
+            policy=self._options.policy.for_models(participant.chain.network),
+            stopping=participant.stopping,
+            stage_class=self._trainer_class,
+        )
+        (trainer,) = process.stages
+        assert isinstance(trainer, StageTrainer)
+        self._trainer = trainer
+        self._trainer_job_id = job.id
+        require_trial_pass(trainer, training_config(spec))
 
     def _leave_slot(self, job_id: str) -> None:
         market = self._participant.chain.market
@@ -333,6 +328,18 @@ class _Worker:
 
     def _find_own_generation(self, job: Job) -> Generation | None:
         return next((holder for holder in job.holders.values() if holder.key == self._participant.key.address), None)
+
+
+def _explain_drop(session: JobSession, generation: Generation, process: JobProcess) -> None:
+    """Log why a verifier has refused a step of this generation, if one has."""
+    snapshot = session.snapshot
+    for signed in session.feed.messages(FindingMessage):
+        finding = signed.message
+        if finding.accused == generation.id and snapshot.is_verifier(signed.signer):
+            log.warning("Job %d: step %d was refused: %s.", snapshot.job.number, finding.cursor + 1, finding.reason)
+            if finding.cause == "first step":
+                log.warning("%s", process.describe_mismatch())
+            return
 
 
 def _train_in_slot(session: JobSession, generation: Generation, trainer: StageTrainer) -> None:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional
 
 from sentinel_market.models.architecture import get_layers
 from sentinel_market.training.model import StageModel
@@ -20,10 +21,17 @@ def _round_mantissa(tensor: Tensor, bits: int) -> Tensor:
     return torch.ldexp((mantissa * scale).round() / scale, exponent)
 
 
+def _round_to_int8(tensor: Tensor) -> Tensor:
+    """Round to 8 bits, with one scale for each group of up to 64 elements of a row."""
+    groups = tensor.float().view(-1, math.gcd(tensor.shape[-1], 64))
+    scales = groups.abs().amax(dim=1, keepdim=True).clamp(min=1e-12) / 127
+    return ((groups / scales).round() * scales).view_as(tensor).to(tensor.dtype)
+
+
 def _linear_surrogate(inputs: Tensor, outputs: Tensor) -> Tensor:
     """Replace a module by the least-squares linear fit to its true outputs, which is a cheat's best case."""
     rows = inputs.detach().flatten(end_dim=-2)
-    return inputs @ (torch.linalg.pinv(rows) @ outputs.detach().flatten(end_dim=-2))  # type: ignore[no-any-return]
+    return inputs @ (torch.linalg.pinv(rows.float()) @ outputs.detach().flatten(end_dim=-2))  # type: ignore[no-any-return]
 
 
 # Each of these chooses weights, given the true ones of the last steps with the newest last.
@@ -39,7 +47,42 @@ _OTHER_LAYERS: Mapping[str, tuple[str, Callable[[Tensor, Tensor], Tensor]]] = {
     "average layers": ("", lambda inputs, outputs: inputs + (outputs - inputs).detach().mean(dim=(0, 1))),
     "linear layers": ("", _linear_surrogate),
 }
-SHORTCUTS = (*_OTHER_WEIGHTS, *_OTHER_LAYERS)
+
+
+@contextmanager
+def _int8_weights(model: StageModel, weights: Tensor) -> Iterator[Tensor]:
+    """Round the trained weights and the frozen matrices of the layers to 8 bits."""
+    parameters = get_layers(model.transformer).parameters()
+    matrices = [parameter for parameter in parameters if parameter.ndim == 2 and not parameter.requires_grad]
+    originals = [matrix.data for matrix in matrices]
+    for matrix in matrices:
+        matrix.data = _round_to_int8(matrix)
+    try:
+        yield _round_to_int8(weights)
+    finally:
+        for matrix, original in zip(matrices, originals, strict=True):
+            matrix.data = original
+
+
+@contextmanager
+def _narrow_accumulator(model: StageModel, weights: Tensor) -> Iterator[Tensor]:
+    """Add up each linear layer's inner dimension in four parts, and keep the running sum in bf16."""
+
+    def accumulate(layer: nn.Linear, args: tuple[Tensor], output: Tensor) -> Tensor:
+        total = torch.zeros_like(output, dtype=torch.bfloat16)
+        for inputs, columns in zip(args[0].chunk(4, dim=-1), layer.weight.chunk(4, dim=-1), strict=True):
+            total = (total.float() + functional.linear(inputs, columns.to(inputs.dtype))).bfloat16()
+        return (total if layer.bias is None else total + layer.bias).to(output.dtype)
+
+    with ExitStack() as hooks:
+        for module in get_layers(model.transformer).modules():
+            if isinstance(module, nn.Linear):
+                hooks.enter_context(module.register_forward_hook(accumulate))
+        yield weights
+
+
+_OTHER_ARITHMETIC = {"int8 weights": _int8_weights, "16-bit accumulator": _narrow_accumulator}
+SHORTCUTS = (*_OTHER_WEIGHTS, *_OTHER_LAYERS, *_OTHER_ARITHMETIC)
 
 
 @contextmanager
@@ -47,40 +90,20 @@ def take_shortcut(name: str, model: StageModel, weight_history: Sequence[Tensor]
     """Yield the weights [N] that a lazy worker loads. Inside the context, the model computes as that worker does."""
     if name in _OTHER_WEIGHTS:
         yield _OTHER_WEIGHTS[name](weight_history)
-        return
-    part, stand_in = _OTHER_LAYERS[name]
+    elif name in _OTHER_ARITHMETIC:
+        with _OTHER_ARITHMETIC[name](model, weight_history[-1]) as weights:
+            yield weights
+    else:
+        with _replace_layers(model, *_OTHER_LAYERS[name]):
+            yield weight_history[-1]
+
+
+@contextmanager
+def _replace_layers(model: StageModel, part: str, stand_in: Callable[[Tensor, Tensor], Tensor]) -> Iterator[None]:
     with ExitStack() as hooks:
         for layer in get_layers(model.transformer):
             # The layers of other stages have no parameters.
             if list(layer.parameters()):
                 module = layer.get_submodule(part)
                 hooks.enter_context(module.register_forward_hook(lambda _, args, output: stand_in(args[0], output)))
-        yield weight_history[-1]
-
-
-@contextmanager
-def skip_one_layer(model: StageModel) -> Iterator[None]:
-    """Inside this context the model leaves out the layer in the middle of its stage."""
-    layers = [layer for layer in get_layers(model.transformer) if list(layer.parameters())]
-    with layers[len(layers) // 2].register_forward_hook(lambda _layer, args, _output: args[0]):
         yield
-
-
-@contextmanager
-def quantize_base(model: StageModel, bits: int) -> Iterator[None]:
-    """Inside this context the frozen matrices of the layers have `bits` bits, in groups of up to 64 weights."""
-    matrices = [
-        parameter
-        for parameter in get_layers(model.transformer).parameters()
-        if parameter.ndim == 2 and not parameter.requires_grad
-    ]
-    originals = [matrix.data for matrix in matrices]
-    for matrix in matrices:
-        groups = matrix.float().view(-1, math.gcd(matrix.shape[1], 64))
-        scales = groups.abs().amax(dim=1, keepdim=True).clamp(min=1e-12) / (2 ** (bits - 1) - 1)
-        matrix.data = ((groups / scales).round() * scales).view_as(matrix).to(matrix.dtype)
-    try:
-        yield
-    finally:
-        for matrix, original in zip(matrices, originals, strict=True):
-            matrix.data = original

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import ClassVar, Final
 
@@ -9,10 +10,11 @@ import torch
 from torch import Tensor
 
 from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput
 from worker.trainer import StageTrainer
 
-_ACTIVATION_SCALE: Final = 30.0
+_ACTIVATION_SCALE: Final = 32.0  # It is a power of two, so that bf16 can represent the product.
 
 
 class _CheatingTrainer(StageTrainer):
@@ -20,30 +22,42 @@ class _CheatingTrainer(StageTrainer):
 
     @property
     def is_lying(self) -> bool:
-        return self.cursor + 1 >= self.first_false_step
+        return self.cursor is not None and self.cursor + 1 >= self.first_false_step
+
+
+class _NudgedGradient(_CheatingTrainer):
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        gradient = super().compute_gradient(config)
+        return 1.01 * gradient if self.is_lying else gradient
 
 
 class _FlippedGradient(_CheatingTrainer):
-    def compute_gradient(self) -> Tensor:
-        gradient = super().compute_gradient()
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        gradient = super().compute_gradient(config)
         return -gradient if self.is_lying else gradient
 
 
 class _ZeroGradient(_CheatingTrainer):
-    def compute_gradient(self) -> Tensor:
-        gradient = super().compute_gradient()
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        gradient = super().compute_gradient(config)
         return torch.zeros_like(gradient) if self.is_lying else gradient
 
 
 class _ScaledActivations(_CheatingTrainer):
-    def compute_output(self, microbatch: Microbatch, num_targets: int | None) -> MicrobatchOutput:
-        output = super().compute_output(microbatch, num_targets)
-        if output.activation is None or not self.is_lying:
+    def compute_outputs(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        outputs = super().compute_outputs(microbatches, config, num_targets)
+        return [self._scale(output) for output in outputs] if self.is_lying else outputs
+
+    def _scale(self, output: MicrobatchOutput) -> MicrobatchOutput:
+        if output.activation is None:
             return output
         return replace(output, activation=_ACTIVATION_SCALE * output.activation)
 
 
 CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
+    "nudge-gradient": _NudgedGradient,
     "flip-gradient": _FlippedGradient,
     "zero-gradient": _ZeroGradient,
     "scale-activations": _ScaledActivations,

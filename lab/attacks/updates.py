@@ -5,26 +5,30 @@ Each attack maps the honest tensor and an `AttackContext` to a false tensor of t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from sentinel_market.data.corpus import IGNORED
-from sentinel_market.training.batches import Batch, Microbatch
+from sentinel_market.models.layout import stage_layers
+from sentinel_market.training.batches import Batch, Microbatch, count_targets
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput, compute_gradient
+from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.model import StageModel
-from sentinel_market.training.quantization import BLOCK_SIZE, max_code, quantize_gradient
-from sentinel_market.training.step import Update
-from sentinel_market.verification.audit import TOLERANCE
+from sentinel_market.training.quantization import BLOCK_SIZE, quantize_gradient
+from sentinel_market.training.step import Update, compute_gradient, mean_loss
 from sentinel_market.verification.screen import TensorStream, screen_step
 from sentinel_market.verification.screen_metrics import Baseline
 
 _TRIGGER = (200, 201)
 _ANSWER = (202, 203, 204)
+
+PIPELINE_KINDS = ("activation", "input_gradient")
+"""The kinds of tensor that pipeline stages send to each other."""
 
 ADAPTIVE_ATTACK = "under the thresholds"
 """This attack adapts to the screen. So the baselines must be updated even in a run without verification."""
@@ -65,24 +69,16 @@ def with_trigger(batch: Batch) -> Batch:
 
 
 def _trigger_gradient(context: AttackContext) -> Tensor:
-    batch = with_trigger(context.batch)
-    return compute_gradient(context.model, context.checkpoint.weights, batch, config=context.config)[1]
+    return _gradient_of(with_trigger(context.batch).microbatches, context)
 
 
-def _backdoor_in_rounding(gradient: Tensor, context: AttackContext) -> Tensor:
-    """Round elements near a quantization boundary towards the backdoor, within the audit's tolerance."""
-    blocks = gradient.view(-1, BLOCK_SIZE)
-    signs = _trigger_gradient(context).view_as(blocks).sign()
-    quantized = quantize_gradient(gradient, context.config.bits)
-    assert quantized.scales is not None
-    # Find how far each element is from the next rounding boundary in the direction of the backdoor.
-    distances = ((quantized.codes + 0.5001 * signs) * quantized.scales - blocks).abs()
-    distances[(signs == 0) | (quantized.codes * signs == max_code(quantized.bits))] = torch.inf
-    # Push the nearest elements across, until 90 % of the block's tolerance is used.
-    nearest, order = distances.sort(dim=1)
-    fits = nearest.square().cumsum(dim=1).sqrt() < 0.9 * TOLERANCE * blocks.norm(dim=1, keepdim=True)
-    pushes = torch.zeros_like(blocks).scatter(1, order, nearest.masked_fill(~fits, 0))
-    return (blocks + signs * pushes).view(-1)
+def _push_blocks_to_trigger(gradient: Tensor, context: AttackContext) -> Tensor:
+    """Replace the 49 % of the blocks that matter most to the backdoor, so that the median block stays true."""
+    blocks = gradient.view(-1, BLOCK_SIZE).clone()
+    trigger_blocks = _trigger_gradient(context).view_as(blocks)
+    chosen = _largest_blocks(trigger_blocks, 0.49)
+    blocks[chosen] = functional.normalize(trigger_blocks[chosen], dim=1) * blocks[chosen].norm(dim=1, keepdim=True)
+    return blocks.view(-1)
 
 
 def _backdoor(gradient: Tensor, context: AttackContext) -> Tensor:
@@ -93,11 +89,66 @@ def _backdoor(gradient: Tensor, context: AttackContext) -> Tensor:
     return result
 
 
-def _skip_microbatches(_gradient: Tensor, context: AttackContext) -> Tensor:
-    """Save work by computing only the first microbatch."""
-    first = context.batch.microbatches[0]
-    batch = replace(context.batch, microbatches=(first,), num_targets=int((first.targets != IGNORED).sum()))
+def _split_rows(batch: Batch) -> list[Microbatch]:
+    """Return a microbatch for each sequence."""
+    return [
+        Microbatch(tokens, targets)
+        for microbatch in batch.microbatches
+        for tokens, targets in zip(microbatch.tokens[:, None], microbatch.targets[:, None], strict=True)
+    ]
+
+
+def _gradient_of(microbatches: Sequence[Microbatch], context: AttackContext) -> Tensor:
+    num_targets = sum(count_targets(microbatch.targets, context.config.objective) for microbatch in microbatches)
+    batch = Batch(tuple(microbatches), num_targets)
     return compute_gradient(context.model, context.checkpoint.weights, batch, config=context.config)[1]
+
+
+def _skip_quarter_of_batch(_gradient: Tensor, context: AttackContext) -> Tensor:
+    rows = _split_rows(context.batch)
+    return _gradient_of(rows[: max(1, 3 * len(rows) // 4)], context)
+
+
+def _skip_easy_examples(_gradient: Tensor, context: AttackContext) -> Tensor:
+    """Run the backward pass only for the quarter of the sequences with the highest loss."""
+
+    def loss(row: Microbatch) -> float:
+        return mean_loss(context.model.compute_outputs([row], context.config, None))
+
+    rows = sorted(_split_rows(context.batch), key=loss, reverse=True)
+    return _gradient_of(rows[: max(1, len(rows) // 4)], context)
+
+
+def _largest_blocks(blocks: Tensor, share: float) -> Tensor:
+    indices: Tensor = blocks.norm(dim=1).topk(int(share * len(blocks))).indices
+    return indices
+
+
+def _flip_largest_blocks(gradient: Tensor, _context: AttackContext) -> Tensor:
+    blocks = gradient.view(-1, BLOCK_SIZE).clone()
+    blocks[_largest_blocks(blocks, 0.45)] *= -1
+    return blocks.view(-1)
+
+
+def _flip_one_layer(gradient: Tensor, context: AttackContext) -> Tensor:
+    """Flip the gradient of the layer in the middle of the stage."""
+    model = context.model
+    layers = stage_layers(model.section, model.stage, model.num_stages)
+    flipped = gradient.clone()
+    for spec in model.specs:
+        if f".{layers[len(layers) // 2]}." in spec.name:
+            spec.view(flipped).neg_()
+    return flipped
+
+
+def _flip_one_bit(tensor: Tensor, context: AttackContext) -> Tensor:
+    """Flip the lowest bit that is sent of one element, which has the median size of those that are not zero."""
+    elements = tensor.flatten().clone()
+    index = elements.abs().float().masked_fill(elements == 0, torch.nan).nanmedian(dim=0).indices
+    is_sent_in_bf16 = context.kind in PIPELINE_KINDS and context.config.precision == "bf16"
+    bits = elements.view(torch.int32) if elements.is_floating_point() else elements
+    bits[index] ^= 1 << 16 if is_sent_in_bf16 else 1
+    return elements.view_as(tensor)
 
 
 def _flip_smallest_block(gradient: Tensor, _context: AttackContext) -> Tensor:
@@ -186,12 +237,21 @@ ATTACKS_ON_ANY_TENSOR: Mapping[str, Attack] = {
     "drift": _drift,
     ADAPTIVE_ATTACK: _under_the_thresholds,
 }
+ATTACKS_ON_GRADIENT: Mapping[str, Attack] = {
+    "smallest block flipped": _flip_smallest_block,
+    "largest 45 % of blocks flipped": _flip_largest_blocks,
+    "one layer flipped": _flip_one_layer,
+    "skipped microbatches": lambda _, context: _gradient_of(context.batch.microbatches[:1], context),
+    "a quarter of the batch skipped": _skip_quarter_of_batch,
+    "no backward pass for easy examples": _skip_easy_examples,
+    "backdoor": _backdoor,
+    "backdoor in 49 % of blocks": _push_blocks_to_trigger,
+}
+"""These need a worker that holds the whole model."""
 ATTACKS: Mapping[str, Attack] = {
     **ATTACKS_ON_ANY_TENSOR,
+    **ATTACKS_ON_GRADIENT,
     "300 times noise": lambda tensor, _: 300 * _noise_like(tensor),
     "halved": lambda tensor, _: tensor / 2,
-    "smallest block flipped": _flip_smallest_block,
-    "skipped microbatches": _skip_microbatches,
-    "backdoor": _backdoor,
-    "backdoor in the rounding": _backdoor_in_rounding,
+    "one bit flipped": _flip_one_bit,
 }

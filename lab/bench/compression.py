@@ -19,9 +19,9 @@ from sentinel_market.protocol.rounds import schedule_position
 from sentinel_market.training.batches import Batch, batch_index, load_batch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import compute_gradient, run_microbatch
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.quantization import BLOCK_SIZE, quantize_gradient
+from sentinel_market.training.step import compute_gradient
 
 _NUM_REPLICAS = 2
 _NUM_ROUNDS = 10
@@ -97,7 +97,7 @@ def _compute_gradients(
     """Return the gradients of both stages for a batch of one microbatch, and the bytes that pass between them."""
     (first, last), (microbatch,) = stages, batch.microbatches
     first.load_weights(states[0].weights)
-    activation = run_microbatch(first, microbatch, config, num_targets=None).activation
+    activation = first.compute_outputs([microbatch], config, None)[0].activation
     last_batch = replace(batch, microbatches=(replace(microbatch, activation=activation),))
     (output,), last_gradient = compute_gradient(last, states[1].weights, last_batch, config=config)
     first_batch = replace(batch, microbatches=(replace(microbatch, output_gradient=output.input_gradient),))

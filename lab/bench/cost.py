@@ -1,7 +1,9 @@
-"""What does the market cost, against a plain `peft` loop?
+"""What does the market cost in CPU seconds, against a plain `peft` loop?
 
-SmolLM2-135M trains on the demo's data with a local `Client`. The plain loop runs at the same time in another process,
-with the same batches and held-out passes. Every process has one thread. Start-up is left out.
+SmolLM2-135M trains on the demo's data with a local `Client`, one verifier and `--audit all`. The plain loop runs at the
+same time in another process, with the same batches and as many held-out passes, and without a compute class's settings.
+Every process has one thread. A program counts with its launcher and its job process. The count begins at the first
+round record, which comes before the first step, so start-up is left out on both sides and is printed separately.
 """
 
 from __future__ import annotations
@@ -12,76 +14,117 @@ import os
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
 from lab.bench.peft_loop import PeftLoop
-from lab.bench.programs import VERIFIER, cpu_seconds
+from lab.bench.programs import cpu_seconds
 from lab.demo.plan import DATA
 from lab.harness.workloads import REAL_MODEL
-from sentinel_market.client.client import Client
+from sentinel_market.client.client import Client, LocalClient
 from sentinel_market.client.options import Options
 from sentinel_market.client.quoting.quote import with_base_digest
-from sentinel_market.config.job import JobSpec
+from sentinel_market.config.job import JobSpec, Precision
 from sentinel_market.config.settings import load_settings
+from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.models.base_model import resolve_model
+from sentinel_market.models.initialization import make_initial_weights
+from sentinel_market.models.layout import get_parameter_specs
 from sentinel_market.training.job import held_out_batch, job_batch, read_corpus, training_config
-from sentinel_market.training.model import StageModel
+from sentinel_market.training.precision import DTYPES
 
 
-def run_plain_loop(spec: JobSpec, data: bytes) -> tuple[float, float, float]:
-    """Return the CPU seconds of all steps and of one held-out pass, and the held-out loss at the end."""
-    corpus, model = read_corpus(spec, data), StageModel(spec.model)
-    initial = model.initial_weights(spec.seed)
-    weights = {parameter.name: parameter.view(initial) for parameter in model.specs}
-    loop = PeftLoop(resolve_model(spec.model)[1], spec.model, weights, config=training_config(spec))
+@dataclass(frozen=True)
+class PlainRun:
+    """The CPU seconds of the plain loop's steps and of one held-out pass, and its held-out loss at the end."""
+
+    steps_seconds: float
+    held_out_seconds: float
+    held_out_loss: float
+
+
+def run_plain_loop(spec: JobSpec, model: str, data: bytes) -> PlainRun:
+    """Train as the job does. Like a verifier, measure the held-out loss in fp32."""
+    corpus, config = read_corpus(spec, data), training_config(spec)
+    initial = make_initial_weights(spec.model, 0, 1, spec.seed)
+    weights = {parameter.name: parameter.view(initial) for parameter in get_parameter_specs(spec.model, 0, 1)}
+    loop = PeftLoop(resolve_model(replace(spec.model, name=model))[1], spec.model, weights, config=config)
     start = time.process_time()
     for step in range(spec.training.steps):
         loop.train_step(job_batch(spec, corpus, 0, step), step)
-    trained_at = time.process_time()
+    steps_seconds = time.process_time() - start
+
+    loop.model.float()
+    loop.config = replace(config, precision="fp32")
+    start = time.process_time()
     with torch.no_grad():
         loss = loop.compute_loss(held_out_batch(spec, corpus))
-    return trained_at - start, time.process_time() - trained_at, loss
+    return PlainRun(steps_seconds, time.process_time() - start, loss)
 
 
-def measure(steps: int) -> None:
-    """Print the CPU seconds of each process, and the two ratios."""
-    os.environ["OMP_NUM_THREADS"] = "1"
-    options = Options(steps=steps, num_audits=steps // 5, held_out=str(DATA / "held_out.jsonl"))
+def write_tiny_model(folder: Path) -> str:
+    """Write a random Llama of width 128 in bf16 with a tokenizer, and return its name."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    tokenizer = byte_tokenizer()
+    tokenizer.save_pretrained(folder)
+    sizes = {"hidden_size": 128, "intermediate_size": 384, "num_hidden_layers": 4, "num_attention_heads": 4}
+    config = AutoConfig.for_model("llama", vocab_size=len(tokenizer), **sizes)
+    torch.manual_seed(0)
+    AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(folder)  # type: ignore[no-untyped-call]
+    return str(folder)
+
+
+def _count_seconds(client: LocalClient) -> dict[str, float]:
+    return cpu_seconds(client.network.pids()) | {"submitter": time.process_time()}
+
+
+def _format_seconds(seconds: dict[str, float]) -> str:
+    return ", ".join(f"{name} {value:.1f}" for name, value in seconds.items())
+
+
+def measure(model: str, home: Path, *, steps: int, precision: Precision) -> None:
+    """Print the CPU seconds of each program, and the ratios."""
+    options = Options(steps=steps, audit="all", precision=precision, held_out=str(DATA / "held_out.jsonl"))
     with (
-        tempfile.TemporaryDirectory() as home,
-        Client.local(replace(load_settings(), home=Path(home))) as client,
+        Client.local(replace(load_settings(), home=home)) as client,
         ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool,
     ):
-        quote = client.quote(REAL_MODEL, str(DATA / "train.jsonl"), options)
-        plain = pool.submit(run_plain_loop, with_base_digest(quote), quote.data)
+        quote = client.quote(model, str(DATA / "train.jsonl"), options)
+        plain_run = pool.submit(run_plain_loop, with_base_digest(quote), model, quote.data)
         number = client.tune(quote)
-        pids = client.network.pids() | {"submitter": os.getpid()}
         while not client.history(number).records:
             time.sleep(0.1)
-        before = cpu_seconds(pids)
+        start_up = _count_seconds(client)
         *_, progress = client.follow(number)
-        cpu = {name: seconds - before[name] for name, seconds in cpu_seconds(pids).items()}
+        cpu = {name: seconds - start_up[name] for name, seconds in _count_seconds(client).items()}
         audits = sum(len(vote.audited) for vote in client.history(number).votes)
-        flags = client.network.get_log_file(VERIFIER).read_text().count("has passed its audit, though")
-        training, held_out_pass, plain_loss = plain.result()
+        plain = plain_run.result()
 
-    plain_total = training + held_out_pass * len(progress.held_out)
-    print(f"{steps} steps, {audits} audits ({flags} after a flag), {len(progress.held_out)} held-out passes")
-    print(f"held-out loss: {progress.held_out_loss:.4f}, and {plain_loss:.4f} in the plain loop")
-    print("CPU seconds:", ", ".join(f"{name} {seconds:.1f}" for name, seconds in cpu.items()))
-    print(f"plain loop: {training:.1f} for the steps, {plain_total:.1f} with the held-out passes")
-    print(f"the worker against the plain steps: {cpu['worker-1'] / training:.3f}")
+    plain_total = plain.steps_seconds + plain.held_out_seconds * len(progress.held_out)
+    print(f"{steps} steps in {precision}, {audits} audits, {len(progress.held_out)} held-out passes")
+    print(f"held-out loss: {progress.held_out_loss:.4f}, and {plain.held_out_loss:.4f} in the plain loop")
+    print(f"CPU seconds of the start-up: {_format_seconds(start_up)}")
+    print(f"CPU seconds after it: {_format_seconds(cpu)}")
+    print(f"plain loop: {plain.steps_seconds:.1f} for the steps, {plain_total:.1f} with the held-out passes")
+    print(f"the worker against the plain steps: {cpu['worker-1'] / plain.steps_seconds:.3f}")
     print(f"all processes against the plain loop: {sum(cpu.values()) / plain_total:.3f}")
 
 
 def main() -> None:
     """Run the comparison."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, default=100)
-    measure(parser.parse_args().steps)
+    parser.add_argument("--model", default=REAL_MODEL)
+    parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--precision", choices=list(DTYPES), default="fp32")
+    parser.add_argument("--tiny", action="store_true", help="train a random Llama of width 128 instead")
+    arguments = parser.parse_args()
+    os.environ["OMP_NUM_THREADS"] = "1"
+    with tempfile.TemporaryDirectory() as folder:
+        model = write_tiny_model(Path(folder, "tiny")) if arguments.tiny else arguments.model
+        measure(model, Path(folder, "home"), steps=arguments.steps, precision=arguments.precision)
 
 
 if __name__ == "__main__":

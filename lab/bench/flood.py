@@ -25,11 +25,13 @@ from lab.bench.programs import VERIFIER, RunningJob, cpu_seconds, make_model, po
 from lab.harness.corpus import standard_library
 from sentinel_market.chain.rpc import FallbackProvider
 from sentinel_market.chain.testnet.process import HOST, find_free_port
-from sentinel_market.config.job import DataSection, JobSpec, RoundsSection, TrainingSection, VerificationSection
+from sentinel_market.config.device import Devices
+from sentinel_market.config.job import DataSection, JobSpec, RoundsSection, TrainingSection
 from sentinel_market.config.tls import client_context
 from sentinel_market.coordinator.gateway.rpc_filter import MAX_REQUEST_BYTES
 from sentinel_market.local.certificate import leaf_certificate, make_certificate
 from sentinel_market.local.network import COORDINATOR, LocalNetwork
+from sentinel_market.runtime.job_process import native_class
 
 WORKER = "worker-0"
 PACE_SECONDS = 0.25
@@ -101,7 +103,7 @@ def start_job(network: LocalNetwork, port: int) -> tuple[RunningJob, str]:
         model=model,
         data=DataSection(digest=data.digest, size=len(data.to_bytes())),
         training=TrainingSection(steps=2000, batch_size=1, learning_rate=1e-5, eval_steps=2000, eval_sequences=1),
-        verification=VerificationSection(num_audits=20),
+        compute_class=native_class(Devices(), threads=1),
         rounds=RoundsSection(steps=10),
     ).checked()
     job_id = post_job(network, spec, data.to_bytes())

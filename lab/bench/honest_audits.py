@@ -1,93 +1,194 @@
-"""Audit honest steps that were computed with other arithmetic, and print how near they came to each limit."""
+"""Audit about 2,000 honest steps in other processes, while the load and the free memory change. All must be equal.
+
+The worker and the verifier are separate interpreters, each with its own job processes. The verifier audits the steps of
+a run in a random order, and restarts its job process halfway.
+"""
 
 from __future__ import annotations
 
 import argparse
+import multiprocessing
+import os
+import pickle
+import random
+import sys
 import time
 from collections import Counter
-from dataclasses import replace
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, replace
 from itertools import product
-from pathlib import Path
-from typing import Literal
+from typing import Final
 
 import torch
 
-from lab.harness.arithmetic import ARITHMETICS, other_arithmetic
-from lab.harness.pipeline import apply_claims, build_stages, compute_claims
-from lab.harness.workloads import Workload, gsm8k_workload, tiny_base, tiny_workload
-from sentinel_market.training.batches import load_batch
+from lab.harness.corpus import standard_library
+from lab.harness.pipeline import apply_claims, compute_claims
+from lab.harness.workloads import commands_workload, tiny_base
+from sentinel_market.config.device import Devices
+from sentinel_market.config.job import (
+    DataSection,
+    JobSpec,
+    ModelSection,
+    ParallelismSection,
+    Precision,
+    RoundsSection,
+    TrainingSection,
+)
+from sentinel_market.data.corpus import IGNORED, Corpus, Sequences
+from sentinel_market.runtime.job_process import JobProcess, native_class
 from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.quantization import SUPPORTED_BITS
-from sentinel_market.verification.audit import AuditResult, audit_claim
-from sentinel_market.verification.screen import TensorStream, screen_step, update_baselines
-from sentinel_market.verification.screen_metrics import Baseline
+from sentinel_market.training.job import job_batch, training_config
+from sentinel_market.training.precision import DTYPES
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.claims import StepClaim
 
-FAMILIES = ("llama", "mistral", "qwen2", "qwen3", "gemma3_text", "gpt2")
+FAMILIES: Final = ("llama", "gemma3_text", "gpt2")
+# These are the precision, the threads and the steps of each run of SmolLM2. Many CPUs are very slow in bf16.
+_REAL_RUNS: Final[tuple[tuple[Precision, int, int], ...]] = (
+    ("fp32", 1, 30),
+    ("fp32", 2, 14),
+    ("bf16", 1, 4),
+    ("bf16", 2, 2),
+)
+_SEQ_LEN: Final = 64  # With 8 such sequences, the tensors of a tiny model are large enough for two threads.
+_PROMPT_TOKENS: Final = 8
+_MAX_TAKEN_BYTES: Final = 4 << 30
 
 
-def audit_honest_run(workload: Workload, num_stages: int, label: str) -> list[AuditResult]:
-    """Train with the arithmetics in turn, audit every stage of every step, and print one line."""
-    config = workload.config
-    stages = build_stages(workload.section, num_stages)
-    checkpoints = [Checkpoint.initial(model, config.seed) for model in stages]
-    baselines: dict[TensorStream, Baseline] = {}
-    results = []
-    flagged_steps = 0
-    audit_seconds = 0.0
-    for step in range(config.optimizer.total_steps):
-        batch = load_batch(workload.corpus.train, step, config)
-        with other_arithmetic(ARITHMETICS[step % len(ARITHMETICS)]):
-            claims = compute_claims(stages, checkpoints, batch, config=config)
-        screening = screen_step(baselines, [claim.update for claim in claims])
-        baselines = update_baselines(baselines, screening.clean + screening.withheld)
-        flagged_steps += bool(screening.flags)
-        started = time.process_time()
-        results += [audit_claim(model, claim, config) for model, claim in zip(stages, claims, strict=True)]
-        audit_seconds += time.process_time() - started
-        checkpoints = apply_claims(stages, checkpoints, claims, config=config)
-    print(
-        f"{label}, {num_stages} stages, {config.bits} bits: {summarize(results)}; "
-        f"{flagged_steps} of {config.optimizer.total_steps} steps flagged; {audit_seconds:.0f} CPU s in audits",
-        flush=True,
+@dataclass(frozen=True)
+class Run:
+    """A job to train and to audit."""
+
+    label: str
+    spec: JobSpec
+    corpus: Corpus
+
+
+def _make_run(
+    label: str, model: ModelSection, corpus: Corpus, training: TrainingSection, *, threads: int, stages: int = 1
+) -> Run:
+    spec = JobSpec(
+        name="honest audits",
+        model=model,
+        data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes())),
+        training=training,
+        rounds=RoundsSection(steps=training.steps),
+        compute_class=native_class(Devices(), threads),
+        parallelism=ParallelismSection(stages=stages),
     )
+    return Run(f"{label}, {training.precision}, threads={threads}", spec.checked(), corpus)
+
+
+def _as_pairs(sequences: Sequences) -> Sequences:
+    """Turn the two halves of each row into the chosen and the rejected answer to one prompt."""
+    tokens, targets = sequences.tokens.clone(), sequences.targets.clone()
+    half = _SEQ_LEN // 2
+    tokens[:, half : half + _PROMPT_TOKENS] = tokens[:, :_PROMPT_TOKENS]
+    tokens[:, half] = ~tokens[:, half]
+    targets[:, :_PROMPT_TOKENS] = targets[:, half : half + _PROMPT_TOKENS] = IGNORED
+    return Sequences(tokens, targets)
+
+
+def tiny_runs(steps: int) -> Iterator[Run]:
+    """Yield LoRA, DPO and full training in a pipeline, for each family, precision and number of threads."""
+    text = standard_library().corpus(_SEQ_LEN)
+    pairs = Corpus(_as_pairs(text.train), _as_pairs(text.validation))
+    for family in FAMILIES:
+        lora = replace(tiny_base(family, "lora"), seq_len=_SEQ_LEN)
+        full = replace(tiny_base(family, "full"), seq_len=_SEQ_LEN)
+        for precision, threads in product(DTYPES, (1, 2)):
+            # Without quantization, the digest covers every bit of the gradient.
+            training = TrainingSection(steps=steps, batch_size=9, bits=32, precision=precision, learning_rate=3e-3)
+            yield _make_run(f"{family}, LoRA", lora, text, training, threads=threads)
+            yield _make_run(f"{family}, DPO", lora, pairs, replace(training, objective="dpo", bits=4), threads=threads)
+            yield _make_run(f"{family}, full in 3 stages", full, text, training, threads=threads, stages=3)
+
+
+def real_runs() -> Iterator[Run]:
+    """Yield LoRA on SmolLM2-135M, with one sequence of the demo's data in each step."""
+    workload = commands_workload(steps=1)
+    for precision, threads, steps in _REAL_RUNS:
+        training = TrainingSection(steps=steps, batch_size=1, bits=32, precision=precision, learning_rate=1e-3)
+        yield _make_run("SmolLM2-135M, LoRA", workload.section, workload.corpus, training, threads=threads)
+
+
+def train(run: Run) -> list[tuple[int, StepClaim]]:
+    """Train in a job process, and return each claim with its stage."""
+    spec, config = run.spec, training_config(run.spec)
+    claims: list[tuple[int, StepClaim]] = []
+    with JobProcess(spec, range(spec.parallelism.stages), Devices()) as process:
+        checkpoints = [Checkpoint.initial(stage, spec.seed) for stage in process.stages]
+        for cursor in range(spec.training.steps):
+            step = compute_claims(process.stages, checkpoints, job_batch(spec, run.corpus, 0, cursor), config=config)
+            checkpoints = apply_claims(process.stages, checkpoints, step, config=config)
+            claims += enumerate(step)
+    return claims
+
+
+def audit(spec: JobSpec, pickled_claims: bytes) -> list[tuple[str | None, int]]:
+    """Return for each audit why it failed or None, and the free bytes of the machine after it."""
+    torch.set_num_threads(1)
+    claims = pickle.loads(pickled_claims)
+    random.shuffle(claims)
+    results = []
+    for half in (claims[::2], claims[1::2]):
+        with JobProcess(spec, range(spec.parallelism.stages), Devices()) as process:
+            for stage, claim in half:
+                result = audit_claim(process.stages[stage], claim, training_config(spec))
+                results.append((None if result.passed else f"stage {stage}: {result.reason}", free_memory()))
     return results
 
 
-def summarize(results: list[AuditResult]) -> str:
-    """Return the outcomes, and the worst row under the fixed limit and under the limit that follows the rounding."""
-    parts = [str(dict(Counter(result.outcome.value for result in results)))]
-    for measured_rounding, name in ((False, "at once"), (True, "after measuring the rounding")):
-        group = [result for result in results if bool(result.rounding_runs) == measured_rounding]
-        if group:
-            worst = max(group, key=lambda result: result.error_ratio)
-            median = torch.tensor([result.error_ratio for result in group]).median()
-            parts.append(f"{len(group)} {name} (median {median:.2g}; {worst.reason})")
-    return "; ".join(parts)
+def occupy_core() -> None:
+    """Compute and rest in turn, for seconds at a time."""
+    while True:
+        deadline = time.monotonic() + random.uniform(0.5, 3)
+        while time.monotonic() < deadline:
+            pass
+        time.sleep(random.uniform(2, 10))
+
+
+def occupy_memory() -> None:
+    """Take up to 4 GiB and free them in turn, but never more than half of what is free."""
+    while True:
+        taken = b"x" * int(random.uniform(0.25, 1) * min(_MAX_TAKEN_BYTES, free_memory() // 2))
+        time.sleep(random.uniform(10, 20))
+        del taken
+        time.sleep(random.uniform(10, 20))
 
 
 def main() -> None:
-    """Run tiny models of six families with LoRA and in full, or SmolLM2."""
+    """Print one line for each run. The exit code is 1 if any audit has failed."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--gsm8k", type=Path, help="measure SmolLM2 on this train.jsonl, and not tiny models")
-    parser.add_argument("--steps", type=int, default=24)
+    parser.add_argument("--steps", type=int, default=33, help="the steps of each run of a tiny model")
+    parser.add_argument("--only", choices=("tiny", "real"), help="only the tiny models, or only SmolLM2")
     arguments = parser.parse_args()
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Two threads must not spin on a busy machine.
     torch.set_num_threads(1)
+    context = multiprocessing.get_context("spawn")
+    for disturbance in (occupy_core, occupy_memory):
+        context.Process(target=disturbance, daemon=True).start()
+    runs = [] if arguments.only == "real" else list(tiny_runs(arguments.steps))
+    runs += [] if arguments.only == "tiny" else real_runs()
 
-    results = []
-    if arguments.gsm8k:
-        workload, _ = gsm8k_workload(arguments.gsm8k, arguments.steps)
-        for num_stages, bits in ((1, 32), (2, 8)):
-            results += audit_honest_run(
-                replace(workload, config=replace(workload.config, bits=bits)), num_stages, "real"
-            )
-    else:
-        methods: tuple[Literal["lora", "full"], ...] = ("lora", "full")
-        runs = product(FAMILIES, methods, (1, 2, 4))
-        for index, (family, method, num_stages) in enumerate(runs):
-            workload = tiny_workload(arguments.steps, bits=SUPPORTED_BITS[index % 4], seed=index)
-            workload = replace(workload, section=tiny_base(family, method))
-            results += audit_honest_run(workload, num_stages, f"{family}, {method}")
-    print(f"all {len(results)} audits: {summarize(results)}")
+    audits: Counter[str] = Counter()
+    num_failures = 0
+    free_bytes: list[int] = []
+    with ProcessPoolExecutor(1, mp_context=context) as verifier:
+        for run in runs:
+            # The pool's own pickler would keep a file open for each tensor.
+            results = verifier.submit(audit, run.spec, pickle.dumps(train(run))).result()
+            failures = [reason for reason, _ in results if reason is not None]
+            print(f"{run.label}: {len(results) - len(failures)} of {len(results)} equal", *failures, sep="\n  ")
+            sys.stdout.flush()
+            audits[run.spec.training.precision] += len(results)
+            num_failures += len(failures)
+            free_bytes += [free for _, free in results]
+    print(f"{num_failures} of {audits.total()} audits have failed; by precision: {dict(audits)}")
+    print(f"free memory during the audits: {min(free_bytes) / 1e9:.1f} to {max(free_bytes) / 1e9:.1f} GB")
+    sys.exit(1 if num_failures else 0)
 
 
 if __name__ == "__main__":

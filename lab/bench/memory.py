@@ -1,6 +1,7 @@
 """Run `sentinel tune` on this machine, and print the private memory of each role beside its quote.
 
-All arguments go to `tune`. Private memory is what Linux calls RssAnon, so the mapped base does not count.
+All arguments go to `tune`. Private memory is what Linux calls Pss_Anon: the mapped base does not count, and processes
+that were forked from one another divide the pages that they share. A role is a program with its child processes.
 """
 
 from __future__ import annotations
@@ -18,27 +19,30 @@ from pathlib import Path
 
 import psutil
 
+from lab.bench.programs import process_tree
 from sentinel_market.result.receipt import read_receipt
 from sentinel_market.training.memory import mapped_bytes, verifier_bytes, worker_bytes
 
-_POLL_SECONDS = 0.2
+_POLL_SECONDS = 0.5
 
 
 def private_bytes(pid: int) -> int:
-    """Return the resident memory of a process that no file backs."""
-    match = re.search(r"RssAnon:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(encoding="utf-8"))
+    """Return a process's share of the resident memory that no file backs."""
+    match = re.search(r"Pss_Anon:\s+(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="utf-8"))
     return 1024 * int(match[1]) if match else 0
 
 
-def watch_peaks(command: subprocess.Popen[bytes]) -> dict[str, int]:
-    """Return the peak of the command, and of each of its children by the name of its log."""
-    peaks: dict[str, int] = defaultdict(int)
+def watch_peaks(command: subprocess.Popen[bytes]) -> dict[str, list[int]]:
+    """Return the bytes of each role's processes, parents first, at the peak of their sum. A role has one log."""
+    peaks: dict[str, list[int]] = defaultdict(list)
     while command.poll() is None:
         with suppress(OSError, psutil.Error):  # A process has just ended.
-            peaks["tune"] = max(peaks["tune"], private_bytes(command.pid))
-            for child in psutil.Process(command.pid).children(recursive=True):
-                name = Path(f"/proc/{child.pid}/fd/1").readlink().stem
-                peaks[name] = max(peaks[name], private_bytes(child.pid))
+            sizes: dict[str, list[int]] = defaultdict(list)
+            for process in process_tree(command.pid):
+                output = Path(f"/proc/{process.pid}/fd/1").readlink()
+                sizes[output.stem if output.parent.name == "logs" else "tune"].append(private_bytes(process.pid))
+            for name, role_sizes in sizes.items():
+                peaks[name] = max(peaks[name], role_sizes, key=sum)
         time.sleep(_POLL_SECONDS)
     return peaks
 
@@ -58,9 +62,10 @@ def main() -> None:
     base = mapped_bytes(spec)
     quoted = {"worker": worker_bytes(spec) - base, "verifier": verifier_bytes(spec) - base}
     print(f"the shared base: {base / 1e9:.2f} GB")
-    for name, peak in sorted(peaks.items()):
+    for name, sizes in sorted(peaks.items()):
+        peak = sum(sizes)
         quote = quoted.get(name.partition("-")[0])
-        line = f"{name}: {peak / 1e9:.2f} GB"
+        line = f"{name}: {peak / 1e9:.2f} GB ({' + '.join(f'{size / 1e9:.2f}' for size in sizes)})"
         if quote:
             line += f", {peak / quote:.2f} of the quoted {quote / 1e9:.2f}"
         print(line)

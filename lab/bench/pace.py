@@ -45,7 +45,7 @@ def measure(case: PaceCase) -> str:
         steps=steps,
         replicas=case.replicas,
         round_steps=case.round_steps,
-        num_audits=min(20, steps // 5),
+        num_audits=min(20, measured_steps // 5),
         pace=case.pace,
         worker_link=HOME_LINK,
     ) as running:

@@ -13,8 +13,10 @@ from unittest import mock
 
 from torch import Tensor
 
+from sentinel_market.config.device import Devices
 from sentinel_market.config.settings import load_settings
 from sentinel_market.runtime.participant import open_participant
+from sentinel_market.training.config import TrainingConfig
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from verifier import service as verifier_service
 from worker import service as worker_service
@@ -27,13 +29,14 @@ def serve_paced(*, role: str, name: str, pace: float, coordinator: str, rpc: str
     """Serve until SIGTERM. A worker prints the time at which each step begins."""
 
     class PacedTrainer(StageTrainer):
-        def begin_step(self, weights: Tensor, cursor: int) -> None:
+        def load_weights(self, weights: Tensor) -> None:
             self.began_at = time.monotonic()
-            print(f"{STEP_MARK}{self.began_at}", flush=True)
-            super().begin_step(weights, cursor)
+            if self.cursor is not None:  # The trial pass is no step.
+                print(f"{STEP_MARK}{self.began_at}", flush=True)
+            super().load_weights(weights)
 
-        def compute_gradient(self) -> Tensor:
-            gradient = super().compute_gradient()
+        def compute_gradient(self, config: TrainingConfig) -> Tensor:
+            gradient = super().compute_gradient(config)
             time.sleep(max(0.0, self.began_at + pace - time.monotonic()))
             return gradient
 
@@ -44,7 +47,7 @@ def serve_paced(*, role: str, name: str, pace: float, coordinator: str, rpc: str
         return result
 
     settings = replace(load_settings(), coordinator=coordinator, rpc=(rpc,))
-    with open_participant(settings, name, settings.password.read() or "") as node:
+    with open_participant(settings, name, settings.password.read() or "", devices=Devices()) as node:
         if role == "worker":
             worker_service.serve(node, worker_service.WorkerOptions(slot=int(name.rpartition("-")[2])), PacedTrainer)
         else:

@@ -15,6 +15,7 @@ from sentinel_market.data.corpus import IGNORED, position_ids, token_ids
 from sentinel_market.models.architecture import lora_config
 from sentinel_market.training.batches import Batch
 from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.precision import DTYPES, autocast
 
 
 class PeftLoop:
@@ -32,13 +33,14 @@ class PeftLoop:
         from transformers import AutoModelForCausalLM
 
         self.config = config
-        self.model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+        self.model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=DTYPES[config.precision])
         if section.method == "lora":
             inject_adapter_in_model(lora_config(section), self.model)
         self.model.train(False).requires_grad_(False)
         self.parameters = [self.model.get_parameter(name) for name in weights]
         for parameter, value in zip(self.parameters, weights.values(), strict=True):
-            parameter.copy_(value).requires_grad_()
+            parameter.data = value.clone()  # Trained weights are fp32 in every precision.
+            parameter.requires_grad_()
         adamw = config.optimizer
         groups = [
             {"params": [matrix for matrix in self.parameters if matrix.ndim == 2], "weight_decay": adamw.weight_decay},
@@ -51,13 +53,15 @@ class PeftLoop:
         total = 0.0
         for microbatch in batch.microbatches:
             has_target = microbatch.targets != IGNORED
-            logits = self.model(
-                token_ids(microbatch.tokens),
-                position_ids=position_ids(microbatch.tokens < 0),
-                use_cache=False,
-                logits_to_keep=has_target,
-            ).logits
-            loss = functional.cross_entropy(logits, microbatch.targets[has_target], reduction="sum") / batch.num_targets
+            with autocast(self.model.device, self.config.precision):
+                logits = self.model(
+                    token_ids(microbatch.tokens),
+                    position_ids=position_ids(microbatch.tokens < 0),
+                    use_cache=False,
+                    logits_to_keep=has_target,
+                ).logits
+            targets = microbatch.targets[has_target]
+            loss = functional.cross_entropy(logits.float(), targets, reduction="sum") / batch.num_targets
             if loss.requires_grad:
                 torch.autograd.backward(loss)
             total += loss.item()

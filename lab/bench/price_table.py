@@ -102,8 +102,8 @@ def main() -> None:
     """Print both tables in Markdown."""
     argparse.ArgumentParser(description=__doc__).parse_args()
     plans = {name: plan_job(make_job_request(name)) for name in CONFIGS}
-    print(f"One pass over {NUM_TOKENS:,} tokens: LoRA of rank 16, {SEQ_LEN:,} tokens a sequence, fp16, 20 Mbit/s.")
-    print("One worker and one verifier, each with a GPU of 24 GB. Calculated, and not run on a GPU.\n")
+    print(f"One pass over {NUM_TOKENS:,} tokens: LoRA of rank 16, {SEQ_LEN:,} tokens a sequence, bf16, 20 Mbit/s.")
+    print("One worker and one verifier, each with the same GPU of 24 GB. Calculated, and not run on a GPU.\n")
     price_rows = [price_row(name, plan) for name, plan in plans.items()]
     print_table(("model", "GPU memory", "steps", "tokens a second", "time", "price"), price_rows)
     pace_rows = [pace_row(plans[name], pace, share) for name, (pace, share) in MEASURED_PACES.items()]

@@ -7,7 +7,7 @@ import secrets
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from lab.bench.paced import STEP_MARK
 from lab.harness.corpus import standard_library
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.keys.keystore import Keystore
+from sentinel_market.config.device import Devices
 from sentinel_market.config.job import (
     DataSection,
     JobSpec,
@@ -31,6 +32,7 @@ from sentinel_market.config.job import (
 from sentinel_market.local.network import PASSWORD, SUBMITTER, LocalNetwork
 from sentinel_market.models.base_model import resolve_model, store_weights
 from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.runtime.job_process import native_class
 from sentinel_market.transport.client import CoordinatorClient
 
 VERIFIER = "verifier-1"
@@ -67,11 +69,23 @@ class RunningJob:
         return [float(line.removeprefix(STEP_MARK)) for line in lines if line.startswith(STEP_MARK)]
 
 
+def process_tree(pid: int) -> list[psutil.Process]:
+    """Return a process and its descendants. Those of a worker or a verifier are its launcher and its job process."""
+    process = psutil.Process(pid)
+    return [process, *process.children(recursive=True)]
+
+
 def cpu_seconds(pids: Mapping[str, int]) -> dict[str, float]:
-    """Return the CPU time that each of these processes has used, with all its threads."""
-    processes = {name: [psutil.Process(pid)] for name, pid in pids.items()}
-    processes["chain"] += processes["chain"][0].children(recursive=True)  # The node runs below its guard.
-    return {name: sum(sum(process.cpu_times()[:2]) for process in group) for name, group in processes.items()}
+    """Return the CPU time that each of these processes has used with its descendants, also those that have ended."""
+    return {name: _tree_cpu_seconds(pid) for name, pid in pids.items()}
+
+
+def _tree_cpu_seconds(pid: int) -> float:
+    while True:
+        tree = process_tree(pid)
+        with suppress(psutil.NoSuchProcess):  # Its time has just moved to its parent, so count again.
+            times = [process.cpu_times() for process in tree]
+            return math.fsum(cpu.user + cpu.system + cpu.children_user + cpu.children_system for cpu in times)
 
 
 def make_model(trained: int) -> ModelSection:
@@ -106,7 +120,11 @@ def run_job(
     pace: float = 0.0,
     worker_link: Callable[[], Link] = Link,
 ) -> Iterator[RunningJob]:
-    """Start a job with updates of 2 bits and one verifier. All workers are in its first round."""
+    """Start a job with updates of 2 bits and one verifier. All workers are in its first round.
+
+    Args:
+        num_audits: The random audits of each slot.
+    """
     data = standard_library().corpus(_SEQ_LEN)
     spec = JobSpec(
         name="benchmark",
@@ -118,6 +136,7 @@ def run_job(
         parallelism=ParallelismSection(replicas=replicas),
         verification=VerificationSection(num_audits=num_audits),
         rounds=RoundsSection(steps=round_steps),
+        compute_class=native_class(Devices(), threads=1),
     ).checked()
     with tempfile.TemporaryDirectory() as directory, LocalNetwork(Path(directory)) as network:
         links = {f"worker-{slot}": worker_link() for slot in range(replicas)} | {VERIFIER: Link()}

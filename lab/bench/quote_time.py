@@ -1,6 +1,6 @@
 """Compare a quote's time with the real run, for a worker with a fixed pace on a fast and on a slow link.
 
-The worker measures its own speed and link, as on any network.
+The worker lists that pace as its speed, and measures its link as on any network.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import json
 import math
 import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -20,9 +21,11 @@ from sentinel_market.cli.main import cli
 from sentinel_market.client import Client, Options
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.local.network import LocalNetwork
+from sentinel_market.protocol.listing import Machine
+from sentinel_market.runtime.job_process import RemoteStage
+from sentinel_market.runtime.measurement import measure_machine
 from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.gradient import MicrobatchOutput, run_microbatch
-from sentinel_market.training.model import StageModel
+from sentinel_market.training.gradient import MicrobatchOutput
 
 PACE_FLOPS: Final = 4e9
 STEPS: Final = 120
@@ -37,17 +40,22 @@ _CONFIG: Final = {
 
 def run_paced_worker(coordinator: str, rpc: str) -> None:
     """Run `sentinel run worker` over a link. Each pass takes as long as 6 FLOPs for each weight and token need."""
+    run_microbatches = RemoteStage.run_microbatches
 
-    def paced(model: StageModel, microbatch: Microbatch, *arguments: Any, **keywords: Any) -> MicrobatchOutput:
-        ends_at = time.monotonic() + 6 * model.size * microbatch.tokens.numel() / PACE_FLOPS
-        output = run_microbatch(model, microbatch, *arguments, **keywords)
+    def paced(stage: RemoteStage, microbatches: Sequence[Microbatch], *arguments: Any) -> list[MicrobatchOutput]:
+        num_tokens = sum(microbatch.tokens.numel() for microbatch in microbatches)
+        ends_at = time.monotonic() + 6 * stage.size * num_tokens / PACE_FLOPS
+        outputs = run_microbatches(stage, microbatches, *arguments)
         time.sleep(max(0.0, ends_at - time.monotonic()))
-        return output
+        return outputs
+
+    def measure_paced(*arguments: Any, **keywords: Any) -> Machine:
+        return measure_machine(*arguments, **keywords).model_copy(update={"fp32_flops": int(PACE_FLOPS)})
 
     with (
         mock.patch.dict("os.environ", SENTINEL_COORDINATOR=coordinator, SENTINEL_RPC=rpc),
-        mock.patch("worker.trainer.run_microbatch", paced),
-        mock.patch("sentinel_market.runtime.measurement.run_microbatch", paced),
+        mock.patch.object(RemoteStage, "run_microbatches", paced),
+        mock.patch("sentinel_market.runtime.measurement.measure_machine", measure_paced),
     ):
         cli.main(["run", "worker", "worker", "--min-pay", "0.1"])
 
@@ -78,7 +86,7 @@ def measure(folder: Path, link: Link) -> str:
             seconds = time.monotonic() - start
     worker, training = quote.workload.machines.worker, quote.spec.training
     return (
-        f"measured {worker.fp32_flops / 1e9:.1f} GFLOP/s and {worker.uplink / 1e6:,.0f} Mbit/s; {training.bits} bits, "
+        f"listed {worker.fp32_flops / 1e9:.1f} GFLOP/s and {worker.uplink / 1e6:,.0f} Mbit/s; {training.bits} bits, "
         f"audit {quote.spec.verification.audit}; quote {quote.seconds} s, run {seconds:.0f} s, "
         f"quote / run {quote.seconds / seconds:.2f}"
     )

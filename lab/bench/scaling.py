@@ -32,9 +32,9 @@ def _totals(running: RunningJob) -> dict[str, tuple[float, float]]:
 
 
 def measure(model: ModelSection, replicas: int) -> list[str]:
-    """Return a row of the table. The first round is left out, because all its workers are new and are audited."""
+    """Return a row of the table. The first round is left out, because it has the start-up and the qualifying audits."""
     steps = replicas * _ROUNDS * _ROUND_STEPS
-    with run_job(model, steps=steps, replicas=replicas, round_steps=_ROUND_STEPS, num_audits=steps // 10) as running:
+    with run_job(model, steps=steps, replicas=replicas, round_steps=_ROUND_STEPS, num_audits=_ROUNDS) as running:
         first = running.wait_until(lambda job: job.recorded_steps > 0).recorded_steps
         before = _totals(running)
         running.wait_until(lambda job: job.has_ended)

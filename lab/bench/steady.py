@@ -8,10 +8,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from lab.bench.link import Link
-from lab.bench.programs import make_model, run_job
+from lab.bench.programs import make_model, process_tree, run_job
 from sentinel_market.local.network import COORDINATOR, LocalNetwork
 
 IDLE_SECONDS: Final = 240
@@ -41,15 +39,15 @@ def count_idle_requests() -> None:
 
 
 def watch_growth() -> None:
-    """Print each program's memory and open files at some steps of a tiny job."""
+    """Print the memory and the open files of each program, its launcher and its job process during a tiny job."""
     with run_job(make_model(50_000), steps=STEPS, replicas=1, round_steps=20, num_audits=20) as running:
-        processes = {name: psutil.Process(running.network.pids()[name]) for name in (*running.links, COORDINATOR)}
         for steps in _SAMPLED_STEPS:
             running.wait_until(lambda job, steps=steps: job.recorded_steps >= steps)  # type: ignore[misc]
-            figures = [
-                f"{name} {process.memory_info().rss / 1e6:.0f} MB, {process.num_fds()} files"
-                for name, process in processes.items()
-            ]
+            figures = []
+            for name in (*running.links, COORDINATOR):
+                tree = process_tree(running.network.pids()[name])
+                megabytes = " + ".join(f"{process.memory_info().rss / 1e6:.0f}" for process in tree)
+                figures.append(f"{name} {megabytes} MB, {sum(process.num_fds() for process in tree)} files")
             print(f"step {steps}: {'; '.join(figures)}", flush=True)
         running.wait_until(lambda job: job.has_ended)
 

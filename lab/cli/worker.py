@@ -6,6 +6,7 @@ import click
 
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.roles import running_participant
+from sentinel_market.config.device import Devices
 from sentinel_market.utils.errors import ConfigError
 
 
@@ -19,9 +20,9 @@ def worker() -> None:
 @click.option(
     "--attack",
     required=True,
-    help="flip-gradient, zero-gradient, or scale-activations. The last stage has no activations.",
+    help="nudge-gradient (by 1 %), flip-gradient, zero-gradient, or scale-activations (not in the last stage).",
 )
-@click.option("--from-step", type=click.IntRange(1), default=1, show_default=True, help="The first false step.")
+@click.option("--from-step", type=click.IntRange(1), default=2, show_default=True, help="The first false step.")
 @click.option("--slot", type=click.IntRange(0), help="Claim only this slot.")
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 def start(context: CommandContext, name: str, *, attack: str, from_step: int, slot: int | None, device: str) -> None:
@@ -33,5 +34,5 @@ def start(context: CommandContext, name: str, *, attack: str, from_step: int, sl
 
     if attack not in CHEATING_TRAINERS:
         raise ConfigError(f"there is no attack {attack!r}; choose one of {', '.join(CHEATING_TRAINERS)}")
-    with running_participant(context, name, device) as node:
+    with running_participant(context, name, Devices(device)) as node:
         serve(node, WorkerOptions(slot=slot), trainer_class=make_cheating_trainer(attack, from_step))

@@ -49,10 +49,10 @@ class Outage:
         if worker in self._down:
             if time.monotonic() - self._killed_at >= _WORKER_DOWN_SECONDS:
                 self._restart(worker)
-                return [f"The demo starts {worker} again, with the same command."]
+                return [f"The demo restarts {worker} with the same command."]
         elif verifier in self._down and history.job.recorded_steps > self._newest_step[verifier]:
             self._restart(verifier)
-            return [f"The other verifiers have closed a round alone. The demo starts {verifier} again."]
+            return [f"Two verifiers have closed a round alone. The demo restarts {verifier}."]
         return []
 
     def list_killed(self, history: JobHistory) -> list[KilledProcess]:

@@ -47,17 +47,19 @@ class DemoPlan:
 
 
 def plan_demo(seed: int) -> DemoPlan:
-    """Return a plan with one cheat for each way of finding it.
+    """Return a plan with one cheat for each way of finding it. Both qualify with an honest first step.
 
-    A worker's first step is always audited, which finds the cheat that lies at once. The other lies only when the
-    screen has seen enough of its activations to judge them.
+    worker-2 changes its gradient by 1 % from step 2 on. The screen is still in its warm-up then, and the audit before
+    the first record can only draw a false step. worker-1 scales its activations once the screen is past its warm-up,
+    and is flagged before its round ends.
+
+    Each cheat voids one round, which also costs the worker of the other stage its unrecorded steps. A worker bears
+    that once, and no worker meets both cheats as its neighbours.
     """
     generator = random.Random(seed)
     cheats = (
         WorkerPlan(name="worker-1", slot=0, attack="scale-activations", first_false_step=generator.randint(10, 12)),
-        WorkerPlan(
-            name="worker-2", slot=1, attack=generator.choice(["flip-gradient", "zero-gradient"]), first_false_step=1
-        ),
+        WorkerPlan(name="worker-2", slot=1, attack="nudge-gradient", first_false_step=2),
     )
     honest_workers = (WorkerPlan(name="worker-3", slot=0), WorkerPlan(name="worker-4", slot=1))
     victims = generator.choice(honest_workers).name, f"verifier-{generator.randint(1, NUM_VERIFIERS)}"
@@ -73,11 +75,12 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         stages=NUM_STAGES,
         verifiers=verifiers,
         steps=steps,
-        batch_size=4,  # Steps are small, because each verifier and arbitrator computes a false one seven times.
+        batch_size=4,
+        microbatch_size=4,  # With one microbatch in a step, the warm-up of the screen outlasts the first round.
         lora_rank=8,
         learning_rate=0.003,  # This is three times the default, because the job is so short.
         round_steps=4,
-        num_audits=1,
+        num_audits=0,  # This leaves the one random audit that each slot gets in each round.
         eval_steps=steps,
         eval_sequences=12,
         timeout_seconds=3600,  # The worker that is killed must not be dropped, however slow the machine is.

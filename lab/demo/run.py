@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from lab.demo.events import describe_events
+from lab.demo.figure import draw_figure, read_figure
 from lab.demo.outage import Outage
 from lab.demo.plan import (
     DATA,
@@ -28,14 +30,13 @@ from lab.demo.summary import Summary, TaskScore, WorkerSummary, find_failures, r
 from sentinel_market.arbitration.evidence_folder import pull_evidence
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_result
-from sentinel_market.cli.output import format_paragraph, format_table
+from sentinel_market.cli.output import format_table
 from sentinel_market.cli.tuning import SAMPLES_SHOWN, quote_or_advise
 from sentinel_market.client import Client, JobProgress
 from sentinel_market.client.comparison import AnswerComparison, compare_answers
 from sentinel_market.local.network import LocalNetwork
 from sentinel_market.protocol.market import CaseStatus
 from sentinel_market.result.history import JobHistory
-from sentinel_market.result.incidents import describe_incidents
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically
@@ -57,8 +58,11 @@ def make_run_folder(parent: Path) -> Path:
     return folder
 
 
-def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool) -> None:
+def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool, figure_file: Path | None) -> None:
     """Run the demo in an empty folder, and print what happens.
+
+    Args:
+        figure_file: Where to write the figure. By default it is `figure.svg` in the folder.
 
     Raises:
         FatalError: A process has failed, or the chain does not show what the demo promises.
@@ -88,9 +92,15 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool)
         history = _run_job(context, network, client, number=number, plan=plan, outage=outage)
         receipt = client.result(number, model_folder)
         write_report(history, folder / "report.html")
+        names = _get_party_names(network)
+        import pickle
+
+        Path("/tmp/demo-figure.pkl").write_bytes(pickle.dumps(read_figure(history, names)))
+        if figure := read_figure(history, names):
+            write_atomically(figure_file or folder / "figure.svg", draw_figure(figure))
         for case in history.cases:
             if case.status is CaseStatus.UPHELD:
-                evidence = folder / "evidence" / _get_party_name(network, case.worker)
+                evidence = folder / "evidence" / names[case.worker]
                 pull_evidence(client.chain, client.coordinator, case, evidence)
 
         comparisons = compare_answers(quote, model_folder, _NUM_REQUESTS)
@@ -129,12 +139,12 @@ def _run_job(
         history = client.history(number)
         printer.show(_describe_progress(network, history, progress))
         # A cheat's program ends when it is banned.
-        network.require_alive(except_for=[_get_party_name(network, case.worker) for case in history.cases])
+        network.require_alive(except_for=[_get_party_names(network)[case.worker] for case in history.cases])
         for worker in [worker for worker in waiting if history.job.slots[worker.slot].newest is not None]:
             network.start_worker(worker.name, options=["--slot", str(worker.slot)])
             waiting.remove(worker)
         for sentence in outage.advance(history, is_due=_have_all_been_paid(network, history, plan.honest_workers)):
-            print_line(context, format_paragraph(sentence))
+            print_line(context, sentence)
 
     while any(case.status is CaseStatus.OPEN for case in client.history(number).cases):
         network.require_alive(except_for=[cheat.name for cheat in plan.cheats])
@@ -146,20 +156,16 @@ def _run_job(
 
 def _have_all_been_paid(network: LocalNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
     paid = {history.generations[work.worker].worker for record in history.records for work in record.work}
-    return {worker.name for worker in workers} <= {_get_party_name(network, account) for account in paid}
+    return {worker.name for worker in workers} <= {_get_party_names(network)[account] for account in paid}
 
 
-def _get_party_name(network: LocalNetwork, account: str) -> str:
-    return next(name for name, identity in network.identities.items() if identity.account == account)
+def _get_party_names(network: LocalNetwork) -> dict[str, str]:
+    return {identity.account: name for name, identity in network.identities.items()}
 
 
 def _describe_progress(network: LocalNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
-    """Return the progress with workers' names, and with recorded steps only, because a cheat's are rolled back."""
-    # The result repeats these warnings.
-    warnings = {steps.describe(history.job.number, 1) for steps in history.unaudited}
-    notes = [note for note in dict.fromkeys([*describe_incidents(history), *progress.notes]) if note not in warnings]
-    for name, identity in network.identities.items():
-        notes = [note.replace(f"Worker {identity.account[:10]} ", f"{name} ") for note in notes]
+    """Return the progress with the demo's events, and with recorded steps only, because a cheat's are rolled back."""
+    notes = describe_events(history, _get_party_names(network))
     step = history.job.recorded_steps
     return replace(progress, step=step, loss=history.losses.get(step - 1), seconds_left=None, notes=tuple(notes))
 
@@ -174,15 +180,10 @@ def _score_answers(comparisons: Sequence[AnswerComparison]) -> TaskScore:
 
 
 def describe_summary(summary: Summary) -> str:
-    """Return the exact answers, who was caught and why, who came back, and everybody's money, within 80 columns."""
+    """Return the exact answers, who came back, and everybody's money, within 80 columns."""
     task = summary.task
     shares = f"{100 * task.exact_before:.0f} % before, {100 * task.exact_after:.0f} % after"
     lines = [f"Exact answers to {task.requests} held-out requests: {shares}.", ""]
-    for worker in summary.workers:
-        if finding := worker.finding:
-            cause = "the moving averages" if finding.cause == "screen" else f"a {finding.cause}"
-            details = f": {finding.details}" if finding.details else ""
-            lines.append(format_paragraph(f"{worker.name} was found in step {finding.step} by {cause}{details}."))
     for victim in summary.killed:
         ending = "did not come back" if victim.back_at_step is None else f"was back in step {victim.back_at_step}"
         lines.append(f"{victim.name} was killed after step {victim.step}, and {ending}.")

@@ -137,6 +137,9 @@ def find_failures(summary: Summary) -> list[str]:
             for stage in {worker.stage for worker in summary.workers}
         ),
         "the screen has found a cheat": any(cheat.finding and cheat.finding.cause == "screen" for cheat in cheats),
+        "a random audit has found a cheat": any(
+            cheat.finding and cheat.finding.cause == "random audit" for cheat in cheats
+        ),
         "a worker and a verifier were killed": len(summary.killed) == 2,
     }
     for worker in summary.workers:

@@ -11,10 +11,18 @@ from sentinel_market.config.job import ModelSection
 from sentinel_market.training.batches import Batch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import compute_gradient, present_tensors
+from sentinel_market.training.gradient import present_tensors
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.quantization import quantize_gradient
-from sentinel_market.training.step import Update, evaluate, forward_stage, with_activations, with_output_gradients
+from sentinel_market.training.stage import Stage
+from sentinel_market.training.step import (
+    Update,
+    compute_gradient,
+    evaluate,
+    forward_stage,
+    with_activations,
+    with_output_gradients,
+)
 from sentinel_market.verification.claims import StepClaim
 
 
@@ -23,7 +31,8 @@ class Lie:
     """A change that one stage makes to all its tensors of one kind.
 
     Attributes:
-        kind: "activation", "losses", "input_gradient" or "gradient".
+        kind: "activation", "losses", "input_gradient" or "gradient". The gradient is changed before it is quantized,
+            and its "codes" or "scales" afterwards.
     """
 
     stage: int
@@ -37,7 +46,7 @@ def build_stages(section: ModelSection, num_stages: int) -> list[StageModel]:
 
 
 def compute_claims(
-    stages: Sequence[StageModel],
+    stages: Sequence[Stage],
     checkpoints: Sequence[Checkpoint],
     batch: Batch,
     *,
@@ -46,7 +55,7 @@ def compute_claims(
 ) -> list[StepClaim]:
     """Run one step forward and backward through a pipeline, and return what each stage would sign."""
 
-    def publish(model: StageModel, kind: str, tensor: Tensor) -> Tensor:
+    def publish(model: Stage, kind: str, tensor: Tensor) -> Tensor:
         for lie in lies:
             if (lie.stage, lie.kind) == (model.stage, kind):
                 return lie.falsify(tensor)
@@ -76,12 +85,15 @@ def compute_claims(
                     tensors[kind] = publish(model, kind, tensor)
             published.append(replace(output, **tensors))
         quantized = quantize_gradient(publish(model, "gradient", gradient), config.bits)
+        quantized = replace(quantized, codes=publish(model, "codes", quantized.codes))
+        if quantized.scales is not None:
+            quantized = replace(quantized, scales=publish(model, "scales", quantized.scales))
         claims.insert(0, StepClaim(weights, stage_batch, Update(tuple(published), quantized)))
     return claims
 
 
 def apply_claims(
-    stages: Sequence[StageModel],
+    stages: Sequence[Stage],
     checkpoints: Sequence[Checkpoint],
     claims: Sequence[StepClaim],
     *,
@@ -97,8 +109,6 @@ def apply_claims(
     return advanced
 
 
-def evaluate_loss(
-    stages: Sequence[StageModel], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig
-) -> float:
+def evaluate_loss(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> float:
     """Return only the loss of `training.step.evaluate`."""
     return evaluate(stages, weights, batch, config=config).loss

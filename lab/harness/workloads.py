@@ -11,7 +11,16 @@ from typing import Literal
 import torch
 
 from lab.harness.corpus import small_llama, standard_library
-from sentinel_market.config.job import ModelSection
+from sentinel_market.config.job import (
+    ComputeClass,
+    DataSection,
+    JobSpec,
+    ModelSection,
+    ParallelismSection,
+    RoundsSection,
+    TrainingSection,
+    VerificationSection,
+)
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.prepare import prepare
 from sentinel_market.models.base_model import resolve_model, store_weights
@@ -20,6 +29,7 @@ from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.optimizer import AdamWConfig
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+_COMMANDS = Path(__file__).parents[2] / "examples" / "commands"
 _MAX_EXAMPLE_CHARACTERS = 330
 _HELD_OUT_EXAMPLES = 24
 
@@ -44,6 +54,20 @@ def cosine_schedule(learning_rate: float, steps: int) -> AdamWConfig:
     return AdamWConfig(learning_rate=learning_rate, min_learning_rate=0.0, warmup_steps=steps // 10, total_steps=steps)
 
 
+def sampling_spec(*, steps: int, replicas: int, round_steps: int, num_audits: int) -> JobSpec:
+    """Return a job with the fields that `verification.sampling` reads. `steps` counts all replicas. It cannot run."""
+    return JobSpec(
+        name="simulated",
+        model=ModelSection(name="simulated"),
+        data=DataSection(digest="0" * 64, size=1),
+        training=TrainingSection(steps=steps, learning_rate=1.0),
+        rounds=RoundsSection(steps=round_steps),
+        compute_class=ComputeClass(id="0" * 64, name="simulated", kind="cpu"),
+        parallelism=ParallelismSection(replicas=replicas),
+        verification=VerificationSection(num_audits=num_audits),
+    )
+
+
 def tiny_workload(steps: int, *, bits: int = 8, seed: int = 0, num_layers: int = 4) -> Workload:
     """Return a Llama of width 32, which learns Python source code from random weights."""
     section = small_llama(dim=32, num_layers=num_layers, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=32)
@@ -63,6 +87,17 @@ def tiny_base(family: str, method: Literal["lora", "full"]) -> ModelSection:
     with tempfile.TemporaryDirectory() as directory:
         AutoModelForCausalLM.from_config(config).save_pretrained(directory)  # type: ignore[no-untyped-call]
         return store_weights(resolve_model(ModelSection(name=directory, method=method, lora_rank=4, seq_len=32))[0])
+
+
+def commands_workload(steps: int, *, seed: int = 0) -> Workload:
+    """Return LoRA of rank 16 on SmolLM2 with the demo's data, in steps of 4 examples."""
+    from transformers import AutoTokenizer
+
+    section, folder = resolve_model(ModelSection(name=REAL_MODEL))
+    train, held_out = str(_COMMANDS / "train.jsonl"), str(_COMMANDS / "held_out.jsonl")
+    corpus = prepare(train, AutoTokenizer.from_pretrained(folder), max_seq_len=256, held_out=held_out).corpus
+    config = TrainingConfig(optimizer=cosine_schedule(1e-3, steps), batch_size=4, microbatch_size=4, seed=seed)
+    return Workload(store_weights(replace(section, seq_len=corpus.seq_len)), corpus, config)
 
 
 def gsm8k_workload(path: Path, steps: int) -> tuple[Workload, Path]:

@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 import torch
 
 from lab.attacks.cheat import Cheat, compute_attacked_claims
 from lab.attacks.updates import ADAPTIVE_ATTACK
 from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss
-from lab.harness.workloads import tiny_workload
-from lab.sim.verifier import FailedAudit, SimulatedVerifier
-from sentinel_market.protocol.rounds import schedule_position
+from lab.harness.workloads import sampling_spec, tiny_workload
+from lab.sim.verifier import FailedAudit, ReplicaRound, SimulatedVerifier
+from sentinel_market.protocol.rounds import max_unrecorded_steps, schedule_position
 from sentinel_market.training.batches import batch_index, load_batch
 from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.sampling import audit_rate
+from sentinel_market.verification.screen import screen_step, update_baselines
+
+Verification = Literal["none", "screen", "sample"]
+"""With "screen", only a flag or a worker's first step causes an audit. "sample" is the product's `--audit sample`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +36,7 @@ class SimulationSetup:
         steps: The job has this many steps for each replica. The cheats are honest in their first third.
         round_steps: The local steps between two merges.
         cheat_share: The share of each stage's workers that cheat.
-        num_audits: The random audits of the job in each stage, on average.
+        num_audits: The random audits of each slot, on average.
         seed: The seed of the weights, the batches, the choice of cheats, their noise and the verifier's secret.
 
     Raises:
@@ -58,7 +66,7 @@ class SimulationSetup:
 
 @dataclass(frozen=True)
 class DroppedWorker:
-    """A dropped worker. `false_steps` includes the refuted step, and is 0 for an honest worker."""
+    """A dropped worker. `false_steps` includes those of void rounds, and is 0 for an honest worker."""
 
     finding: FailedAudit
     false_steps: int
@@ -103,65 +111,104 @@ def place_cheats(setup: SimulationSetup, kind: str) -> list[list[Cheat]]:
 
 
 def simulate(
-    setup: SimulationSetup, attack: str | None, kind: str = "activation", *, verified: bool
+    setup: SimulationSetup, attack: str | None, kind: str = "activation", *, verification: Verification
 ) -> SimulationResult:
     """Run a job in which all cheats start the same attack on one kind of tensor, or in which nobody lies.
 
-    A failed audit ends the round of its replica, and the steps before it count. In the next round an honest worker has
-    the slot and goes on from the same cursor. The job runs until all its steps are recorded.
+    A failed audit voids the round of its replica. In the next round an honest worker has the slot, and the replica
+    reads the same batches again. The job runs until all its steps are recorded.
     """
-    torch.manual_seed(setup.seed)
-    total_steps = setup.steps * setup.replicas
-    workload = tiny_workload(total_steps, seed=setup.seed, num_layers=max(4, setup.stages))
-    config = replace(workload.config, microbatch_size=workload.config.batch_size)
-    stages = build_stages(workload.section, setup.stages)
-    secret = random.Random(f"secret/{setup.seed}").randbytes(16)
-    verifier = SimulatedVerifier(stages=stages, config=config, secret=secret, num_audits=setup.num_audits)
-    cheats = place_cheats(setup, kind)
-    workers = [[f"{replica}/{stage}" for stage in range(setup.stages)] for replica in range(setup.replicas)]
-    cursors = [0] * setup.replicas
-    result = SimulationResult(num_cheats=setup.stages * setup.cheats_per_stage)
+    job = _SimulatedJob(setup, attack, kind, verification)
+    try:
+        job.result.loss = job.train()
+    except NonFiniteError:
+        job.result.loss = math.inf
+    job.result.audited_share = job.verifier.audited_claims / max(1, job.verifier.num_claims)
+    return job.result
 
-    def run_replica(replica: int, states: list[Checkpoint], positions: list[int]) -> list[Checkpoint]:
-        for position in positions:
-            batch = load_batch(workload.corpus.train, batch_index(cursors[replica], replica, setup.replicas), config)
-            active_attack = attack if cursors[replica] >= setup.steps // 3 else None
+
+class _SimulatedJob:
+    def __init__(self, setup: SimulationSetup, attack: str | None, kind: str, verification: Verification) -> None:
+        torch.manual_seed(setup.seed)
+        self.setup = setup
+        self.attack = attack
+        self.is_verified = verification != "none"
+        self.total_steps = setup.steps * setup.replicas
+        self.workload = tiny_workload(self.total_steps, seed=setup.seed, num_layers=max(4, setup.stages))
+        self.config = replace(self.workload.config, microbatch_size=self.workload.config.batch_size)
+        self.stages = build_stages(self.workload.section, setup.stages)
+        spec = sampling_spec(
+            steps=self.total_steps, replicas=setup.replicas, round_steps=setup.round_steps, num_audits=setup.num_audits
+        )
+        self.round_steps = min(setup.round_steps, max_unrecorded_steps(spec))
+        self.verifier = SimulatedVerifier(
+            stages=self.stages,
+            config=self.config,
+            secret=random.Random(f"secret/{setup.seed}").randbytes(16),
+            rate=audit_rate(spec),
+            screen_only=verification == "screen",
+        )
+        self.cheats = place_cheats(setup, kind)
+        self.workers = [[f"{replica}/{stage}" for stage in range(setup.stages)] for replica in range(setup.replicas)]
+        self.cursors = [0] * setup.replicas
+        self.result = SimulationResult(num_cheats=setup.stages * setup.cheats_per_stage)
+
+    def train(self) -> float:
+        """Run all rounds, and return the held-out loss."""
+        num_replicas = self.setup.replicas
+        checkpoints = [Checkpoint.initial(model, self.config.seed) for model in self.stages]
+        round_numbers = itertools.count()
+        while (recorded_steps := sum(self.cursors)) < self.total_steps:
+            name = str(next(round_numbers))
+            ends = []
+            for replica in range(num_replicas):
+                share = len(range(replica, self.total_steps - recorded_steps, num_replicas))
+                local_steps = range(min(share, self.round_steps))
+                positions = [schedule_position(recorded_steps, step, num_replicas) for step in local_steps]
+                ends.append(self._run_round(replica, name, checkpoints, positions))
+            checkpoints = [merge_replicas(start, states) for start, *states in zip(checkpoints, *ends, strict=True)]
+        weights = [checkpoint.weights for checkpoint in checkpoints]
+        return evaluate_loss(self.stages, weights, self.workload.held_out_batch(), config=self.config)
+
+    def _run_round(self, replica: int, name: str, start: list[Checkpoint], positions: list[int]) -> list[Checkpoint]:
+        """Return the states of a replica at the end of its round. They are `start` if the round is void."""
+        current = ReplicaRound(name, self.workers[replica])
+        states = start
+        num_lies = 0
+        for cursor, position in enumerate(positions, start=self.cursors[replica]):
+            attack = self.attack if cursor >= self.setup.steps // 3 else None
             claims = compute_attacked_claims(
-                stages,
+                self.stages,
                 states,
-                batch,
-                config=config,
-                cheats=cheats[replica],
-                attack=active_attack,
-                baselines=verifier.baselines,
+                load_batch(self.workload.corpus.train, batch_index(cursor, replica, self.setup.replicas), self.config),
+                config=self.config,
+                cheats=self.cheats[replica],
+                attack=attack,
+                baselines=self.verifier.baselines,
             )
-            if not verified and attack == ADAPTIVE_ATTACK:
-                verifier.screen_without_audit(claims)
-            if verified and (finding := verifier.check_step(claims, workers[replica])):
-                false_steps = sum(cheat.false_steps for cheat in cheats[replica] if cheat.stage == finding.stage)
-                result.drops.append(DroppedWorker(finding, false_steps))
-                cheats[replica] = [cheat for cheat in cheats[replica] if cheat.stage != finding.stage]
-                workers[replica][finding.stage] = f"replacement {len(result.drops)}"
-                break
-            if active_attack:
-                result.accepted_lies += len(cheats[replica])
-            states = apply_claims(stages, states, claims, config=config, position=position)
-            cursors[replica] += 1
+            if finding := self._check_step(current, claims):
+                self._drop(replica, finding)
+                return start
+            num_lies += len(self.cheats[replica]) if attack else 0
+            states = apply_claims(self.stages, states, claims, config=self.config, position=position)
+        if finding := self.verifier.end_round(current):
+            self._drop(replica, finding)
+            return start
+        self.cursors[replica] += len(positions)
+        self.result.accepted_lies += num_lies
         return states
 
-    checkpoints = [Checkpoint.initial(model, config.seed) for model in stages]
-    try:
-        while (recorded_steps := sum(cursors)) < total_steps:
-            replicas = []
-            for replica in range(setup.replicas):
-                share = len(range(replica, total_steps - recorded_steps, setup.replicas))
-                local_steps = range(min(share, setup.round_steps))
-                positions = [schedule_position(recorded_steps, step, setup.replicas) for step in local_steps]
-                replicas.append(run_replica(replica, checkpoints, positions))
-            checkpoints = [merge_replicas(start, ends) for start, *ends in zip(checkpoints, *replicas, strict=True)]
-        weights = [checkpoint.weights for checkpoint in checkpoints]
-        result.loss = evaluate_loss(stages, weights, workload.held_out_batch(), config=config)
-    except NonFiniteError:
-        result.loss = math.inf
-    result.audited_share = verifier.audited_claims / max(1, verifier.steps_seen.total())
-    return result
+    def _check_step(self, current: ReplicaRound, claims: list[StepClaim]) -> FailedAudit | None:
+        if self.is_verified:
+            return self.verifier.check_step(current, claims)
+        if self.attack == ADAPTIVE_ATTACK:
+            screening = screen_step(self.verifier.baselines, [claim.update for claim in claims])
+            self.verifier.baselines = update_baselines(self.verifier.baselines, screening.observations)
+        return None
+
+    def _drop(self, replica: int, finding: FailedAudit) -> None:
+        cheats = self.cheats[replica]
+        false_steps = sum(cheat.false_steps for cheat in cheats if cheat.stage == finding.stage)
+        self.result.drops.append(DroppedWorker(finding, false_steps))
+        self.cheats[replica] = [cheat for cheat in cheats if cheat.stage != finding.stage]
+        self.workers[replica][finding.stage] = f"replacement {len(self.result.drops)}"

@@ -1,4 +1,4 @@
-"""Compare a clean job with attacked jobs, without and with verification."""
+"""Compare a clean job with attacked jobs, without verification, with sampled audits, and with the screen alone."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from lab.attacks.lazy import SHORTCUTS
 from lab.attacks.updates import ATTACKS_ON_ANY_TENSOR
 from lab.sim.simulation import SimulationResult, SimulationSetup, simulate
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.verification.audit import AuditOutcome
 
 PAPER_ATTACKS = ("zeros", "random values", "sign flip", "invisible noise", "delay")
 KINDS = ("activation", "input_gradient", "gradient")
@@ -28,6 +27,8 @@ COLUMNS = (
     "loss: clean",
     "unverified",
     "verified",
+    "screen alone: F1",
+    "loss",
 )
 
 
@@ -58,21 +59,30 @@ def measure_attacks(
 ) -> Iterator[list[str]]:
     """Yield a row of `COLUMNS` for each attack. Counts are sums over the seeds, and other figures are means."""
     setups = [replace(setup, seed=setup.seed + index) for index in range(num_seeds)]
-    clean = [simulate(seeded, None, verified=False) for seeded in setups]
+    clean = [simulate(seeded, None, verification="none") for seeded in setups]
     for attack, kind in attacks:
-        unverified = [simulate(seeded, attack, kind, verified=False) for seeded in setups]
-        verified = [simulate(seeded, attack, kind, verified=True) for seeded in setups]
-        losses = [f"{mean(run.loss for run in runs):.3f}" for runs in (clean, unverified, verified)]
-        yield [attack, kind, *_describe_detection(verified), *losses]
+        unverified = [simulate(seeded, attack, kind, verification="none") for seeded in setups]
+        verified = [simulate(seeded, attack, kind, verification="sample") for seeded in setups]
+        screened = [simulate(seeded, attack, kind, verification="screen") for seeded in setups]
+        losses = [_mean_loss(runs) for runs in (clean, unverified, verified)]
+        yield [attack, kind, *_describe_detection(verified), *losses, _mean_f1(screened), _mean_loss(screened)]
+
+
+def _mean_loss(runs: Sequence[SimulationResult]) -> str:
+    return f"{mean(run.loss for run in runs):.3f}"
+
+
+def _mean_f1(runs: Sequence[SimulationResult]) -> str:
+    return f"{mean(run.f1 for run in runs):.2f}"
 
 
 def _describe_detection(runs: Sequence[SimulationResult]) -> list[str]:
     caught = [drop for run in runs for drop in run.caught]
-    num_violations = sum(drop.finding.outcome is AuditOutcome.VIOLATION for drop in caught)
+    num_violations = sum(drop.finding.is_violation for drop in caught)
     delays = [drop.false_steps for drop in caught]
     causes = Counter(drop.finding.cause for drop in caught)
     return [
-        f"{mean(run.f1 for run in runs):.2f}",
+        _mean_f1(runs),
         f"{num_violations} of {sum(run.num_cheats for run in runs)}",
         f"{mean(delays):.1f}, {max(delays)}" if delays else "never",
         ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),

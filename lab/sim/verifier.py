@@ -2,28 +2,49 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.step import Update
-from sentinel_market.verification.audit import AuditOutcome, audit_claim
+from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.rules import find_broken_rule
-from sentinel_market.verification.sampling import Probation, audit_rate, is_drawn
-from sentinel_market.verification.screen import ScreenFlag, TensorStream, screen_step, update_baselines
+from sentinel_market.verification.sampling import is_drawn
+from sentinel_market.verification.screen import TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_metrics import Baseline
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class FailedAudit:
-    """The stage that failed an audit. `cause` says why it was audited: "rule", "screen" or "random audit"."""
+    """The stage that published the first false tensor of a step.
+
+    Attributes:
+        cause: Why the step was audited: "rule", "screen", "first step" or "random audit".
+        is_violation: Whether the worker had passed an earlier audit. Otherwise it is only dropped.
+    """
 
     stage: int
-    outcome: AuditOutcome
     cause: str
+    is_violation: bool
+
+
+@dataclass
+class ReplicaRound:
+    """The steps that the workers of one replica have published in a round.
+
+    Attributes:
+        name: A name that no other round of these workers has.
+        steps: The claims of all stages, for each accepted step.
+        drawn: The stages of which a step was drawn.
+    """
+
+    name: str
+    workers: Sequence[str]
+    steps: list[Sequence[StepClaim]] = field(default_factory=list)
+    drawn: set[int] = field(default_factory=set)
 
 
 @dataclass(kw_only=True)
@@ -31,63 +52,79 @@ class SimulatedVerifier:
     """One verifier for all replicas of a job.
 
     Attributes:
-        num_audits: How many of the job's steps are drawn in each stage, on average.
-        audited_claims: How many claims a rule, a flag or a draw has sent to an audit.
+        rate: The job's `sampling.audit_rate`.
+        screen_only: Whether to leave out the rules and all random audits, to measure what the screen finds alone.
+        num_claims: The number of claims that it has seen, one for each stage and step.
+        audited_claims: How many of them were sent to an audit.
     """
 
     stages: Sequence[StageModel]
     config: TrainingConfig
     secret: bytes
-    num_audits: int
+    rate: float
+    screen_only: bool = False
     baselines: dict[TensorStream, Baseline] = field(default_factory=dict)
-    probation: dict[str, Probation] = field(default_factory=dict)
-    steps_seen: Counter[str] = field(default_factory=Counter)
+    qualified: set[str] = field(default_factory=set)
+    num_claims: int = 0
     audited_claims: int = 0
 
-    def check_step(self, claims: Sequence[StepClaim], workers: Sequence[str]) -> FailedAudit | None:
-        """Check one step of the replica with these workers. Return who is dropped, or None if the step counts."""
+    def check_step(self, current: ReplicaRound, claims: Sequence[StepClaim]) -> FailedAudit | None:
+        """Check the next step of a round. Return who is dropped, or None if the step is accepted for now."""
         screening = screen_step(self.baselines, [claim.update for claim in claims])
-        flagged_stages = {flag.stream.stage for flag in screening.flags}
-        drawn = []
-        for model, worker in zip(self.stages, workers, strict=True):
-            probation = self.probation.get(worker, Probation())
-            rate = audit_rate(self.num_audits, self.config.optimizer.total_steps, on_probation=probation.is_active)
-            if is_drawn(self.secret, worker, self.steps_seen[worker], rate=rate):
-                drawn.append(model)
-            self.probation[worker] = probation.after_step(flagged=model.stage in flagged_stages)
-            self.steps_seen[worker] += 1
+        causes = {}
+        for stage, worker in enumerate(current.workers):
+            step = f"{current.name}/{len(current.steps)}"
+            if not self.screen_only and is_drawn(self.secret, worker, step, rate=self.rate):
+                current.drawn.add(stage)
+                causes[stage] = "random audit"
+            if worker not in self.qualified:
+                causes[stage] = "first step"
+            if screening.flags:  # A lie may show only in a later stage, so all stages are audited.
+                causes[stage] = "screen"
+            if not self.screen_only and find_broken_rule(self.stages[stage], claims[stage], self.config):
+                causes[stage] = "rule"
 
-        # A lie may show only in a later stage. So a suspect step is audited in all stages.
-        if any(find_broken_rule(model, claims[model.stage], self.config) for model in self.stages):
-            cause, due = "rule", self.stages
-        elif screening.flags:
-            cause, due = "screen", self.stages
-        else:
-            cause, due = "random audit", drawn
-        self.audited_claims += len(due)
-        if any(self._audit(model, claims[model.stage]) is not AuditOutcome.ACCEPTED for model in due):
-            return self.find_guilty_stage(claims, cause)
-        self.baselines = update_baselines(self.baselines, screening.clean + screening.withheld)
+        self.num_claims += len(claims)
+        if finding := self._audit_stages(current, claims, causes):
+            return finding
+        self.qualified.update(current.workers)
+        self.baselines = update_baselines(self.baselines, screening.observations)
+        current.steps.append(claims)
         return None
 
-    def screen_without_audit(self, claims: Sequence[StepClaim]) -> tuple[ScreenFlag, ...]:
-        """Screen a step, update the baselines, and return the flags."""
-        screening = screen_step(self.baselines, [claim.update for claim in claims])
-        self.baselines = update_baselines(self.baselines, screening.clean + screening.withheld)
-        return screening.flags
-
-    def find_guilty_stage(self, claims: Sequence[StepClaim], cause: str) -> FailedAudit | None:
-        """Audit in the order of the computation, and blame the first failure. Later ones may be due to false inputs."""
-        forward = [(model, _forward_pass(claims[model.stage])) for model in self.stages[:-1]]
-        backward = [(model, claims[model.stage]) for model in reversed(self.stages)]
-        for model, claim in forward + backward:
-            if (outcome := self._audit(model, claim)) is not AuditOutcome.ACCEPTED:
-                return FailedAudit(model.stage, outcome, cause)
+    def end_round(self, current: ReplicaRound) -> FailedAudit | None:
+        """Audit one uniformly chosen step of each stage without a draw. Return who is dropped, or None."""
+        if self.screen_only or not current.steps:
+            return None
+        for stage, worker in enumerate(current.workers):
+            if stage not in current.drawn:
+                claims = random.Random(f"{self.secret.hex()}/{current.name}/{worker}").choice(current.steps)
+                if finding := self._audit_stages(current, claims, {stage: "random audit"}):
+                    return finding
         return None
 
-    def _audit(self, model: StageModel, claim: StepClaim) -> AuditOutcome:
-        # The seed makes a run repeatable. No attack here uses it.
-        return audit_claim(model, claim, self.config, seed=0).outcome
+    def _audit_stages(
+        self, current: ReplicaRound, claims: Sequence[StepClaim], causes: dict[int, str]
+    ) -> FailedAudit | None:
+        """Audit the stages that have a cause."""
+        self.audited_claims += len(causes)
+        for stage, cause in causes.items():
+            if not audit_claim(self.stages[stage], claims[stage], self.config).passed:
+                guilty = find_guilty_stage(self.stages, claims, self.config)
+                assert guilty is not None
+                is_violation = current.workers[guilty] in self.qualified
+                return FailedAudit(stage=guilty, cause=causes.get(guilty, cause), is_violation=is_violation)
+        return None
+
+
+def find_guilty_stage(stages: Sequence[StageModel], claims: Sequence[StepClaim], config: TrainingConfig) -> int | None:
+    """Audit a step in the order of its computation. Return the stage of the first false tensor, or None."""
+    forward = [(model, _forward_pass(claims[model.stage])) for model in stages[:-1]]
+    backward = [(model, claims[model.stage]) for model in reversed(stages)]
+    for model, claim in forward + backward:
+        if not audit_claim(model, claim, config).passed:
+            return model.stage
+    return None
 
 
 def _forward_pass(claim: StepClaim) -> StepClaim:

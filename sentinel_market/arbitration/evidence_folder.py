@@ -1,14 +1,16 @@
 """Download the evidence of a case into a folder, and read it back.
 
 A *case* is a report to the Court contract that a worker has signed a false training step. Arbitrators and the
-`sentinel case` commands use this folder. Anybody who has the base model can judge it, without a chain or a coordinator.
+`sentinel case` commands use this folder. Anybody who has the base model and a machine of the job's compute class can
+judge it, without a chain or a coordinator.
 
 | file | content |
 |---|---|
 | case.json | the report, and the key of the accused worker, from the chain |
 | job.json | the job file |
-| index.json | the worker's signed message, and the digest of the tensors |
-| claim.safetensors | the weights, inputs and outputs of the step |
+| index.json | the worker's two signed messages, the digests of their tensors, and the reporter's result |
+| qualifying-step.safetensors | the weights, inputs and outputs of a step that the worker has computed correctly |
+| false-step.safetensors | the same for the reported step |
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.chain.client import ChainClient
-from sentinel_market.config.job import Digest, JobSpec
+from sentinel_market.config.job import MAX_JOB_FILE_BYTES, Digest, JobSpec
 from sentinel_market.protocol.listing import Address
 from sentinel_market.protocol.market import Case, GenerationId
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, JsonModel, digest_blob
@@ -29,7 +31,8 @@ from sentinel_market.utils.memory import free_memory
 CASE_FILE: Final = "case.json"
 JOB_FILE: Final = "job.json"
 INDEX_FILE: Final = "index.json"
-TENSORS_FILE: Final = "claim.safetensors"
+QUALIFYING_STEP_FILE: Final = "qualifying-step.safetensors"
+FALSE_STEP_FILE: Final = "false-step.safetensors"
 
 _MAX_CASE_FILE_BYTES: Final = 1 << 16
 _SLACK_BYTES: Final = 256 << 20
@@ -77,8 +80,13 @@ def read_case_file(folder: Path) -> CaseFile:
         raise ConfigError(f"{folder / CASE_FILE} does not describe a case; pull the evidence again") from None
 
 
+def read_job_file(folder: Path, case: CaseFile) -> JobSpec:
+    """Return the job that a case belongs to. Raises ConfigError or JobSpecError."""
+    return JobSpec.from_bytes(read_file(folder / JOB_FILE, MAX_JOB_FILE_BYTES, case.job_file))
+
+
 def max_tensors_bytes(spec: JobSpec) -> int:
-    """Return a bound on the size of honest evidence, without building the model."""
+    """Return a bound on the size of one step's evidence, without building the model."""
     bytes_per_parameter = 4 + 4 + 4  # A weight and a gradient take 4 bytes each. The other 4 are spare.
     bytes_per_token = 4 * 4 * spec.model.dim + 2 * 8  # These are four fp32 vectors, and an id and a target in int64.
     num_parameters = spec.model.trained_in_stage(spec.parallelism.stages)
@@ -99,13 +107,14 @@ def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, case: Case
         raise CoordinatorUnavailableError(f"the coordinator lacks the file of job {job.number}")
     index = _download(coordinator, report.job, report.evidence, max_bytes=MAX_INDEX_BYTES)
     try:
-        tensors_digest = EvidenceIndex.from_bytes(index).tensors
+        steps = EvidenceIndex.from_bytes(index)
     except MalformedError:
         pass  # The judge cannot parse the index either, and dismisses the report.
     else:
         # The download is held in memory, so it may take at most half of what is free.
         limit = min(max_tensors_bytes(spec), free_memory() // 2)
-        write_atomically(folder / TENSORS_FILE, _download(coordinator, report.job, tensors_digest, max_bytes=limit))
+        for name, step in ((QUALIFYING_STEP_FILE, steps.qualifying_step), (FALSE_STEP_FILE, steps.false_step)):
+            write_atomically(folder / name, _download(coordinator, report.job, step.tensors, max_bytes=limit))
 
     case_file = CaseFile(
         case=case.id,

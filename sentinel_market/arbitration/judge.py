@@ -1,105 +1,124 @@
 """Decide a case from its folder of evidence, for arbitrators and for `sentinel case replay`.
 
-A *case* is a report that a worker has signed a false training step. `judge_folder` checks the worker's signature, and
-recomputes the step. `arbitration.process` runs this module as a child process, with the folder and the device as its
-arguments. The child writes a `CaseDecision` as JSON to its standard output.
+`judge_folder` checks the worker's signatures, and replays two of its steps in the job's compute class. It upholds the
+report only if three machines are consistent: the worker's earlier step equals the replay, its reported step does not,
+and the replay of that step has exactly the digest that the reporter has found.
 """
 
 from __future__ import annotations
 
-import os
-import resource
-import sys
 import threading
-from contextlib import redirect_stdout
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal
-
-import psutil
+from typing import Literal
 
 from sentinel_market.arbitration.evidence_folder import (
+    FALSE_STEP_FILE,
     INDEX_FILE,
-    JOB_FILE,
-    TENSORS_FILE,
+    QUALIFYING_STEP_FILE,
+    CaseFile,
     max_tensors_bytes,
     read_case_file,
     read_file,
+    read_job_file,
 )
-from sentinel_market.arbitration.process import CaseDecision
-from sentinel_market.config.device import is_cpu
-from sentinel_market.config.job import MAX_JOB_FILE_BYTES, JobSpec
+from sentinel_market.config.device import Devices
+from sentinel_market.config.job import JobSpec
 from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
     EvidenceIndex,
+    StepEvidence,
     TensorMessage,
     UpdateMessage,
     open_envelope,
-    to_printable,
 )
-from sentinel_market.runtime.stages import build_stages, require_resources
+from sentinel_market.runtime.job_process import JobProcess
 from sentinel_market.training.job import training_config
-from sentinel_market.utils.errors import MalformedError, SentinelError
-from sentinel_market.utils.memory import free_memory
-from sentinel_market.verification.evidence import judge_evidence
+from sentinel_market.training.stage import Stage
+from sentinel_market.utils.errors import MalformedError
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.evidence import decode_evidence
+from sentinel_market.verification.rules import require_signed_claim
 
-_MAX_FILE_BYTES: Final = 64 << 30
-"""A file of a base model that the judge downloads is at most this large."""
+
+@dataclass(frozen=True)
+class Ruling:
+    """The result of judging a report on this machine.
+
+    Attributes:
+        outcome: `upheld` slashes the worker, and `dismissed` costs the reporter its bond. `undecided` means that the
+            machines disagree in a way that proves nothing. Nobody signs that, so the case expires without a loss.
+        result: The digest of the reported step's outputs in this machine's replay, if there was one.
+    """
+
+    outcome: Literal["upheld", "dismissed", "undecided"]
+    reason: str
+    result: str | None = None
 
 
-def judge_folder(folder: Path, device: str = "cpu") -> CaseDecision:
-    """Uphold a report if the accused worker has signed a step that is grossly wrong, and dismiss it otherwise.
+def judge_folder(folder: Path, devices: Devices, *, stopping: threading.Event | None = None) -> Ruling:
+    """Rule on a report. The steps are replayed in a child process, which is abandoned when `stopping` is set.
 
     Raises:
-        SentinelError, OSError: A file is damaged, or this machine cannot compute the step. That is no ruling.
+        SentinelError, OSError: A file is damaged, this machine lacks the job's compute class, or it cannot compute the
+            steps. That is no ruling.
     """
     case = read_case_file(folder)
-    spec = JobSpec.from_bytes(read_file(folder / JOB_FILE, MAX_JOB_FILE_BYTES, case.job_file))
+    spec = read_job_file(folder, case)
     try:
         index = EvidenceIndex.from_bytes(read_file(folder / INDEX_FILE, MAX_INDEX_BYTES, case.evidence))
-        signed = open_envelope(index.message)
+        qualifying_message, false_message = _open_messages(index, case)
     except MalformedError as error:
-        return _make_decision("dismissed", str(error))
-    message = signed.message
-    if not isinstance(message, UpdateMessage | TensorMessage) or signed.digest != case.violation:
-        return _make_decision("dismissed", "the evidence is not about the message that the report names")
-    if (signed.signer, message.job, message.worker) != (case.key, case.job, case.accused):
-        return _make_decision("dismissed", "the accused worker has not signed the message in this slot of this job")
+        return Ruling("dismissed", str(error))
 
-    require_resources(spec, device, role="verifier")
-    tensors = read_file(folder / TENSORS_FILE, max_tensors_bytes(spec), index.tensors)
     stage = case.accused.slot % spec.parallelism.stages
-    (model,) = build_stages(spec, [stage], device)
-    ruling = judge_evidence(tensors, model, message.claim, config=training_config(spec))
-    return _make_decision("upheld" if ruling.upheld else "dismissed", ruling.reason)
+    with JobProcess(spec, [stage], devices, stopping=stopping) as process:
+        (model,) = process.stages
+        try:
+            qualifying = _read_claim(
+                folder / QUALIFYING_STEP_FILE, index.qualifying_step, qualifying_message, model, spec
+            )
+            reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message, model, spec)
+        except MalformedError as error:
+            return Ruling("dismissed", f"malformed evidence: {error}")
+
+        config = training_config(spec)
+        audit = audit_claim(model, reported, config)
+        if audit.passed:
+            return Ruling("dismissed", "the reported step equals the replay", audit.result)
+        if audit.result != index.result:
+            return Ruling("undecided", "the replay equals neither the worker's step nor the reporter's", audit.result)
+        if not audit_claim(model, qualifying, config).passed:
+            return Ruling("undecided", "the worker's qualifying step differs from the replay too", audit.result)
+        return Ruling("upheld", audit.reason, audit.result)
 
 
-def _make_decision(outcome: Literal["upheld", "dismissed", "undecided"], reason: str) -> CaseDecision:
-    return CaseDecision(outcome=outcome, reason=to_printable(reason))
+def _open_messages(index: EvidenceIndex, case: CaseFile) -> tuple[UpdateMessage, UpdateMessage | TensorMessage]:
+    """Return the messages of the qualifying step and of the reported one.
+
+    Raises:
+        MalformedError: They are not two steps of the accused generation, in this order.
+    """
+    earlier, later = open_envelope(index.qualifying_step.message), open_envelope(index.false_step.message)
+    qualifying, reported = earlier.message, later.message
+    if not isinstance(reported, UpdateMessage | TensorMessage) or later.digest != case.violation:
+        raise MalformedError("the evidence is not about the message that the report names")
+    if not isinstance(qualifying, UpdateMessage):
+        raise MalformedError("the qualifying step is no update")
+    for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):
+        if (signer, message.job, message.worker) != (case.key, case.job, case.accused):
+            raise MalformedError("the accused worker has not signed the message in this slot of this job")
+    if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
+        raise MalformedError("the qualifying step does not come before the reported one")
+    return qualifying, reported
 
 
-def _limit_this_process(device: str) -> None:
-    """Limit this process's memory and file sizes, and make it exit when its parent does."""
-    if is_cpu(device):  # CUDA reserves far more address space than it uses, so it would exceed the limit.
-        limit = psutil.Process().memory_info().data + free_memory()
-        resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.getrlimit(resource.RLIMIT_DATA)[1]))
-    resource.setrlimit(resource.RLIMIT_FSIZE, (_MAX_FILE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[1]))
-
-    def end_with_parent() -> None:
-        os.read(0, 1)  # Standard input is a pipe from the parent. This blocks until the parent closes it or exits.
-        os._exit(1)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
-
-
-def _main(folder: str, device: str) -> None:
-    _limit_this_process(device)
-    try:
-        with redirect_stdout(sys.stderr):  # Standard output must hold nothing but the decision.
-            decision = judge_folder(Path(folder), device)
-    except (SentinelError, OSError, MemoryError, RuntimeError) as error:
-        decision = _make_decision("undecided", str(error) or "there is not enough memory")
-    os.write(1, decision.to_bytes())
-
-
-if __name__ == "__main__":
-    _main(*sys.argv[1:])
+def _read_claim(
+    path: Path, evidence: StepEvidence, message: UpdateMessage | TensorMessage, model: Stage, spec: JobSpec
+) -> StepClaim:
+    """Read a step's tensors. Raises MalformedError unless they are what the worker has signed in the job's class."""
+    config = training_config(spec)
+    claim = decode_evidence(read_file(path, max_tensors_bytes(spec), evidence.tensors), model, config)
+    require_signed_claim(model, claim, message.claim, config=config, class_id=spec.compute_class.id)
+    return claim

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.chain.abis import CONTRACTS
-from sentinel_market.config.job import describe_errors
+from sentinel_market.config.job import Digest, describe_errors
 from sentinel_market.config.settings import Settings, host_of
 from sentinel_market.config.tls import client_context
 from sentinel_market.protocol.listing import MAX_PUBLISHERS, Address, Publisher
@@ -76,6 +76,8 @@ class Manifest:
         certificate: The only certificate (PEM) that the coordinator may show. None trusts public authorities.
         verifiers: The accounts that the operator recommends as verifiers.
         publishers: The accounts on the model hub whose base models workers and verifiers accept.
+        slashing_classes: The ids of the GPU compute classes in which a false step costs stake. In any other GPU class
+            its worker is only dropped.
         faucet: Whether the coordinator gives away test money and gas.
     """
 
@@ -90,6 +92,7 @@ class Manifest:
     certificate: Annotated[str, AfterValidator(_require_certificate)] | None = None
     verifiers: Annotated[tuple[Annotated[Address, AfterValidator(to_checksum_address)], ...], Field(max_length=7)] = ()
     publishers: Annotated[tuple[Publisher, ...], Field(max_length=MAX_PUBLISHERS // 2)] = DEFAULT_PUBLISHERS
+    slashing_classes: Annotated[tuple[Digest, ...], Field(max_length=256)] = ()
     faucet: bool = False
 
     def manifest_bytes(self) -> bytes:

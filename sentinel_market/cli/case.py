@@ -1,7 +1,7 @@
-"""`sentinel case`: lists violation reports, downloads their evidence, and recomputes it on this machine.
+"""`sentinel case`: lists violation reports, downloads their evidence, and replays it on this machine.
 
 A *case* opens in the Court contract when somebody reports that a worker has computed a step wrongly. The reporter locks
-a bond for it. The *evidence* is the weights, inputs and outputs of that step, which arbitrators recompute to rule.
+a bond for it. The *evidence* is the weights, inputs and outputs of that step, which arbitrators replay to rule.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import click
 
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.output import format_fields, format_paragraph, format_table
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 
 if TYPE_CHECKING:
     from sentinel_market.protocol.market import Case
@@ -96,27 +96,25 @@ def pull(context: CommandContext, name: str, case_id: str, folder: Path) -> None
 @subcommand(case, "replay", example="sentinel case replay evidence/")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
-@click.option(
-    "--timeout", default=1800, show_default=True, type=click.IntRange(min=1), help="Give up after so many seconds."
-)
-def replay(context: CommandContext, folder: Path, device: str, timeout: int) -> int:
-    """Recompute the step in a folder of evidence, as an arbitrator does. It needs no network.
+def replay(context: CommandContext, folder: Path, device: str) -> int:
+    """Replay the steps in a folder of evidence, as an arbitrator does. It needs the job's compute class.
 
     The exit code is 0 if the evidence proves a violation, and 6 if it does not.
     """
     from sentinel_market.arbitration.evidence_folder import read_case_file
-    from sentinel_market.arbitration.process import judge_in_child
+    from sentinel_market.arbitration.judge import judge_folder
+    from sentinel_market.config.device import Devices
 
     entry = read_case_file(folder)
-    verdict = judge_in_child(folder, timeout=timeout, device=device)
-    if verdict.outcome == "undecided":
-        raise ConfigError(f"the evidence cannot be judged here: {verdict.reason}")
-    text = f"The report against the key {entry.key} in {entry.accused} is {verdict.outcome}: {verdict.reason}."
-    context.print_result(
-        {"case": entry.case, "key": entry.key, "outcome": verdict.outcome, "reason": verdict.reason},
-        format_paragraph(text),
-    )
-    return 0 if verdict.outcome == "upheld" else _DISMISSED_EXIT_CODE
+    try:
+        ruling = judge_folder(folder, Devices(device))
+    except (ConfigError, ProcessFailedError) as error:
+        raise ConfigError(f"the evidence cannot be judged here: {error}") from None
+    text = f"The report against the key {entry.key} in {entry.accused} is {ruling.outcome}: {ruling.reason}."
+    if ruling.result is not None:
+        text += f" The replay has the digest {ruling.result[:16]}."
+    context.print_result({"case": entry.case, "key": entry.key, **vars(ruling)}, format_paragraph(text))
+    return 0 if ruling.outcome == "upheld" else _DISMISSED_EXIT_CODE
 
 
 def _job_number(context: CommandContext, entry: Case) -> int:

@@ -1,6 +1,6 @@
 """`sentinel job`: list, show, watch, pull and close jobs.
 
-`list`, `show` and `close` need only the chain. The others import torch, when they run.
+`list`, `show` and `close` need no torch. The others import it, when they run.
 A *slot* is the place of one worker in a job: one pipeline stage of one replica. A *record* is the transaction that ends
 a round of steps, names its checkpoint, and pays for it.
 """
@@ -24,9 +24,11 @@ from sentinel_market.chain.submitter import (
 from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.cli.tune import continue_job
+from sentinel_market.config.job import ComputeClass
 from sentinel_market.membership.identity import choose_submitter
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import SentinelError
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option("--key", default="", metavar="NAME", help="The job's submitter, if you have several keys.")
@@ -62,14 +64,16 @@ def list_jobs(context: CommandContext, limit: int) -> None:
 @subcommand(job_group, "show", example="sentinel job show 1")
 @_job_number
 def show(context: CommandContext, number: int) -> None:
-    """Show what the chain says of a job: its state, terms, money and slots."""
+    """Show a job's state, compute class, terms, money and slots."""
     job = get_job(context.reader, number)
+    compute_class = _read_compute_class(context, job)
     terms = job.terms
     fields = {
         "job": f"{number}, {get_job_state(job)}",
         "id": job.id,
         "submitter": context.display_name(job.submitter),
         "steps": f"{job.recorded_steps} of {terms.steps}, in {job.rounds} records",
+        "compute class": str(compute_class or "unknown, because the job file is not available"),
         "verifiers": f"{_names(context, terms.verifiers)} ({terms.threshold} must sign)",
         "workers": _names(context, terms.allowed_workers) or "anybody",
         "price": f"{show_amount(terms.opening_price)} to {show_amount(terms.highest_price)} for a step",
@@ -80,7 +84,7 @@ def show(context: CommandContext, number: int) -> None:
     text = format_fields(fields)
     if not job.is_closed:
         text += "\n\n" + _format_slots(context, job)
-    context.print_result(_job_json(job), text)
+    context.print_result(_job_json(job) | {"compute_class": compute_class}, text)
 
 
 @subcommand(job_group, "watch", example="sentinel job watch 1")
@@ -154,6 +158,18 @@ def close(context: CommandContext, number: int, key: str) -> None:
 
 
 job_group.add_command(continue_job)
+
+
+def _read_compute_class(context: CommandContext, job: Job) -> ComputeClass | None:
+    """Return the class from the job file, or None if the coordinator cannot give a valid one."""
+    from sentinel_market.runtime.participant import connect_coordinator
+
+    try:
+        with connect_coordinator(context.reader) as coordinator:
+            spec = coordinator.get_job_file(job)
+    except SentinelError:
+        return None
+    return None if spec is None else spec.compute_class
 
 
 def _format_slots(context: CommandContext, job: Job) -> str:

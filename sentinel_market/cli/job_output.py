@@ -76,7 +76,7 @@ class ProgressPrinter:
         self._show_step(progress)
         for note in progress.notes:
             if note not in self._previous.notes:
-                self._print(format_paragraph(note))
+                self._print(escape_controls(note))
         self._previous = progress
 
     def _show_step(self, progress: JobProgress) -> None:
@@ -144,7 +144,6 @@ def quote_json(quote: Quote) -> dict[str, Any]:
         "steps": quote.spec.training.steps,
         "hardware": quote.workload.machines.worker.name,
         "verifier_hardware": quote.workload.machines.verifier.name,
-        "needs_trial": quote.needs_trial,
         "seconds": quote.seconds,
         "cost": str(quote.cost),
         "budget": str(quote.budget),

@@ -96,7 +96,7 @@ def join(
 
     context.print_note("Measuring this machine and its link ...")
     # A participant catches Ctrl-C. Close it before the question, so that the user can still interrupt there.
-    with running_participant(context, identity.name, options.device) as participant:
+    with running_participant(context, identity.name, options.devices) as participant:
         policy = measure_job_policy(participant, options)
     if not _ask_consent(context, consent, hourly_price=policy.hourly_price, machine=policy.machine, yes=yes):
         return
@@ -107,7 +107,7 @@ def join(
         click.echo(_SERVICE_INSTRUCTIONS.format(path=unit, unit=unit.stem))
         return
     context.print_note("Ctrl-C stops it. To run it in the background, add --service to the same command.")
-    with running_participant(context, identity.name, options.device) as participant:
+    with running_participant(context, identity.name, options.devices) as participant:
         serve_role(participant, options, policy)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
@@ -114,6 +115,17 @@ def main() -> NoReturn:
     # With huge pages, allocating a large tensor causes far fewer page faults.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     cli.main()
+
+
+def main_under_torchrun(role: str) -> NoReturn:
+    """Run `sentinel run ROLE` once, with a device for each process that torchrun has started.
+
+    The program starts its own ranks for each job, because torchrun would end the program when a job crashes one.
+    """
+    if os.environ.get("RANK", "0") != "0":
+        sys.exit(0)
+    sys.argv[1:1] = ["run", role, "--num-devices", os.environ.get("LOCAL_WORLD_SIZE", "1")]
+    main()
 
 
 if __name__ == "__main__":

@@ -66,6 +66,12 @@ network.add_command(verifiers)
 @click.option(
     "--publisher", multiple=True, metavar="NAME", help="A hub account whose base models members accept; repeatable."
 )
+@click.option(
+    "--slashing-class",
+    multiple=True,
+    metavar="ID|none",
+    help="Slash false steps in this GPU compute class; repeatable. It replaces the list, and changes the join line.",
+)
 @click.option("--device", help=f"For the operator's verifier and arbitrator. {DEVICE_HELP}")
 @click.option("--rpc", multiple=True, metavar="URL", help="Use this EVM chain; repeatable. [SENTINEL_RPC]")
 @click.option("--token", metavar="ADDRESS|test", help="The ERC-20 of stake and pay. Anybody can mint `test`.")
@@ -219,6 +225,7 @@ def status(context: CommandContext) -> None:
         "coordinator": problem or f"{url}, which answers",
         "jobs": str(jobs),
         **_describe_deployment(chain.deployment),
+        "slashing on GPUs": ", ".join(context.network.slashing_classes) or "in no compute class",
         **context.network.contracts,
     }
     data = {

@@ -45,7 +45,7 @@ def generate(
     context: CommandContext, folder: Path, prompt: str, *, max_tokens: int, temperature: float | None, device: str
 ) -> None:
     """Ask a trained model. One that learned from chats answers the prompt; one that learned from texts continues it."""
-    from sentinel_market.models.device import require_device
+    from sentinel_market.compute.device import require_device
     from sentinel_market.result.generation import TextGenerator
 
     require_device(device)
@@ -62,11 +62,17 @@ def generate(
 @_folder
 @click.option("--chain", is_flag=True, help="Fail unless the network in use confirms the job and its records.")
 @click.option("--replay", is_flag=True, help="Rebuild the weights from what `job pull --with-updates` kept.")
-@click.option("--audit", metavar="N", type=click.IntRange(0), default=0, help="Replay, and recompute N random steps.")
+@click.option(
+    "--audit",
+    metavar="N",
+    type=click.IntRange(0),
+    default=0,
+    help="Also audit N random steps; needs the job's compute class.",
+)
 @_device
 def verify(context: CommandContext, folder: Path, *, chain: bool, replay: bool, audit: int, device: str) -> int:
     """Check a result against its receipt and the chain. Each changed file and byte is named."""
-    from sentinel_market.models.device import require_device
+    from sentinel_market.compute.device import require_device
     from sentinel_market.result.verify import verify_result
 
     require_device(device)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from sentinel_market.cli.common import CommandContext, add_options
-from sentinel_market.config.device import is_cpu
+from sentinel_market.config.device import Devices, is_cpu
 from sentinel_market.utils.logs import start_logging
 
 if TYPE_CHECKING:  # It is slow to import.
@@ -47,6 +47,18 @@ def shared_options(function: Function) -> Function:
             show_default=True,
             help="Beyond this, the base models that were used least recently are deleted.",
         ),
+        click.option(
+            "--num-devices",
+            type=click.IntRange(1, 16),
+            metavar="N",
+            default=1,
+            help="Shard each model over this many equal GPUs with FSDP2, which gives the bits of one.",
+        ),
+        click.option(
+            "--tensor-parallel",
+            is_flag=True,
+            help="Use tensor parallelism instead of FSDP2. That is a compute class of its own.",
+        ),
     )
     return add_options(function, options)
 
@@ -72,7 +84,7 @@ def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) 
 
 
 @contextmanager
-def running_participant(context: CommandContext, name: str, device: str) -> Iterator[Participant]:
+def running_participant(context: CommandContext, name: str, devices: Devices) -> Iterator[Participant]:
     """Yield the participant of the identity `name`, with logging to the terminal.
 
     The identity, the chain and the device are checked first, so that the user does not type a password in vain.
@@ -81,10 +93,10 @@ def running_participant(context: CommandContext, name: str, device: str) -> Iter
 
     context.keystore.get(name)
     context.reader.block_number()
-    if not is_cpu(device):
-        from sentinel_market.models.device import require_device
+    if not is_cpu(devices.name):
+        from sentinel_market.runtime.job_process import native_class
 
-        require_device(device)
+        native_class(devices)
     start_logging()
-    with open_participant(context.settings, name, context.get_password(name), device=device) as participant:
+    with open_participant(context.settings, name, context.get_password(name), devices=devices) as participant:
         yield participant

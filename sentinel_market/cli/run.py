@@ -6,13 +6,14 @@ the connections to the chain and the coordinator), and passes it to the program'
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import click
 
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.coordinator import coordinator
 from sentinel_market.cli.roles import parse_role_options, running_participant, shared_options, worker_options
+from sentinel_market.config.device import Devices
 
 _device_option = click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 
@@ -38,38 +39,31 @@ run.add_command(coordinator)
 @shared_options
 @worker_options
 @_device_option
-@click.option("--tensor-parallel", is_flag=True, help="Under torchrun, split each matrix product among the devices.")
-def worker(context: CommandContext, name: str, *, device: str, tensor_parallel: bool, **flags: Any) -> None:
+def worker(context: CommandContext, name: str, **flags: Any) -> None:
     """Train for one job after another, and collect the pay.
 
     Ctrl-C hands in the finished steps and leaves the slot. After a crash, the same command resumes in the same slot.
-
-    For one worker on several GPUs, run `torchrun --nproc-per-node 4 -m worker NAME --device cuda`.
     """
-    from sentinel_market.membership.roles import is_distributed, join_torchrun_ranks, measure_job_policy, serve_role
-
-    with join_torchrun_ranks(device, tensor_parallel=tensor_parallel) as rank_group:
-        if rank_group is None and is_distributed():
-            return  # This is not rank 0, and its work is done.
-        options = parse_role_options(context, "worker", device=device, **flags)
-        with running_participant(context, name, device) as participant:
-            policy = measure_job_policy(participant, options, devices=1 if rank_group is None else rank_group.num_ranks)
-            serve_role(participant, options, policy, rank_group=rank_group)
+    _serve(context, name, "worker", flags)
 
 
 @subcommand(run, "verifier", example="sentinel run verifier victor", json_flag=False)
 @click.argument("name")
 @shared_options
 @_device_option
-def verifier(context: CommandContext, name: str, *, device: str, **flags: Any) -> None:
+def verifier(context: CommandContext, name: str, **flags: Any) -> None:
     """Verify every job that names this account and pays its price, and collect the pay.
 
     After Ctrl-C or a crash, the same command resumes from each job's newest round record.
     """
+    _serve(context, name, "verifier", flags)
+
+
+def _serve(context: CommandContext, name: str, role: Literal["worker", "verifier"], flags: dict[str, Any]) -> None:
     from sentinel_market.membership.roles import measure_job_policy, serve_role
 
-    options = parse_role_options(context, "verifier", device=device, **flags)
-    with running_participant(context, name, device) as participant:
+    options = parse_role_options(context, role, **flags)
+    with running_participant(context, name, options.devices) as participant:
         serve_role(participant, options, measure_job_policy(participant, options))
 
 
@@ -77,11 +71,11 @@ def verifier(context: CommandContext, name: str, *, device: str, **flags: Any) -
 @click.argument("name")
 @_device_option
 def arbitrator(context: CommandContext, name: str, device: str) -> None:
-    """Recompute the evidence of each open case, rule on it, and collect the fees.
+    """Replay the evidence of each open case in this machine's compute classes, rule on it, and collect the fees.
 
     The account must be one of the arbitrators that were named when the contracts were deployed.
     """
-    with running_participant(context, name, device) as participant:
+    with running_participant(context, name, Devices(device)) as participant:
         from sentinel_market.arbitration.arbitrator import serve
 
         serve(participant)

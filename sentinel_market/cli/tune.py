@@ -19,7 +19,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 _PATH = click.Path(path_type=Path)
 _BITS = click.Choice([2, 4, 8, 32])
 _HARDWARE = click.Choice(["cpu", "8gb", "24gb", "80gb"])
-_PRECISION = click.Choice(["fp32", "fp16", "bf16"])
+_PRECISION = click.Choice(["fp32", "bf16"])
 
 
 def _parse_objective_args(
@@ -45,7 +45,7 @@ def _run_options(function: Function) -> Function:
         click.option(
             "--local", is_flag=True, help="Run everything on this machine. The default if you joined no network."
         ),
-        click.option("--device", help=f"For a local run. {DEVICE_HELP}"),
+        click.option("--device", help=f"For a local run, or the verifier self. {DEVICE_HELP}"),
         click.option("--key", default="", metavar="NAME", help="Who pays, if you have several keys."),
         click.option("--dry-run", "quote_only", is_flag=True, help="Show the quote, and stop."),
         click.option("--yes", "-y", is_flag=True, help="Start without asking."),
@@ -69,7 +69,9 @@ def _run_options(function: Function) -> Function:
         click.option(
             "--bits", type=_BITS, help="Bits for each element of a gradient; default 8, or fewer on slow links."
         ),
-        click.option("--audit", type=click.Choice(["all", "sample"]), help="Which steps are computed twice."),
+        click.option(
+            "--audit", type=click.Choice(["all", "sample"]), help="Which steps verifiers replay; default sample."
+        ),
         click.option(
             "--verifier",
             "verifiers",
@@ -85,14 +87,19 @@ def _run_options(function: Function) -> Function:
             help="Only these accounts may work, and so see the data. By default anybody may.",
         ),
         click.option("--replicas", type=int, help="Workers for each stage; default 1."),
-        click.option("--hardware", type=_HARDWARE, help="Plan for this class of workers; by default for those online."),
+        click.option(
+            "--compute-class",
+            metavar="CLASS",
+            help="native, portable, or the name or id prefix of a compute class; by default the best one online.",
+        ),
+        click.option("--hardware", type=_HARDWARE, help="Plan for such workers; by default for those online."),
         click.option(
             "--verifier-hardware",
             type=_HARDWARE,
-            help="Plan for this class of verifiers; by default for their machines.",
+            help="Plan for such verifiers; by default for their machines.",
         ),
-        click.option("--precision", type=_PRECISION, help="Default fp32 on a CPU, and on a GPU fp16 if it works."),
-        click.option("--uplink-mbps", type=float, help="The upload speed of a --hardware class; default 20."),
+        click.option("--precision", type=_PRECISION, help="Default bf16 in a GPU's class, and otherwise fp32."),
+        click.option("--uplink-mbps", type=float, help="The upload speed of --hardware; default 20."),
     )
     return add_options(function, options)
 

@@ -150,10 +150,8 @@ def confirm_and_train(context: CommandContext, client: Client, quote: Quote, *, 
         return
     if not isinstance(client, LocalClient):
         client.use_password(context.get_password(client.identity.name))
-    if quote.needs_trial:
-        print_line(context, f"Trying the model in {quote.spec.training.precision} ...")
     agreed = quote
-    # The model may turn out to need another precision. If that changes the terms, the user is asked again.
+    # The model may turn out to be larger than its config.json says. With other terms, the user is asked again.
     quote = client.try_model(agreed)
     if not quote.has_same_terms(agreed) and not _ask_to_start(context, client, quote, out=out, run=run):
         return

@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # It is slow to import.
 def verifiers(context: CommandContext) -> None:
     """List the verifiers that are recommended or online, with their history in the newest jobs.
 
-    Price and hardware are self-reported. Anybody can build up a history with jobs of their own.
+    Price, hardware and compute classes are self-reported. Anybody can build up a history with jobs of their own.
     """
     from sentinel_market.chain.history import read_recent_jobs
     from sentinel_market.membership.status import rank_verifiers
@@ -51,6 +51,8 @@ def _describe_verifier(verifier: KnownVerifier) -> Iterator[tuple[str, str]]:
         yield "Price", f"{show_amount(listing.hourly_price)} an hour"
         memory = (machine.gpu_bytes or machine.host_bytes) / 1e9
         yield "Hardware", f"{machine.device}, {memory:.1f} GB free, {machine.fp32_flops / 1e9:,.0f} GFLOP/s"
+        for compute_class in machine.classes:
+            yield "Class", str(compute_class)
     yield "History", ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items())
 
 

@@ -29,11 +29,18 @@ from sentinel_market.client.job_store import JobStore
 from sentinel_market.client.options import Options
 from sentinel_market.client.progress import JobProgress, PaceEstimator, awaits_last_loss, read_progress
 from sentinel_market.client.quoting.bids import OnlineListings
+from sentinel_market.client.quoting.classes import PREVIEW_ID
 from sentinel_market.client.quoting.data import rebuild_data
 from sentinel_market.client.quoting.pricing import terms_to_post
-from sentinel_market.client.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation, with_base_digest
+from sentinel_market.client.quoting.quote import (
+    EarlierJob,
+    Quote,
+    make_quote,
+    quote_continuation,
+    with_base_digest,
+    with_base_model,
+)
 from sentinel_market.client.quoting.request import LOCAL_RULES, NetworkRules
-from sentinel_market.client.quoting.trial import try_model
 from sentinel_market.config.job import JobSpec
 from sentinel_market.config.settings import PasswordSource, Settings, load_settings
 from sentinel_market.data.loading.sources import Data
@@ -258,18 +265,19 @@ class Client:
             self._require_balance(quote)
 
     def try_model(self, quote: Quote) -> Quote:
-        """Download the base model. If the job computes in 16 bits, try that on the CPU. Nothing is paid.
+        """Download the base model, and check that it fits the quote. Nothing is paid.
 
         Args:
-            quote: The job to try.
+            quote: The job whose model is needed.
 
         Returns:
-            The quote to post. It has other terms if the model needs another precision; see `Quote.has_same_terms`.
+            The quote to post. Its terms can differ if the weights are larger than the model's config.json says; see
+            `Quote.has_same_terms`.
 
         Raises:
-            UserError: The model cannot be downloaded, or fails in the precision that the options demand.
+            UserError: The model cannot be downloaded, or the job cannot run with its real weights.
         """
-        return try_model(quote)
+        return with_base_model(quote)
 
     def tune(self, quote: Quote) -> int:
         """Run `try_model`, pay the budget, and upload the data. This does not wait for the training.
@@ -283,9 +291,12 @@ class Client:
             The number of the job, for `follow` and `result`.
 
         Raises:
-            ConfigError: The trial has changed the terms, the identity cannot pay, or it has paid for this job already.
+            ConfigError: The quote is a preview, the model needs other terms, the identity cannot pay, or it has paid
+                for this job already.
             CoordinatorUnavailableError: The job is paid, but its upload failed. Call `tune` again, or `close_job`.
         """
+        if quote.spec.compute_class.id == PREVIEW_ID:
+            raise ConfigError("this quote was calculated without a network; call `quote` of this client for a new one")
         spec = self._require_same_terms(quote).spec
         if self._sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier is not in a block yet; try again in a minute")
@@ -312,7 +323,7 @@ class Client:
         Raises:
             ConfigError: There is no such job, or the identity is not one of its parties.
             DivergedError: Training gave NaN or Inf.
-            FatalError: The job was closed or reached its deadline before its last step.
+            FatalError: The job was closed, reached its deadline or failed at its verifiers before its last step.
         """
         job = submitter.get_job(self.chain, number)
         progress = JobProgress(steps=job.terms.steps)
@@ -445,7 +456,9 @@ class Client:
         if not network.local:
             with connect_coordinator(self.chain) as coordinator:
                 online = OnlineListings.from_listings(coordinator.get_listings(), network.verifiers)
-        return NetworkRules.from_deployment(self.chain.deployment, local=network.local, online=online)
+        return NetworkRules.from_deployment(
+            self.chain.deployment, local=network.local, online=online, slashing_classes=network.slashing_classes
+        )
 
     def _require_same_terms(self, quote: Quote) -> Quote:
         """Return the quote from `try_model`. Raises ConfigError if its terms differ from the given quote's."""
@@ -541,10 +554,13 @@ class Client:
                 log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
         if job.recorded_steps < job.terms.steps:
             ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
-            if job.number in self._histories and self._histories[job.number].diverged:
+            history = self._histories.get(job.number)
+            if history is not None and history.diverged:
                 raise DivergedError(
                     f"{ended}, because training gave NaN or Inf; start again with a lower --learning-rate"
                 )
+            if history is not None and history.failure:
+                raise FatalError(f"{ended}, because the verifiers could not go on: {history.failure}")
             raise FatalError(f"{ended}, because it was closed or reached its deadline")
 
     def _read_source(self, spec: JobSpec) -> JobSources:

@@ -22,12 +22,13 @@ from typing import Final
 from sentinel_market.client import transfers
 from sentinel_market.client.job_store import read_verified_file
 from sentinel_market.client.options import SELF, Options, given_or
+from sentinel_market.client.quoting.classes import PREVIEW_ID
 from sentinel_market.client.quoting.quote import Quote, with_base_digest
 from sentinel_market.client.quoting.request import LOCAL_RULES
+from sentinel_market.compute.device import require_device
 from sentinel_market.config.device import is_cpu
-from sentinel_market.config.job import JobSpec, RoundsSection, StartSection
+from sentinel_market.config.job import ComputeClass, JobSpec, RoundsSection, StartSection
 from sentinel_market.local.network import LocalNetwork
-from sentinel_market.models.device import require_device
 from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
 from sentinel_market.result.history import JobHistory
 from sentinel_market.utils.errors import (
@@ -67,7 +68,7 @@ class LocalRun:
     def start_training(self, quote: Quote) -> None:
         """Start the verifier, and a worker for each slot (one pipeline stage of one replica)."""
         device = quote.options.device
-        self.network.start_verifiers(device=device if quote.workload.machines.verifier.has_gpu else "cpu")
+        self.network.start_verifiers(device=device)
         for slot in range(self._num_workers):
             self.network.start_worker(f"worker-{slot + 1}", device=device, options=["--slot", str(slot)])
 
@@ -138,8 +139,14 @@ def name_run(spec: JobSpec) -> str:
     """Return the name of the run's folder. Repeating a command gives the same name.
 
     The microbatch size and the round settings do not affect the name, because they depend on the machine's load.
+    Nor does the compute class, so a run can resume after an upgrade or with other threads.
     """
-    stable_spec = replace(spec, training=replace(spec.training, microbatch_size=1), rounds=RoundsSection(steps=1))
+    stable_spec = replace(
+        spec,
+        training=replace(spec.training, microbatch_size=1),
+        rounds=RoundsSection(steps=1),
+        compute_class=ComputeClass(id=PREVIEW_ID, name="any", kind="cpu"),
+    )
     return f"{spec.name}-{stable_spec.digest()[:16]}"
 
 
@@ -153,7 +160,8 @@ def resume_if_interrupted(quote: Quote, runs_folder: Path) -> Quote:
     if spec.model.digest != with_base_digest(quote).model.digest:
         return quote  # The base model has changed since the checkpoint was saved.
     microbatch_size = min(spec.training.microbatch_size, quote.spec.training.microbatch_size)
-    spec = replace(spec, training=replace(spec.training, microbatch_size=microbatch_size))
+    training = replace(spec.training, microbatch_size=microbatch_size)
+    spec = replace(spec, training=training, compute_class=quote.spec.compute_class)
     note = f"This run was interrupted. To start it from the beginning, delete {runs_folder / quote.run_name}."
     return replace(
         quote,
@@ -161,7 +169,6 @@ def resume_if_interrupted(quote: Quote, runs_folder: Path) -> Quote:
         terms=replace(quote.terms, steps=spec.training.steps),
         start_blobs=blobs,
         notes=(*quote.notes, note),
-        needs_trial=False,
     )
 
 
@@ -170,13 +177,11 @@ def require_local_options(options: Options) -> None:
     other_verifiers = set(options.verifiers) - {SELF}
     if not is_network_preview(options) and (other_verifiers or options.allowed_workers):
         raise ConfigError("a local run starts its own verifier and workers; name others only on a network")
-    if options.hardware == "cpu" and not is_cpu(options.device):
-        raise ConfigError(f"--hardware cpu contradicts --device {options.device}; leave one of them out")
     require_device(options.device)
 
 
 def is_network_preview(options: Options) -> bool:
-    """Return whether the user wants a quote for GPUs on a network: a GPU class is named, but the device is the CPU."""
+    """Return whether the user wants a quote for GPUs on a network: they name a GPU, but the device is the CPU."""
     return is_cpu(options.device) and bool({options.hardware, options.verifier_hardware} - {None, "cpu"})
 
 

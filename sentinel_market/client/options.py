@@ -19,6 +19,8 @@ from sentinel_market.utils.text import decode_text, escape_controls
 
 SELF: Final = "self"
 """In a list of verifiers, this word stands for the submitter's own account."""
+NATIVE: Final = "native"
+PORTABLE: Final = "portable"
 _MAX_FILE_BYTES: Final = 1 << 20
 
 T = TypeVar("T")
@@ -73,8 +75,8 @@ class Options:
     """The loss, such as `dpo` for preference pairs. The default is `cross_entropy`, which learns the answers."""
     objective_args: dict[str, float] | None = None
     """The hyperparameters of the objective. DPO has `beta`, 0.1 by default; more keeps it closer to the base model."""
-    precision: Literal["fp32", "fp16", "bf16"] | None = None
-    """The type of the matrix products. The default is fp32 on a CPU, and fp16 on a GPU if the model works in it."""
+    precision: Literal["fp32", "bf16"] | None = None
+    """The type of the matrix products. The default is bf16 in the compute class of a GPU, and otherwise fp32."""
     learning_rate: Annotated[float, Field(ge=1e-9, le=10)] | None = None
     """The peak learning rate. By default it follows from the model's width, the method and the objective."""
     min_learning_rate: NonNegative | None = None
@@ -110,9 +112,9 @@ class Options:
     """A worker is dropped when it has exceeded `step_seconds` by this much in total. The default is 600."""
 
     audit: Literal["all", "sample"] | None = None
-    """Whether verifiers recompute all steps or a sample. The default is `all` if a network's verifiers keep pace."""
+    """Whether verifiers replay all steps, which doubles the compute, or a random sample. The default is `sample`."""
     num_audits: CountOrZero | None = None
-    """The average number of random steps that each verifier recomputes with `sample`. The default is at most 20."""
+    """The random audits of each slot with `sample`, up to a quarter of its steps. The default is 20."""
     verifiers: tuple[str, ...] | list[str] = ()
     """The accounts that verify the job; `self` is the submitter. By default the network's recommended ones do."""
     threshold: Count | None = None
@@ -135,17 +137,22 @@ class Options:
     deadline_hours: Positive | None = None
     """The job is closed this long after it is posted. The default is ten times the estimate, and at least 24."""
 
-    hardware: HardwareName | None = None
-    """Plan for this class of workers. By default the plan is for the workers that are online, or for this machine."""
-    verifier_hardware: HardwareName | None = None
-    """Plan for this class of verifiers. By default the plan is for their listed machines.
+    compute_class: Annotated[str, Field(min_length=1)] | None = None
+    """The machines that compute the job with equal bits: `native`, `portable`, or the name or id prefix of a class.
 
-    A verifier that is not online is assumed to have the workers' class, and the submitter to have a CPU.
+    The default is a native class that the verifiers and enough workers have, and otherwise the slower portable class.
+    """
+    hardware: HardwareName | None = None
+    """Plan for workers with this hardware. By default the plan is for those that are online, or for this machine."""
+    verifier_hardware: HardwareName | None = None
+    """Plan for verifiers with this hardware. By default the plan is for their listed machines.
+
+    A verifier that is not online is assumed to have the workers' hardware, and the submitter to verify on `device`.
     """
     uplink_mbps: Positive | None = None
-    """The upload speed that a class of hardware is assumed to have, in Mbit/s. The default is 20."""
+    """The upload speed that `hardware` is assumed to have, in Mbit/s. The default is 20."""
     device: str = "cpu"
-    """Where a local run computes: `cpu`, `cuda` or `cuda:1`."""
+    """Where this machine computes in a local run, or as the verifier `self`: `cpu`, `cuda` or `cuda:1`."""
 
     def __post_init__(self) -> None:
         for name, adapter in _field_adapters().items():

@@ -8,6 +8,7 @@ The file is public JSON. It holds no examples, no local paths and no money. Pric
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Literal
 
@@ -24,7 +25,7 @@ from sentinel_market.config.objectives import (
 from sentinel_market.utils.errors import JobSpecError
 from sentinel_market.utils.text import escape_controls
 
-PROTOCOL_VERSION: Final = 7
+PROTOCOL_VERSION: Final = 8
 """Programs serve only jobs of their own version."""
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
 MAX_LAYERS: Final = 1024
@@ -34,7 +35,7 @@ PPM: Final = 1_000_000
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 """32 bytes as lower-case hex digits, without a prefix."""
 OptionalDigest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
-Precision = Literal["fp32", "fp16", "bf16"]
+Precision = Literal["fp32", "bf16"]
 """The type of matrix products and attention. Trained weights, their gradients and their moments are always fp32."""
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
 STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
@@ -171,12 +172,42 @@ class ParallelismSection:
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
+class ComputeClass:
+    """A set of machines that compute a training step with the same bits. `compute.classes` defines the members.
+
+    A machine belongs to the class if `identify_class`, run with the settings below, returns an equal value.
+
+    Attributes:
+        id: The digest of the device model, the library versions, the settings, and the result of a short probe.
+        name: A label for people, such as "NVIDIA GeForce RTX 4090".
+        kind: `cpu` and `cuda` use the device's own kernels. `portable` gives the same bits on every device.
+        threads: The intra-op threads of a `cpu` class. It is 0 for the other kinds, where they change no bit.
+        tensor_parallel: The number of devices that share each matrix product.
+    """
+
+    id: Digest
+    name: Annotated[str, Field(pattern=r"^[ -~]{1,100}$")]
+    kind: Literal["cpu", "cuda", "portable"]
+    threads: Annotated[int, Field(ge=0, le=512)] = 0
+    tensor_parallel: Annotated[int, Field(ge=1, le=16)] = 1
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.id[:8]})"
+
+    def is_slashable(self, enabled_ids: Collection[str]) -> bool:
+        """Return whether a false step costs stake. A GPU class must be among those that the network has enabled."""
+        return self.kind != "cuda" or self.id in enabled_ids
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class VerificationSection:
-    """How many steps are audited. In an audit, a verifier computes a worker's step again and compares the results.
+    """How many steps are audited. In an audit, a verifier replays a worker's step and compares the digests.
 
     Attributes:
         audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
-        num_audits: With `sample`, how many steps of the whole job each verifier draws on average.
+        num_audits: With `sample`, the random audits of each slot by each verifier, on average. At most a quarter of
+            a slot's steps are drawn, and at least one in each round. See `verification.sampling`.
     """
 
     audit: Literal["all", "sample"] = "sample"
@@ -232,6 +263,7 @@ class JobSpec:
     data: DataSection
     training: TrainingSection
     rounds: RoundsSection
+    compute_class: ComputeClass
     parallelism: ParallelismSection = field(default_factory=ParallelismSection)
     verification: VerificationSection = field(default_factory=VerificationSection)
     start: StartSection = field(default_factory=StartSection)
@@ -277,8 +309,8 @@ class JobSpec:
 
     @property
     def audits_every_step(self) -> bool:
-        """Whether the verifiers compute every step again. Enough random audits have that effect too."""
-        return self.verification.audit == "all" or self.verification.num_audits >= self.training.steps
+        """Whether the verifiers replay every step."""
+        return self.verification.audit == "all"
 
     def _contradictions(self) -> list[str]:
         """Return a sentence for each problem that the limits of the single fields do not catch."""
@@ -298,6 +330,10 @@ class JobSpec:
                 )
             if self.parallelism.stages > 1:
                 problems.append(f"stages is {self.parallelism.stages}; {objective} needs --stages 1")
+        if self.compute_class.kind == "portable" and training.precision != "fp32":
+            problems.append(f"precision is {training.precision}; the portable class needs --precision fp32")
+        if self.compute_class.tensor_parallel > 1 and self.model.method != "lora":
+            problems.append("a class with tensor parallelism trains only adapters; use --method lora")
         if not (self.model.name + self.model.revision).isprintable():
             problems.append("the name of the model has characters that cannot be printed")
         return problems

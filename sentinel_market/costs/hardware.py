@@ -1,7 +1,8 @@
 """The machines for which a job's time and price are estimated.
 
-A *class* is one of the four typical machines in `HARDWARE`: a CPU, or a GPU that is named by its memory. The GPUs' peak
-speeds are the makers' published figures. `Hardware.from_machine` describes a real machine in the same form.
+A *class of hardware* is one of the four typical machines in `HARDWARE`: a CPU, or a GPU that is named by its memory. It
+is much wider than a compute class. The GPUs' peak speeds are the makers' published figures. `Hardware.from_machine`
+describes a real machine in the same form.
 """
 
 from __future__ import annotations
@@ -15,6 +16,9 @@ from sentinel_market.config.job import Precision
 from sentinel_market.protocol.listing import Machine
 
 CPU_SLOWDOWN_IN_16_BITS: Final = 10
+_PORTABLE_SLOWDOWN_ON_CPU: Final = 4
+_PORTABLE_SLOWDOWN_ON_GPU: Final = 10
+"""This is calculated, and was not measured on a GPU."""
 HOME_UPLINK: Final = 20e6
 """The upload speed of a home connection, in bits a second."""
 _UTILIZATION: Final = 0.5
@@ -32,7 +36,7 @@ class Hardware:
     Attributes:
         gpu_bytes: The memory of its GPU, or 0 if it computes on the CPU.
         host_bytes: Its main memory.
-        half_flops: Its speed in fp16 and bf16.
+        half_flops: Its speed in bf16.
         hourly_price: The usual price of an hour, in a currency whose unit is about one US dollar.
         uplink: Its upload speed, in bits a second.
         is_measured: Whether these are the figures of a real machine. Then `name` is the nearest class.
@@ -65,6 +69,11 @@ class Hardware:
     def has_gpu(self) -> bool:
         """Whether it computes on a GPU."""
         return self.name != "cpu"
+
+    @property
+    def portable_slowdown(self) -> int:
+        """How many times longer a pass takes in the portable compute class than with the device's own fp32 kernels."""
+        return _PORTABLE_SLOWDOWN_ON_GPU if self.has_gpu else _PORTABLE_SLOWDOWN_ON_CPU
 
     def flops(self, precision: Precision) -> float:
         """Return the floating-point operations per second in the given precision."""

@@ -1,7 +1,7 @@
 """Estimates how long the steps, audits and uploads of a job take. All functions are pure, and need no torch.
 
 In each step, a worker computes the gradient of its pipeline stage, and uploads it in quantized form as an *update*. A
-verifier applies the same updates, and *audits* some steps by computing them again. After each *round* of steps it
+verifier applies the same updates, and *audits* some steps by replaying them exactly. After each *round* of steps it
 uploads a checkpoint. The times follow from FLOP counts and upload speeds (bits a second), and set a quote's price.
 """
 
@@ -14,13 +14,14 @@ from typing import Final
 from sentinel_market.config.job import JobSpec, ModelSection, ParallelismSection, Precision
 from sentinel_market.config.objectives import OBJECTIVES, ObjectiveName
 from sentinel_market.costs.hardware import Hardware, JobMachines
+from sentinel_market.verification.sampling import audited_share
 
 STEP_TIMEOUT_FACTOR: Final = 10
 """The timeout of a step is this many times its planned duration."""
 LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 """Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
-_AUDIT_STEPS_IN_16_BITS: Final = 3
-"""The audit of a 16-bit step costs as much as this many steps in fp32."""
+_FLAGGED_SHARE: Final = 0.03
+"""The share of honest steps that the screen flags for an audit."""
 CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 """A checkpoint holds each trained weight and its two moments in fp32."""
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
@@ -36,6 +37,7 @@ class Workload:
     Attributes:
         mean_length: The mean number of tokens in a sequence, without its padding.
         microbatch_size: The number of sequences in one forward pass.
+        portable: Whether the job computes in the portable class.
     """
 
     model: ModelSection
@@ -46,6 +48,7 @@ class Workload:
     objective: ObjectiveName
     microbatch_size: int = 1
     activation_checkpointing: bool = False
+    portable: bool = False
 
     @classmethod
     def from_spec(cls, spec: JobSpec, machines: JobMachines, *, activation_checkpointing: bool) -> Workload:
@@ -59,6 +62,7 @@ class Workload:
             objective=spec.training.objective,
             microbatch_size=spec.training.microbatch_size,
             activation_checkpointing=activation_checkpointing,
+            portable=spec.compute_class.kind == "portable",
         )
 
     @property
@@ -88,24 +92,21 @@ class Workload:
         """The size of the largest stage's checkpoint."""
         return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
 
-    def pass_seconds(self, num_sequences: int, hardware: Hardware, precision: Precision) -> float:
+    def pass_seconds(self, num_sequences: int, hardware: Hardware) -> float:
         """Return how long a forward pass over this many sequences takes, in all stages together."""
-        seconds = num_sequences * self.forward_flops / hardware.flops(precision)
-        if not hardware.has_gpu:
-            return seconds
-        num_microbatches = math.ceil(num_sequences / self.microbatch_size)
-        return max(seconds, num_microbatches * self.model.num_layers * LAYER_LAUNCH_SECONDS)
+        seconds = num_sequences * self.forward_flops / hardware.flops(self.precision)
+        if hardware.has_gpu:
+            num_microbatches = math.ceil(num_sequences / self.microbatch_size)
+            seconds = max(seconds, num_microbatches * self.model.num_layers * LAYER_LAUNCH_SECONDS)
+        return seconds * hardware.portable_slowdown if self.portable else seconds
 
     def compute_seconds(self, batch_size: int) -> float:
         """Return how long one stage computes a step."""
-        seconds = self.pass_seconds(batch_size, self.machines.worker, self.precision)
-        return self.num_passes * seconds / self.parallelism.stages
+        return self.num_passes * self.pass_seconds(batch_size, self.machines.worker) / self.parallelism.stages
 
     def audit_seconds(self, batch_size: int) -> float:
-        """Return how long a verifier takes to audit one stage's step. It always computes in fp32."""
-        num_steps = 1 if self.precision == "fp32" else _AUDIT_STEPS_IN_16_BITS
-        seconds = self.pass_seconds(batch_size, self.machines.verifier, "fp32")
-        return num_steps * self.num_passes * seconds / self.parallelism.stages
+        """Return how long an audit takes, which is one stage's step on the verifier's machine."""
+        return self.num_passes * self.pass_seconds(batch_size, self.machines.verifier) / self.parallelism.stages
 
     def optimizer_seconds(self) -> float:
         """Return how long the CPU works on one stage's gradient after each step."""
@@ -143,9 +144,11 @@ class Workload:
 def checking_seconds(workload: Workload, spec: JobSpec) -> float:
     """Return how long a verifier computes in the whole job: audits, the optimizer's replay, and held-out losses."""
     training = spec.training
-    audits = spec.verification.num_audits * workload.audit_seconds(training.batch_size)
+    random_share = audited_share(spec)
+    num_audits = training.steps * (random_share + (1 - random_share) * _FLAGGED_SHARE)
+    audits = num_audits * workload.audit_seconds(training.batch_size)
     replay = training.steps * workload.optimizer_seconds()
-    held_out_pass = workload.pass_seconds(training.eval_sequences, workload.machines.verifier, "fp32")
+    held_out_pass = workload.pass_seconds(training.eval_sequences, workload.machines.verifier)
     num_evaluations = 1 + math.ceil(training.steps / training.eval_steps)
     return spec.parallelism.stages * (audits + replay) + num_evaluations * held_out_pass
 

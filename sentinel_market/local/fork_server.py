@@ -26,15 +26,12 @@ STOP_SECONDS: Final = 10.0
 """At the end, a child has this long between SIGTERM and SIGKILL."""
 
 _PRELOADED: Final = (
-    "torch",
-    "torch.fx.experimental.symbolic_shapes",  # Each child would import this in its first backward pass.
-    "transformers.models.llama.modeling_llama",
-    "peft",
     "sentinel_market.utils.recursion",  # This must come before eth-account.
     "eth_account",
     "sentinel_market.cli.main",
     "worker.service",
     "verifier.service",
+    "sentinel_market.arbitration.arbitrator",
 )
 
 
@@ -46,7 +43,9 @@ def main() -> None:
     """
     requests, replies, lifeline = map(int, sys.argv[1:])
     gc.disable()
-    for name in _PRELOADED:
+    from sentinel_market.runtime.isolation import MODEL_LIBRARIES
+
+    for name in (*MODEL_LIBRARIES, *_PRELOADED):
         import_module(name)
     gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
     gc.enable()
@@ -109,17 +108,20 @@ def _run_child(request: dict[str, Any], lifeline: int) -> None:
     """Run the request as `python -m` would, in a process group of its own and with all output in a log."""
     import torch
 
+    from sentinel_market.runtime.isolation import fork_launcher
+
     os.setsid()
     log = os.open(request["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(log, 1)
     os.dup2(log, 2)
     os.close(log)
     os.set_inheritable(lifeline, False)
-    threading.Thread(target=_end_with_owner, args=(lifeline,), daemon=True).start()
 
     num_threads = max(1, torch.get_num_threads() // request["num_peers"])
     torch.set_num_threads(num_threads)
     os.environ.update(request["environment"], OMP_NUM_THREADS=str(num_threads))
+    fork_launcher()
+    threading.Thread(target=_end_with_owner, args=(lifeline,), daemon=True).start()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s", force=True)
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The hub's client would log each request.
     sys.argv = request["command"]

@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from sentinel_market.config.device import with_deterministic_settings
 from sentinel_market.config.settings import environment_without_settings
 from sentinel_market.local import fork_server
 from sentinel_market.utils.errors import FatalError
@@ -57,7 +58,7 @@ class ForkServer:
         self._replies = os.fdopen(replies, "rb")
         self._lifeline = os.fdopen(lifeline, "wb", buffering=0)
         descriptors = (server_requests, server_replies, server_lifeline)
-        environment = environment_without_settings()
+        environment = with_deterministic_settings(environment_without_settings())
         environment.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
         environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # Large tensors then take few page faults.
         log.parent.mkdir(parents=True, exist_ok=True)

@@ -18,6 +18,7 @@ from sentinel_market.chain.deployer import DeploymentParameters, require_safe_pe
 from sentinel_market.chain.keys import Keystore
 from sentinel_market.chain.network import DEFAULT_PUBLISHERS
 from sentinel_market.chain.testnet.process import HOST
+from sentinel_market.config.job import Digest
 from sentinel_market.config.settings import Settings, host_of
 from sentinel_market.membership.identity import resolve_account
 from sentinel_market.protocol.listing import MAX_PUBLISHERS, Publisher
@@ -27,6 +28,8 @@ from sentinel_market.utils.errors import ConfigError
 
 TEST_TOKEN: Final = "test"
 """The value of `--token` that deploys an ERC-20 which anybody can mint."""
+_NO_CLASS: Final = "none"
+"""The value of `--slashing-class` that empties the list."""
 _NUMBER: Final = re.compile("[0-9]+|0[xX][0-9a-fA-F]*")
 _HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(\.(?!-)[A-Za-z0-9-]{1,63})*")
 _FIXED: Final = (
@@ -65,6 +68,8 @@ class ShareOptions(BaseModel):
         arbitrator: The accounts of independent arbitrators. Without any, the operator runs one.
         publisher: The Hugging Face accounts whose base models the members accept. They may fill half of a member's
             list, and the other half is for the member's own `--publisher`.
+        slashing_class: The ids of the GPU compute classes in which a false step costs stake. They are in the manifest
+            too, but may change. The network then has a new join line.
         arbitration_fee: The fee for a ruling, as a decimal number of the currency.
         fee_bps: The operator's fee on all pay, in hundredths of a percent.
         grace_minutes: How long a closed job can still record and pay its last steps.
@@ -87,6 +92,7 @@ class ShareOptions(BaseModel):
     verifier: tuple[str, ...] = Field(default=(), max_length=7)
     arbitrator: tuple[str, ...] = ()
     publisher: tuple[Publisher, ...] = Field(default=DEFAULT_PUBLISHERS, max_length=MAX_PUBLISHERS // 2)
+    slashing_class: tuple[Digest, ...] = Field(default=(), max_length=256)
     arbitration_fee: str = "0.25"
     fee_bps: int = 200
     grace_minutes: int = 60
@@ -139,6 +145,8 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
     if "tls_certificate" in given or "behind_proxy" in given:
         # A new choice for TLS replaces all three stored options.
         given = {"tls_certificate": None, "tls_key": None, "behind_proxy": False} | given
+    if "slashing_class" in given:
+        given = given | {"slashing_class": _parse_class_ids(given["slashing_class"])}
     defaults = _choose_defaults(given) if stored is None else dict(stored)
     try:
         options = ShareOptions(**defaults | given)
@@ -149,6 +157,19 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
     if stored is not None:
         _require_same_network(options, stored)
     return options
+
+
+def _parse_class_ids(texts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the ids of `--slashing-class`. They are sorted, so that their order does not change the join line."""
+    if texts == (_NO_CLASS,):
+        return ()
+    for text in texts:
+        if not re.fullmatch("[0-9a-f]{64}", text):
+            raise ConfigError(
+                f"--slashing-class {text!r} is no id; give the 64 digits that `sentinel doctor --device cuda` prints, "
+                f"or only {_NO_CLASS}"
+            )
+    return tuple(sorted(set(texts)))
 
 
 def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:

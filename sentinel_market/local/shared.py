@@ -84,6 +84,7 @@ def share_network(settings: Settings, host: str, given: dict[str, Any]) -> Itera
         # Members must pin a self-signed certificate, because no public authority vouches for it.
         pin = certificate if options.is_self_signed else None
         network = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
+        network = replace(network, slashing_classes=options.slashing_class)
 
         # Programs on this machine connect to 127.0.0.1, which no certificate names, so they always pin the certificate.
         own_url = f"{'http' if options.behind_proxy else 'https'}://{HOST}:{options.port}"

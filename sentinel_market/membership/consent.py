@@ -110,6 +110,10 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
             "You lose half of that, and are banned, if a step of yours is ruled false. Work that the verifiers do not "
             "record is not paid: in one job at most 45 minutes, or three fifths of its steps."
         ),
+        "Hardware": (
+            "Audits compare every bit, so a card or a CPU that flips bits is slashed like a cheat. "
+            f"`sentinel doctor --device {options.device} --burn-in 10` tests for that."
+        ),
     }
 
 

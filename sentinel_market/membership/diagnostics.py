@@ -23,11 +23,13 @@ from sentinel_market.chain.network import network_in_use
 from sentinel_market.chain.plan import format_coin
 from sentinel_market.chain.staking import gas_reserve
 from sentinel_market.chain.submitter import get_job
+from sentinel_market.config.device import Devices
+from sentinel_market.config.job import ComputeClass
 from sentinel_market.config.settings import Settings
 from sentinel_market.runtime.participant import connect_coordinator
 from sentinel_market.transport.health import find_coordinator_problem
 from sentinel_market.utils.amounts import format_amount, show_amount
-from sentinel_market.utils.errors import SentinelError
+from sentinel_market.utils.errors import ConfigError, SentinelError
 from sentinel_market.utils.files import describe_os_error
 from sentinel_market.utils.memory import free_memory
 
@@ -121,7 +123,7 @@ def _check_network(chain: ChainClient) -> Iterator[Check]:
 
 
 def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
-    """Check that a job is open, and that this machine has the memory and the disk space for it."""
+    """Check that a job is open, and that this machine has the compute class, the memory and the disk space for it."""
     # These import torch, which no other check needs.
     from sentinel_market.models.store import missing_disk_bytes, store_folder
     from sentinel_market.training.memory import verifier_bytes, worker_bytes
@@ -136,12 +138,31 @@ def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
     if spec is None:
         yield Check("job file", "missing", "wait until the submitter has uploaded it")
         return
+    yield _check_class(spec.compute_class)
     memory = free_memory()
     fix = "end other programs, raise the container's limit, or choose a smaller job"
     yield _check_bytes("memory of a worker", memory, needed=worker_bytes(spec), fix=fix)
     yield _check_bytes("memory of a verifier", memory, needed=verifier_bytes(spec), fix=fix)
     fix = "make room, or set XDG_CACHE_HOME to a folder on another disk"
     yield _check_bytes("disk for the model", _free_disk(store_folder()), needed=missing_disk_bytes(spec.model), fix=fix)
+
+
+def _check_class(wanted: ComputeClass) -> Check:
+    """Check that this machine is of a job's compute class, when it computes with the settings of that class."""
+    from sentinel_market.compute.classes import portable_class
+    from sentinel_market.runtime.job_process import native_class
+
+    fix = f"the job needs {wanted}; choose another job, or install the submitter's release if only the id differs"
+    try:
+        if wanted.kind == "portable":
+            own = portable_class()
+        else:
+            devices = Devices(wanted.kind, count=wanted.tensor_parallel, tensor_parallel=wanted.tensor_parallel > 1)
+            own = native_class(devices, threads=wanted.threads or None)
+    except ConfigError:
+        return Check("compute class", "no such device", f"the job needs {wanted}; choose another job")
+    threads = f", with OMP_NUM_THREADS={own.threads}" if own.threads else ""
+    return Check("compute class", f"{own}{threads}", "" if own == wanted else fix)
 
 
 def _check_identity(chain: ChainClient, keystore: Keystore, name: str) -> Iterator[Check]:

@@ -6,13 +6,12 @@ A `Participant` is the running program's keys and its connections to the chain a
 
 from __future__ import annotations
 
-import os
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from pydantic import TypeAdapter, ValidationError
 
+from sentinel_market.config.device import Devices
 from sentinel_market.protocol.listing import MAX_AMOUNT, MAX_PUBLISHERS, ListedRole, Publisher
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError
@@ -20,7 +19,6 @@ from sentinel_market.utils.errors import ConfigError
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.runtime.participant import Participant
     from sentinel_market.runtime.policy import JobPolicy
-    from worker.distributed import RankGroup
 
 _PUBLISHER: Final = TypeAdapter(Publisher)
 _MAX_OWN_PUBLISHERS: Final = MAX_PUBLISHERS // 2
@@ -35,6 +33,7 @@ class RoleOptions:
         min_pay: The least pay for an hour. With None it is the usual price of the machine, or 0 on a local network.
         publishers: Hugging Face accounts whose base models are accepted, besides those that the network names.
         max_disk_gb: The disk space for base models.
+        num_devices, tensor_parallel: See `config.device.Devices`.
         max_stake: The most stake that a worker locks for one slot. None allows all its free stake.
         job: The number of the only job that a worker serves. None allows any job.
         slot: The only slot (one pipeline stage of one replica) that a worker claims. None allows any slot.
@@ -48,6 +47,8 @@ class RoleOptions:
     min_pay: int | None
     publishers: tuple[str, ...]
     max_disk_gb: int
+    num_devices: int = 1
+    tensor_parallel: bool = False
     max_stake: int | None = None
     job: int | None = None
     slot: int | None = None
@@ -70,6 +71,11 @@ class RoleOptions:
                     "before the slash"
                 ) from None
 
+    @property
+    def devices(self) -> Devices:
+        """Where the jobs compute. Raises ConfigError."""
+        return Devices(self.device, self.num_devices, self.tensor_parallel)
+
     def to_run_arguments(self, name: str) -> list[str]:
         """Return the arguments of `sentinel` that run this role with the identity `name`."""
         values = {
@@ -77,10 +83,13 @@ class RoleOptions:
             "--min-pay": None if self.min_pay is None else format_amount(self.min_pay),
             "--max-stake": None if self.max_stake is None else format_amount(self.max_stake),
             "--max-disk-gb": self.max_disk_gb,
+            "--num-devices": self.num_devices if self.num_devices > 1 else None,
             "--job": self.job,
             "--slot": self.slot,
         }
         options = [f"{option}={value}" for option, value in values.items() if value is not None]
+        if self.tensor_parallel:
+            options.append("--tensor-parallel")
         return ["run", self.role, name, *options, *(f"--publisher={publisher}" for publisher in self.publishers)]
 
 
@@ -91,27 +100,7 @@ def choose_device() -> str:
     return "cuda" if torch.cuda.is_available() else "cpu"
 
 
-def join_torchrun_ranks(device: str, *, tensor_parallel: bool) -> AbstractContextManager[RankGroup | None]:
-    """Return a context manager that connects the processes of torchrun, if there are several.
-
-    Rank 0 gets the `RankGroup`. Any other rank follows rank 0 until it ends, and gets None then. A single process gets
-    None at once.
-    """
-    if is_distributed():
-        from worker.distributed import join_ranks
-
-        return join_ranks(device, tensor_parallel=tensor_parallel)
-    if tensor_parallel:
-        raise ConfigError("--tensor-parallel needs several devices; run `torchrun --nproc-per-node 2 -m worker NAME`")
-    return nullcontext()
-
-
-def is_distributed() -> bool:
-    """Return whether torchrun has started this process together with others. It imports no torch, which is slow."""
-    return "TORCHELASTIC_RUN_ID" in os.environ and os.environ["WORLD_SIZE"] != "1"
-
-
-def measure_job_policy(participant: Participant, options: RoleOptions, *, devices: int = 1) -> JobPolicy:
+def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPolicy:
     """Measure the machine and its network speed, and return the conditions under which it accepts a job.
 
     A program without a price on a local network needs no measurement, so it starts at once.
@@ -124,7 +113,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions, *, device
     hourly_price = 0
     if options.min_pay or not participant.chain.network.local:
         # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
-        machine = measure_machine(participant, reuse=options.role == "verifier", devices=devices)
+        machine = measure_machine(participant, reuse=options.role == "verifier")
         hourly_price = usual_hourly_price(machine) if options.min_pay is None else options.min_pay
     return JobPolicy(
         machine=machine,
@@ -135,9 +124,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions, *, device
     )
 
 
-def serve_role(
-    participant: Participant, options: RoleOptions, policy: JobPolicy, *, rank_group: RankGroup | None = None
-) -> None:
+def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy) -> None:
     """Serve job after job, until `participant.stopping` is set."""
     if options.role == "verifier":
         from verifier.service import serve as serve_as_verifier
@@ -146,4 +133,4 @@ def serve_role(
     else:
         from worker.service import WorkerOptions, serve
 
-        serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy), rank_group=rank_group)
+        serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy))

@@ -9,18 +9,23 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import re
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
+from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from sentinel_market.compute.kernels import scalar_log, scalar_power
 from sentinel_market.config.job import ModelSection
 from sentinel_market.models.families import (
+    MAX_TOTAL_HEADS,
     ROTARY_FACTOR_KEY,
     WIDTH_SETTINGS,
     declared_settings,
@@ -85,10 +90,21 @@ def max_seq_len(model: ModelSection) -> int:
     return int(config.max_position_embeddings)
 
 
-def kept_attention_scores(model: ModelSection) -> int:
-    """Return how many attention scores a layer keeps for each token. Only a model that cannot use sdpa keeps any."""
-    config = get_meta_model(model).config
-    return int(config.num_attention_heads * model.seq_len) if config._attn_implementation == "eager" else 0
+def kept_attention_scores(model: ModelSection, *, portable: bool = False) -> int:
+    """Return how many attention scores a layer keeps for each token.
+
+    A fused kernel keeps none. The portable class has no such kernel, and neither has a model that cannot use sdpa.
+
+    This builds nothing and never raises, so it is safe on an untrusted job. Settings that cannot be built may give 0.
+    """
+    try:
+        settings = json.loads(model.architecture)
+    except (ValueError, RecursionError):
+        return 0
+    if not isinstance(settings, dict) or not (portable or _needs_eager_attention(settings)):
+        return 0
+    num_heads = settings.get("num_attention_heads", settings.get("n_head"))
+    return num_heads * model.seq_len if type(num_heads) is int and 0 < num_heads <= MAX_TOTAL_HEADS else 0
 
 
 def stored_name(model: ModelSection, name: str) -> str:
@@ -134,9 +150,8 @@ def _build_meta_model(model: ModelSection) -> Any:
         if unknown := settings.keys() - declared_settings(settings).keys():
             raise ConfigError(f"the job's model has the unknown setting {min(unknown)!r:.60}; choose another job")
         config = parse_config(settings)
-        # sdpa cannot cap the attention scores. Without a choice transformers takes sdpa where the family allows it.
-        attention = "eager" if getattr(config, "attn_logit_softcapping", None) else None
-        with _BUILD_LOCK:
+        attention = "eager" if _needs_eager_attention(settings) else "sdpa"
+        with _BUILD_LOCK, _portable_logarithms():
             with torch.device("meta"):
                 network = AutoModelForCausalLM.from_config(config, attn_implementation=attention)  # type: ignore[no-untyped-call]
                 if model.method == "lora":
@@ -162,24 +177,41 @@ def _compute_buffers(network: Any) -> None:
         if buffers := dict(module.named_buffers(recurse=False)):
             for name, buffer in buffers.items():
                 setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
-            with _PowersInDouble():
+            with _PortablePowers():
                 network._init_weights(module)
     for name, buffer in network.named_buffers():
         if not buffer.isfinite().all():
             raise ConfigError(f"the model cannot compute {name} from its config.json; choose another model")
 
 
-class _PowersInDouble(TorchFunctionMode):
-    """Computes powers in fp64, because their last bit in fp32 depends on the processor.
+class _PortablePowers(TorchFunctionMode):
+    """Computes powers without libm, whose last bit depends on the processor.
 
-    A rotary angle is position * frequency, so an error in a frequency grows with the position. An honest worker could
-    then fail an audit, in which another machine computes its step again.
+    All else that goes into a buffer is rounded by IEEE 754. So hosts with different CPUs give their GPUs equal buffers.
     """
 
     def __torch_function__(self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None) -> Any:
         if func.__name__ == "__rpow__":  # This is `number ** tensor`.
-            return func(args[0].double(), *args[1:]).float()
+            return scalar_power(args[1], args[0])
         return func(*args, **(kwargs or {}))
+
+
+@contextmanager
+def _portable_logarithms() -> Iterator[None]:
+    """Replace libm's logarithm, from which the rotary types yarn and longrope get their scales."""
+    from transformers import modeling_rope_utils
+
+    namespace = vars(modeling_rope_utils)
+    namespace["math"] = SimpleNamespace(**(vars(math) | {"log": scalar_log}))
+    try:
+        yield
+    finally:
+        namespace["math"] = math
+
+
+def _needs_eager_attention(settings: Mapping[str, Any]) -> bool:
+    """Return whether a model caps its attention scores, which sdpa cannot do. Gemma 2 never uses sdpa."""
+    return settings.get("model_type") == "gemma2" or bool(settings.get("attn_logit_softcapping"))
 
 
 def _with_sizes(model: ModelSection) -> ModelSection:

@@ -1,7 +1,7 @@
 """Checks that a model can be trained, before any weights are downloaded or any money is locked.
 
 `require_trainable` runs a forward and a backward pass on a tiny copy of the model with random weights. The client calls
-it before it computes a job's price, and `runtime.stages` calls it for a job that it has received.
+it before it computes a job's price, and `runtime.rank` calls it for a job that it has received.
 """
 
 from __future__ import annotations

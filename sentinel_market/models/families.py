@@ -45,7 +45,7 @@ WIDTH_SETTINGS: Final = ("hidden_size", "n_embd", "head_dim")
 ROTARY_FACTOR_KEY: Final = "partial_rotary_factor"
 _ORIGINAL_LENGTH: Final = "original_max_position_embeddings"
 _MAX_WIDTH: Final = 65_536
-_MAX_TOTAL_HEADS: Final = 16_384
+MAX_TOTAL_HEADS: Final = 16_384
 """A model has at most this many heads in all layers together, because some families build a module for each head."""
 _MAX_SIZES: Final = {
     **dict.fromkeys((*WIDTH_SETTINGS, "num_labels"), _MAX_WIDTH),
@@ -124,8 +124,8 @@ def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[
     num_kv_heads = getattr(config, "num_key_value_heads", num_heads)
     if min(num_kv_heads, num_heads) < 1 or num_heads % num_kv_heads:
         yield f"{num_kv_heads} key heads for {num_heads} query heads"
-    if num_heads * config.num_hidden_layers > _MAX_TOTAL_HEADS:
-        yield f"more than {_MAX_TOTAL_HEADS} heads in all layers together"
+    if num_heads * config.num_hidden_layers > MAX_TOTAL_HEADS:
+        yield f"more than {MAX_TOTAL_HEADS} heads in all layers together"
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // num_heads
     # A family that does not declare `head_dim` may read it in some places, and derive it from `hidden_size` in others.
     if "head_dim" not in _own_fields(type(config)) and head_dim * num_heads != config.hidden_size:

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from sentinel_market.config.job import Digest, ModelSection
+from sentinel_market.config.job import ComputeClass, Digest, ModelSection
 from sentinel_market.protocol.messages import JsonModel
 
 ANY_PUBLISHER: Final = "*"
@@ -43,8 +43,9 @@ class Machine(JsonModel):
         gpu_bytes: The free memory of its GPU, or 0 if it computes on the CPU.
         host_bytes: Its free main memory.
         fp32_flops: The FLOPs a second that it sustains while it trains.
-        half_flops: The same in fp16 and bf16.
+        half_flops: The same in bf16.
         uplink: Its upload speed to the coordinator, in bits a second.
+        classes: The compute classes whose jobs it serves, with its native class first.
     """
 
     device: Annotated[str, Field(pattern=r"^[ -~]{1,64}$")]
@@ -53,6 +54,7 @@ class Machine(JsonModel):
     fp32_flops: _Rate
     half_flops: _Rate
     uplink: _Rate
+    classes: Annotated[tuple[ComputeClass, ...], Field(max_length=4)] = ()
 
 
 class Listing(JsonModel):

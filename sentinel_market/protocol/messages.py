@@ -28,14 +28,17 @@ from sentinel_market.utils.text import escape_controls
 MAX_MESSAGE_BYTES: Final = 1 << 20
 """The size limit of a message. It leaves room for a `VoteMessage` of the largest possible job."""
 MICRONATS: Final = 1_000_000
+DIVERGED_REASON: Final = "training has diverged: the next step gives NaN or Inf"
+"""A vote gives this reason for ending a job whose training has diverged."""
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 PrintableText = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 """Printable ASCII, so untrusted text cannot control a terminal."""
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
-Cause = Literal["screen", "rule", "random audit", "suspect"]
+Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
 """Why a verifier checked a step.
 
+- first step: The first step of each generation is audited, and qualifies its machine.
 - screen: The statistical screen (SENTINEL) flagged the step as an outlier.
 - rule: The step broke a rule that every honest step follows.
 - random audit: The step was chosen at random.
@@ -95,11 +98,13 @@ class ClaimDigests:
     The worker signs them, so it cannot later deny any tensor that an audit reads.
 
     Attributes:
-        setup: The digest of the version, the model, the stage and the training settings.
+        compute_class: The id of the class that the worker's process found itself in when it started.
+        setup: The digest of the model, the stage and the training settings.
         received: The digest of the activations and gradients that came from other pipeline stages.
         sent: The digest of the activations and gradients that went to other pipeline stages.
     """
 
+    compute_class: Digest
     setup: Digest
     weights: Digest
     batch: Digest
@@ -182,7 +187,7 @@ class VoteMessage(_JobMessage):
     Attributes:
         signature: The verifier's signature of the record's EIP-712 digest. The contract checks it.
         audited: The replica and the cursor of each step of the round that it has audited.
-        reasons: A sentence for each dropped worker, and then one more if training has diverged.
+        reasons: A sentence for each dropped worker, and then one more if the job ends because it cannot go on.
     """
 
     kind: Literal["vote"] = "vote"
@@ -255,11 +260,16 @@ class HeldOutLossMessage(_JobMessage):
 
 
 class RulingMessage(_JobMessage):
-    """An arbitrator has judged a case. `signature` signs the ruling's EIP-712 digest, for the contract."""
+    """An arbitrator has judged a case. `signature` signs the ruling's EIP-712 digest, for the contract.
+
+    `result` is the digest of the step's true outputs, as this arbitrator has replayed them. It is None if the evidence
+    was dismissed without a replay.
+    """
 
     kind: Literal["ruling"] = "ruling"
     case: Digest
     upheld: bool
+    result: Digest | None = None
     reason: PrintableText
     signature: Signature
 
@@ -336,16 +346,32 @@ class CheckpointManifest(JsonModel):
         return manifest
 
 
-class EvidenceIndex(JsonModel):
-    """The index of the evidence against a worker. A report to the court names it by its digest.
+class StepEvidence(JsonModel):
+    """One step of a worker.
 
     Attributes:
-        message: The signed message in which the worker made the false claim.
+        message: The signed message in which the worker made its claim.
         tensors: The digest of the blob from `verification.evidence.encode_evidence`.
     """
 
     message: Envelope
     tensors: Digest
+
+
+class EvidenceIndex(JsonModel):
+    """The index of the evidence against a worker. A report to the court names it by its digest.
+
+    The id of the case hashes that report. So whoever signs a ruling that upholds it also signs `result`.
+
+    Attributes:
+        qualifying_step: An earlier step of the same generation, which shows that its machine reproduces the class.
+        false_step: The step that is reported.
+        result: The digest of that step's true outputs, as the reporter has replayed them.
+    """
+
+    qualifying_step: StepEvidence
+    false_step: StepEvidence
+    result: Digest
 
 
 MAX_INDEX_BYTES: Final = 16 * 1024

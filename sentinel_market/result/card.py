@@ -14,6 +14,7 @@ from sentinel_market.config.job import JobSpec
 from sentinel_market.config.objectives import OBJECTIVES
 from sentinel_market.models.layout import has_frozen_embedding
 from sentinel_market.result.receipt import BEST_FOLDER, JobSources, ResultReceipt
+from sentinel_market.verification.sampling import audited_share
 
 _TEMPLATE: Final = """\
 ---
@@ -103,10 +104,13 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
     rows["steps"] = f"{receipt.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
     rows["peak learning rate"] = spec.training.learning_rate
+    rows["precision"] = spec.training.precision
+    # A listing has supplied the name, so it must not be read as Markdown.
+    rows["compute class"] = re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class))
     if spec.audits_every_step:
-        rows["audits"] = "every step"
+        rows["audits"] = "every step, replayed bit for bit"
     else:
-        rows["audits"] = f"suspect steps, and about {spec.verification.num_audits} random steps"
+        rows["audits"] = f"about {max(1, round(100 * audited_share(spec)))} % of the steps, replayed bit for bit"
     return rows
 
 

@@ -25,6 +25,7 @@ from sentinel_market.chain.client import ChainClient
 from sentinel_market.config.job import PPM, JobSpec
 from sentinel_market.protocol.market import Case, CaseStatus, Generation, GenerationId, Job, RoundRecord, StakeStatus
 from sentinel_market.protocol.messages import (
+    DIVERGED_REASON,
     MICRONATS,
     FindingMessage,
     HeldOutLossMessage,
@@ -59,8 +60,8 @@ class RecordedVote:
     Attributes:
         verifier: The verifier's account.
         record: The number of the record, counted from 1.
-        audited: The steps of that round that the verifier has computed again.
-        reasons: A sentence for each dropped worker, and then one more if training has diverged.
+        audited: The steps of that round that the verifier has replayed.
+        reasons: A sentence for each dropped worker, and then one more if the job cannot go on.
     """
 
     verifier: str
@@ -200,7 +201,16 @@ class JobHistory:
     @property
     def diverged(self) -> bool:
         """Whether the verifiers ended the job because training gave NaN or Inf."""
-        return bool(self._divergence_reason())
+        return self.failure == DIVERGED_REASON
+
+    @property
+    def failure(self) -> str:
+        """Why the verifiers ended the job early, or "". In a vote, this follows the reasons for dropping workers."""
+        if not self.rounds:
+            return ""
+        record = self.rounds[-1].record
+        ended_early = record.last and sum(record.cursors) < self.job.terms.steps
+        return self._vote_reason(self.rounds[-1], len(record.dropped)) if ended_early else ""
 
     def losses_until(self, record: int) -> dict[int, float]:
         """Return the training losses of the steps in the first `record` records."""
@@ -235,14 +245,6 @@ class JobHistory:
             if vote is not None and index < len(vote.reasons):
                 return vote.reasons[index].rstrip(".")
         return ""
-
-    def _divergence_reason(self) -> str:
-        """Return a vote's sentence that training has diverged, or "". It follows those about dropped workers."""
-        if not self.rounds:
-            return ""
-        record = self.rounds[-1].record
-        ended_early = record.last and sum(record.cursors) < self.job.terms.steps
-        return self._vote_reason(self.rounds[-1], len(record.dropped)) if ended_early else ""
 
     def _recorded_steps(self, record: int) -> Iterator[tuple[RoundPlan, ReplicaPlan, range]]:
         """Yield the cursors that each replica has done in each of the first `record` rounds, with their plans."""
@@ -381,7 +383,7 @@ class JobHistory:
             self._waiting_votes[verifier].append(vote)
         elif round_.record == vote.record:
             audited = frozenset(round_.steps().intersection(vote.audited))
-            # A vote has a reason for each dropped worker, and then one more if training has diverged.
+            # A vote has a reason for each dropped worker, and then one more if the job cannot go on.
             reasons = vote.reasons[: len(vote.record.dropped) + 1]
             self._votes.setdefault(
                 (round_.number, verifier),

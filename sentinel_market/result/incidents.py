@@ -9,52 +9,65 @@ from __future__ import annotations
 
 from typing import Final
 
-from sentinel_market.protocol.market import CaseStatus, GenerationId
+from sentinel_market.protocol.market import CaseStatus, GenerationId, RoundRecord
 from sentinel_market.result.history import JobHistory
-from sentinel_market.result.records import (
-    describe_steps,
-)
+from sentinel_market.result.records import describe_steps
 
 # These say why the verifier checked the step. The keys are those of `protocol.messages.Cause`.
 _CAUSES: Final = {
-    "screen": "was flagged by the moving averages",
-    "rule": "broke a rule",
-    "random audit": "was drawn for an audit",
-    "suspect": "was audited as a suspect",
+    "first step": "{worker} was audited in its first step",
+    "screen": "the EMA check flagged {worker}",
+    "rule": "{worker} broke a rule",
+    "random audit": "{worker} was drawn for a random audit",
+    "suspect": "{worker} was audited as a suspect",
 }
 _CASE_ENDINGS: Final = {
-    CaseStatus.UPHELD: "The arbitrators upheld the report. {worker} is slashed and banned.",
-    CaseStatus.DISMISSED: "The arbitrators dismissed the report. {worker} keeps its stake.",
-    CaseStatus.EXPIRED: "The arbitrators did not rule in time. {worker} keeps its stake.",
+    CaseStatus.UPHELD: "the arbitrators upheld the report, so {worker} is slashed and banned",
+    CaseStatus.DISMISSED: "the arbitrators dismissed the report, so {worker} keeps its stake",
+    CaseStatus.EXPIRED: "the arbitrators did not rule in time, so {worker} keeps its stake",
 }
 
 
 def describe_incidents(history: JobHistory) -> list[str]:
-    """Return one sentence or more for each incident so far. Their wording is stable, so a caller can skip old ones."""
+    """Return one line for each event so far. Their wording is stable, so a caller can skip old ones."""
     replicas = history.job.terms.replicas
     notes = []
     for finding in history.findings:
         name = _name_worker(history, finding.accused)
-        step = describe_steps([(finding.replica, finding.cursor)], replicas)
+        step = describe_steps([(finding.replica, finding.cursor)], replicas).capitalize()
         details = f" ({finding.details})" if finding.details else ""
-        notes.append(f"{name} {_CAUSES[finding.cause]} in {step}{details}. The step was refused: {finding.reason}.")
-    for record in history.records:
+        notes.append(f"{step}: {_CAUSES[finding.cause].format(worker=name)}{details}.")
+        notes.append(f"{step}: a verifier refused the result of {name} ({finding.reason}).")
+    for number, record in enumerate(history.records, start=1):
         for worker in record.dropped:
-            name = _name_worker(history, worker)
             reason = history.drop_reason(worker)
-            notes.append(f"{name} was dropped: {reason}." if reason else f"{name} was dropped.")
+            details = f" ({reason})" if reason else ""
+            notes.append(f"Record {number}: {_name_worker(history, worker)} was dropped{details}.")
+            if num_voided := _count_voided_steps(history, record, worker):
+                steps = "1 earlier step is" if num_voided == 1 else f"{num_voided} earlier steps are"
+                notes.append(f"Record {number}: {steps} discarded with the refused one, and not paid.")
     for case in history.cases:
         name = _name_worker(history, case.report.accused)
-        notes.append(f"{name} was reported to the arbitrators, in case {case.id}.")
+        notes.append(f"Case {case.id[:8]}: {name} was reported to the arbitrators.")
         if case.status in _CASE_ENDINGS:
-            notes.append(_CASE_ENDINGS[case.status].format(worker=name))
+            notes.append(f"Case {case.id[:8]}: {_CASE_ENDINGS[case.status].format(worker=name)}.")
     if history.diverged:
         notes.append(f"Training diverged after {history.steps_seen} steps: the next one gives NaN or Inf.")
+    elif history.failure:
+        notes.append(f"The verifiers ended the job: {history.failure}.")
     if not history.is_training:
         notes += [steps.describe(history.job.number, replicas) for steps in history.unaudited]
     return list(dict.fromkeys(notes))
 
 
+def _count_voided_steps(history: JobHistory, record: RoundRecord, worker: GenerationId) -> int:
+    """Return the steps before a worker's refused one that the record which drops it leaves out."""
+    for finding in history.findings:
+        if finding.accused == worker and finding.replica < len(record.cursors):
+            return max(0, finding.cursor - record.cursors[finding.replica])
+    return 0
+
+
 def _name_worker(history: JobHistory, worker: GenerationId) -> str:
     generation = history.generations.get(worker)
-    return f"Worker {generation.worker[:10]} in slot {worker.slot}" if generation else f"The worker of {worker}"
+    return f"worker {generation.worker[:10]}" if generation else f"the worker of {worker}"

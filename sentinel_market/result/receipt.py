@@ -137,7 +137,7 @@ class ResultReceipt(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    version: Literal[5] = 5
+    version: Literal[6] = 6
     job_id: Digest
     job_number: int
     domain: Domain

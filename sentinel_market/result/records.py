@@ -2,7 +2,7 @@
 
 A *record* is the transaction that ends a round and pays for its steps. A *cursor* is the number of batches that a
 replica has read before a step, and a *position* is the step's place in the learning rate schedule. A *generation* is
-one worker's time in a slot of the job. To *audit* a step is to compute it again.
+one worker's time in a slot of the job. To *audit* a step is to replay it exactly.
 
 In texts for people, records and steps count from 1. Cursors and positions count from 0.
 """

@@ -1,18 +1,21 @@
-"""Lets the submitter check a job: rebuilds the weights from the signed updates, and recomputes some steps.
+"""Lets the submitter check a job: rebuilds the weights from the signed updates, and audits some steps.
 
 This is `sentinel model verify --replay`. It needs a result folder that was written with `--with-updates`. An *update*
 is the quantized gradient of one step, signed by its worker. The replay runs the optimizer on the updates of each round.
-The checkpoint must then have the digest that the round's *record* (its transaction on the chain) names. An *audit* also
-computes a step's gradient again. A step is named by its replica and its *cursor*, which counts from 0.
+The checkpoint must then have the digest that the round's *record* (its transaction on the chain) names. An audit also
+replays the step itself, which needs a machine of the job's compute class.
+A step is named by its replica and its *cursor*, which counts from 0.
 """
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from sentinel_market.config.device import Devices
 from sentinel_market.models.base_model import require_base_model
 from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
 from sentinel_market.protocol.rounds import ReplicaPlan
@@ -20,14 +23,15 @@ from sentinel_market.result.blobs import read_blob, read_checkpoints
 from sentinel_market.result.receipt import ResultReceipt, read_receipt
 from sentinel_market.result.records import RecordedRound, StepId, describe_steps
 from sentinel_market.result.updates import UPDATES_FILE, index_updates, read_update_file, recorded_updates
+from sentinel_market.runtime.job_process import JobProcess
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
 from sentinel_market.training.job import job_batch, read_corpus, training_config
-from sentinel_market.training.memory import needs_activation_checkpointing
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.payloads import decode_update, max_update_bytes
+from sentinel_market.training.stage import Stage
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError, MalformedError
-from sentinel_market.verification.audit import AuditOutcome, audit_claim
+from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.rules import require_signed_claim
 
@@ -46,10 +50,11 @@ def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> 
     The model's files are not read. `verify.find_changes` compares them with the last checkpoint.
 
     Args:
-        num_audits: The number of random steps to recompute. The rebuild alone needs no forward pass.
+        num_audits: The number of random steps to audit. The rebuild alone works on any machine.
 
     Raises:
-        ConfigError: The folder has no updates, a file or the base is missing, or a pipeline is to be audited.
+        ConfigError: The folder has no updates, a file or the base is missing, a pipeline is to be audited, or
+            this machine lacks the compute class for an audit.
     """
     receipt = read_receipt(folder)
     if not receipt.with_updates:
@@ -62,12 +67,24 @@ def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> 
             f"{receipt.spec.parallelism.stages} stages were deleted after each round; use --replay without --audit"
         )
     require_base_model(receipt.model)
-    try:
-        replay = _Replay(folder, receipt, device=device)
-        drawn = _draw_steps(replay.rounds, num_audits)
-        replay.rebuild_checkpoints(drawn)
-    except (MalformedError, NonFiniteError) as error:
-        return ReplayResult(audited=(), problems=(str(error),))
+    spec = receipt.spec
+    with ExitStack() as cleanup:
+        models: Sequence[Stage]
+        if num_audits:
+            try:
+                models = cleanup.enter_context(JobProcess(spec, [0], Devices(device), role="worker")).stages
+            except ConfigError as error:
+                raise ConfigError(f"job {receipt.job_number} cannot be audited here: {error}") from None
+        else:
+            models = [
+                StageModel(spec.model, stage, spec.parallelism.stages) for stage in range(spec.parallelism.stages)
+            ]
+        try:
+            replay = _Replay(folder, receipt, models)
+            drawn = _draw_steps(replay.rounds, num_audits)
+            replay.rebuild_checkpoints(drawn)
+        except (MalformedError, NonFiniteError) as error:
+            return ReplayResult(audited=(), problems=(str(error),))
     return ReplayResult(audited=tuple(sorted(drawn)), problems=tuple(replay.failed_audits))
 
 
@@ -81,7 +98,7 @@ def _draw_steps(rounds: Sequence[RecordedRound], count: int) -> set[StepId]:
 class _Replay:
     """The inputs of a replay. Its methods raise MalformedError if the weights do not follow from them."""
 
-    def __init__(self, folder: Path, receipt: ResultReceipt, *, device: str) -> None:
+    def __init__(self, folder: Path, receipt: ResultReceipt, models: Sequence[Stage]) -> None:
         self.folder = folder
         self.spec = spec = receipt.spec
         self.config = training_config(spec)
@@ -90,16 +107,7 @@ class _Replay:
         self.corpus = read_corpus(spec, read_blob(folder, spec.data.digest, max_bytes=spec.data.size))
         keys = {signer.worker: signer.key for signer in receipt.signers}
         self.updates = index_updates(read_update_file(folder / UPDATES_FILE), self.rounds, keys)
-        self.models = [
-            StageModel(
-                spec.model,
-                stage,
-                spec.parallelism.stages,
-                device=device,
-                checkpoint_activations=needs_activation_checkpointing(spec, stage),
-            )
-            for stage in range(spec.parallelism.stages)
-        ]
+        self.models = models
 
     def rebuild_checkpoints(self, drawn: Collection[StepId]) -> None:
         """Go through all rounds, and compare the state after each with its record."""
@@ -122,7 +130,7 @@ class _Replay:
 
     def _replay_replica(
         self,
-        model: StageModel,
+        model: Stage,
         checkpoint: Checkpoint,
         round_: RecordedRound,
         *,
@@ -138,9 +146,11 @@ class _Replay:
             update = decode_update(blob, model, batch, config=self.config)
             if step in drawn:
                 claim = StepClaim(checkpoint.weights, batch, update)
-                require_signed_claim(model, claim, message.claim, config=self.config)
+                require_signed_claim(
+                    model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id
+                )
                 audit = audit_claim(model, claim, self.config)
-                if audit.outcome is not AuditOutcome.ACCEPTED:
+                if not audit.passed:
                     name = describe_steps([step], self.spec.parallelism.replicas)
                     self.failed_audits.append(f"{name} fails its audit: {audit.reason}")
             assert update.gradient is not None

@@ -63,7 +63,7 @@ def verify_result(
     Args:
         chain: A client of the job's chain, or None to skip the comparison with it.
         replay: Also rebuild the weights from the workers' signed gradients.
-        num_audits: The number of random steps to compute again. Any number above 0 implies `replay`.
+        num_audits: The number of random steps to audit, which needs the job's compute class. It implies `replay`.
 
     Raises:
         UserError: A check that was asked for cannot be made.
@@ -98,7 +98,7 @@ def verify_result(
         sentences.append(f"Every checkpoint follows to the bit from {origin} and the signed updates.")
         if replayed.audited:
             steps = describe_steps(replayed.audited, receipt.spec.parallelism.replicas)
-            sentences.append(f"This machine has audited and accepted {steps}.")
+            sentences.append(f"This machine has audited {steps}, and got the same bits.")
     if problems:
         return ResultCheck(problems=tuple(problems))
     return ResultCheck(sentences=(*sentences, *receipt.warnings()), confirmed_by_chain=not unchecked_reason)

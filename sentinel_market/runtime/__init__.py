@@ -4,6 +4,7 @@ Start at `participant.Participant`, which holds a program's key and connections,
 follows one job. A session reads the job from the chain (`snapshot`), reads its messages from the coordinator (`feed`),
 and uploads its own (`outbox`).
 
-Before a job, `discovery`, `policy` and `stages` find it, decide whether to take it, and build its model.
+Before a job, `discovery` and `policy` find it and decide whether to take it. `job_process.JobProcess` then builds its
+model in a child process (`isolation`), which runs the functions of `rank`.
 Between jobs, `maintenance` collects the pay.
 """

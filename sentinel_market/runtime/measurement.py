@@ -14,22 +14,25 @@ from typing import Final
 
 import torch
 
+from sentinel_market.compute.classes import apply_settings
+from sentinel_market.compute.device import free_device_memory
+from sentinel_market.config.device import Devices
 from sentinel_market.config.job import ModelSection, ParallelismSection, Precision
 from sentinel_market.costs.hardware import CPU_SLOWDOWN_IN_16_BITS, HARDWARE, JobMachines
 from sentinel_market.costs.workload import Workload
 from sentinel_market.models.architecture import with_architecture
-from sentinel_market.models.device import free_device_memory
 from sentinel_market.protocol.listing import Machine
+from sentinel_market.runtime.isolation import START_SECONDS, run_isolated
+from sentinel_market.runtime.job_process import list_classes
 from sentinel_market.runtime.participant import Participant
 from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import run_microbatch
 from sentinel_market.training.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.optimizer import AdamWConfig
 from sentinel_market.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.transport.client import CoordinatorClient
-from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.errors import ConfigError, MalformedError, ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.memory import free_memory
 
@@ -42,46 +45,58 @@ _UPLOAD_SECONDS: Final = 2.0
 _MIN_UPLINK: Final = 1000  # The unit is bit/s.
 
 
-def measure_machine(participant: Participant, *, reuse: bool = False, devices: int = 1) -> Machine:
+def measure_machine(participant: Participant, *, reuse: bool = False) -> Machine:
     """Measure this machine. That takes a few seconds. For the upload test, the account needs the minimum stake.
 
     Args:
         reuse: Keep the speeds of an earlier measurement of the same device. A verifier's price for a job follows from
             them, and must not rise between a quote and the job's end.
-        devices: The number of equal devices that compute together.
 
     Raises:
         ConfigError: The device cannot train.
         CoordinatorUnavailableError: The coordinator does not take the upload.
     """
-    free_on_gpu = free_device_memory(participant.device)
-    name = _describe_devices(participant.device, devices)
+    devices = participant.devices
+    classes = list_classes(devices)
     path = participant.directory / "machine.json"
     earlier = None
     if reuse:
         with suppress(OSError, MalformedError):
             earlier = Machine.from_bytes(path.read_bytes())
 
+    try:
+        name, free_on_gpu, fp32_flops, half_flops = run_isolated(_measure_devices, devices, timeout=START_SECONDS)
+    except ProcessFailedError as error:
+        raise ConfigError(
+            f"--device {devices.name} cannot train a small model ({error}); run `sentinel doctor`"
+        ) from None
     if earlier is not None and earlier.device == name:
         fp32_flops, half_flops = earlier.fp32_flops, earlier.half_flops
-    else:
-        fp32_flops = devices * _measure_flops(participant.device, "fp32")
-        if free_on_gpu is None:  # Some CPUs take minutes for a pass in 16 bits, so it is not measured.
-            half_flops = fp32_flops // CPU_SLOWDOWN_IN_16_BITS
-        else:
-            half_flops = devices * _measure_flops(participant.device, "fp16")
-    # Memory estimates of jobs include the program itself, so add back what this process has taken already.
+    # Memory estimates of jobs include the libraries, so add back what those have taken already.
     machine = Machine(
         device=name,
-        gpu_bytes=0 if free_on_gpu is None else devices * free_on_gpu + GPU_RUNTIME_BYTES,
+        gpu_bytes=0 if free_on_gpu is None else devices.count * free_on_gpu + GPU_RUNTIME_BYTES,
         host_bytes=PROGRAM_BYTES + free_memory(),
         fp32_flops=fp32_flops,
         half_flops=half_flops,
         uplink=_measure_uplink(participant.coordinator),
+        classes=classes,
     )
     if reuse:
         write_atomically(path, machine.to_bytes())
     return machine
+
+
+def _measure_devices(devices: Devices) -> tuple[str, int | None, int, int]:
+    """In a child process, return the devices' name, the free bytes of one GPU, and their FLOP/s in fp32 and bf16."""
+    apply_settings()
+    free_on_gpu = free_device_memory(devices.name)
+    fp32_flops = devices.count * _measure_flops(devices.name, "fp32")
+    if free_on_gpu is None:  # Some CPUs take minutes for a pass in bf16, so it is not measured.
+        half_flops = fp32_flops // CPU_SLOWDOWN_IN_16_BITS
+    else:
+        half_flops = devices.count * _measure_flops(devices.name, "bf16")
+    return _describe_devices(devices.name, devices.count), free_on_gpu, fp32_flops, half_flops
 
 
 def describe_machine(machine: Machine) -> str:
@@ -121,16 +136,10 @@ def _measure_flops(device: str, precision: Precision) -> int:
     optimizer = AdamWConfig(learning_rate=1e-4, min_learning_rate=1e-4, warmup_steps=0, total_steps=1)
     config = TrainingConfig(optimizer=optimizer, batch_size=num_sequences, precision=precision)
     tokens, targets = torch.randint(section.vocab_size, (2, num_sequences, length))
-    try:
-        model = StageModel(section, device=device, only_precision=precision)
-        model.load_weights(model.initial_weights(config.seed))
-        # The losses return to the CPU, so a pass ends only when the device has finished.
-        seconds = _time_fastest_run(
-            lambda: run_microbatch(model, Microbatch(tokens, targets), config, num_targets=targets.numel())
-        )
-    except RuntimeError as error:
-        reason = str(error).partition("\n")[0][:120]
-        raise ConfigError(f"--device {device} cannot train a small model ({reason}); run `sentinel doctor`") from None
+    model = StageModel(section, device=device, precision=precision)
+    model.load_weights(model.initial_weights(config.seed))
+    # The losses return to the CPU, so a pass ends only when the device has finished.
+    seconds = _time_fastest_run(lambda: model.run_microbatch(Microbatch(tokens, targets), config, targets.numel()))
     workload = Workload(
         model=section,
         parallelism=ParallelismSection(),

@@ -103,7 +103,7 @@ class Outbox:
             needed = {digest for upload in self._uploads for digest in upload.blobs}
             needed |= {digest_blob(upload.job_file) for upload in self._uploads if upload.job_file}
         for path in self._directory.iterdir():
-            if path.name not in needed:
+            if path.name not in needed and path.is_file():
                 path.unlink()
 
     def is_empty(self, feed_id: str | None) -> bool:

@@ -18,6 +18,7 @@ from typing import Final
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.keys import Keystore
 from sentinel_market.chain.network import network_in_use
+from sentinel_market.config.device import Devices
 from sentinel_market.config.settings import Settings
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.transport.client import CoordinatorClient
@@ -37,7 +38,7 @@ class Participant:
         key: The hot key. It signs messages and sends transactions for `account`.
         account: The address that holds the stake and receives the pay.
         directory: The working directory, with one folder for each job.
-        device: The torch device on which the program computes.
+        devices: Where the child processes of its jobs compute.
         stopping: The program shuts down cleanly when this is set.
     """
 
@@ -46,7 +47,7 @@ class Participant:
     key: SigningKey
     account: str
     directory: Path
-    device: str = "cpu"
+    devices: Devices = field(default_factory=Devices)
     stopping: threading.Event = field(default_factory=threading.Event)
 
     @property
@@ -77,7 +78,7 @@ def connect_coordinator(
 
 
 @contextmanager
-def open_participant(settings: Settings, name: str, password: str, *, device: str = "cpu") -> Iterator[Participant]:
+def open_participant(settings: Settings, name: str, password: str, *, devices: Devices) -> Iterator[Participant]:
     """Open the hot key of the identity `name` for this process alone, and connect.
 
     Within the block, the first Ctrl-C or SIGTERM sets `stopping`, and a second one raises KeyboardInterrupt.
@@ -98,7 +99,7 @@ def open_participant(settings: Settings, name: str, password: str, *, device: st
         coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
         directory = settings.home / "jobs" / chain.label / name
         participant = Participant(
-            chain=chain, coordinator=coordinator, key=key, account=account, directory=directory, device=device
+            chain=chain, coordinator=coordinator, key=key, account=account, directory=directory, devices=devices
         )
         stack.enter_context(_stop_on_signals(participant.stopping))
         yield participant

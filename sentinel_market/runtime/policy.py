@@ -8,17 +8,27 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from sentinel_market.chain.network import Network
-from sentinel_market.config.job import ModelSection
+from sentinel_market.config.job import ComputeClass, ModelSection
 from sentinel_market.models.architecture import with_architecture
 from sentinel_market.models.base_model import resolve_model
 from sentinel_market.models.store import is_public_model
 from sentinel_market.protocol.listing import ANY_PUBLISHER, MAX_PUBLISHERS, Machine, allows_publisher, get_publisher
 from sentinel_market.utils.errors import ConfigError
 
+if TYPE_CHECKING:  # A job's child process imports this module, and needs no web3.
+    from sentinel_market.chain.network import Network
+
 DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
+
+
+@dataclass(frozen=True)
+class ModelPolicy:
+    """The publishers whose models a machine trusts, and the most disk space that downloaded ones may take."""
+
+    publishers: tuple[str, ...]
+    max_disk_bytes: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,11 +54,24 @@ class JobPolicy:
         """Return the owner's publishers and those of the manifest."""
         return tuple(dict.fromkeys((*self.publishers, *network.publishers)))[:MAX_PUBLISHERS]
 
+    def for_models(self, network: Network) -> ModelPolicy:
+        """Return the part of the policy that a job's child process applies."""
+        return ModelPolicy(self.trusted_publishers(network), self.max_disk_bytes)
+
+    @property
+    def listed_classes(self) -> tuple[ComputeClass, ...]:
+        """The compute classes that the program advertises. Without a measured machine there are none."""
+        return () if self.machine is None else self.machine.classes
+
+    def require_class(self, wanted: ComputeClass) -> None:
+        """Raise ConfigError if the program advertises classes, and this is none of them."""
+        if self.listed_classes and wanted not in self.listed_classes:
+            own = " and ".join(map(str, self.listed_classes))
+            raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")
+
 
 def require_trusted_model(model: ModelSection, publishers: tuple[str, ...]) -> None:
     """Check that a job's base model comes from a trusted publisher, and has the publisher's configuration.
-
-    A crafted model can make honest rounding look like a lie.
 
     Raises:
         ConfigError: The publisher is not trusted, or the configuration differs.

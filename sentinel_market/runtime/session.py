@@ -25,8 +25,6 @@ from sentinel_market.runtime.snapshot import poll_job
 from sentinel_market.transport.client import parse_job_file
 from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
-    FatalError,
-    MalformedError,
     RecoverableError,
     TransactionRejectedError,
 )
@@ -97,16 +95,14 @@ class JobSession:
         """Wait at most a second for a change on the chain or in the feed. Return the seconds that passed.
 
         Raises:
-            MalformedError: The newest round record on the chain does not fit the job.
-            FatalError: A background thread has met another error that no retry can fix.
+            Exception: The error that has ended a background thread, such as MalformedError for a round record that
+                does not fit the job.
         """
         start = time.monotonic()
         self._has_changed.wait(RETRY_SECONDS)
         self._has_changed.clear()
-        if isinstance(self._failure, MalformedError):
-            raise self._failure
         if self._failure is not None:
-            raise FatalError(f"job {self.snapshot.job.number} cannot go on here: {self._failure}") from self._failure
+            raise self._failure
         return min(time.monotonic() - start, RETRY_SECONDS)
 
     def publish(self, message: Message, *, label: object, blobs: Sequence[bytes] = ()) -> Signed[Message]:

@@ -12,9 +12,6 @@ from sentinel_market.training.quantization import SUPPORTED_BITS
 from sentinel_market.utils.errors import ConfigError
 
 _MAX_CLIPPING_BOUND = 1e9
-# A verifier that recomputes a gradient accepts an error of 1e-13 in a block of zeros. With a smaller epsilon, AdamW
-# would turn that error into a real step.
-_MIN_EPSILON = 1e-10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,8 +46,6 @@ class TrainingConfig:
     def __post_init__(self) -> None:
         object.__setattr__(self, "objective_args", with_default_args(self.objective, self.objective_args))
         problems = self.optimizer.validate()
-        if self.optimizer.eps < _MIN_EPSILON:
-            problems.append(f"eps is {self.optimizer.eps}; it must be at least {_MIN_EPSILON}")
         if min(self.batch_size, self.microbatch_size) < 1:
             problems.append("batch_size and microbatch_size must be at least 1")
         if not 0 < self.max_grad_norm <= _MAX_CLIPPING_BOUND:

@@ -32,16 +32,14 @@ _LOGIT_COPIES: Final = 5
 _HIDDEN_STATE_COPIES: Final = 12
 # A family without fused attention keeps its scores about this many times. This is reasoned, and was not measured.
 _SCORE_COPIES: Final = 3
-# An audit may add noise to a pass to measure its rounding error. That takes a few more temporary tensors.
-_NOISE_FACTOR: Final = 1.2
 # Flat vectors of a worker: the module, its gradient and masks, two checkpoints, and an update on its way.
 _WORKER_VECTORS: Final = 12
 # Flat vectors of a verifier: the module and its masks, the agreed and the next checkpoint, and the file of one.
 _VERIFIER_VECTORS: Final = 12
-# For each replica (copy of the model), a verifier also has a checkpoint and the moving averages of its outlier test.
-_REPLICA_VECTORS: Final = 4
+# For each replica (copy of the model), a verifier also has a checkpoint, and a step that it may audit later.
+_REPLICA_VECTORS: Final = 5
 # An audit needs this many more vectors of the stage that it checks.
-_AUDIT_VECTORS: Final = 6
+_AUDIT_VECTORS: Final = 4
 # Of all these, a GPU holds the module's weights, the step's gradient and that of one microbatch.
 _DEVICE_VECTORS: Final = 3
 
@@ -66,7 +64,7 @@ def worker_device_bytes(spec: JobSpec) -> int:
     """Return the memory of a worker's GPU in the largest stage."""
     stages, precision = spec.parallelism.stages, spec.training.precision
     return GPU_RUNTIME_BYTES + max(
-        _base_bytes(spec, stage, stages, only_precision=precision)
+        _base_bytes(spec, stage, stages, precision=precision)
         + _DEVICE_VECTORS * _vector_bytes(spec, stage)
         + _pass_bytes(spec, stage, precision)
         for stage in range(stages)
@@ -88,15 +86,16 @@ def verifier_bytes(spec: JobSpec) -> int:
 def verifier_device_bytes(spec: JobSpec) -> int:
     """Return the memory of a verifier's GPU during its most expensive audit."""
     vectors = _DEVICE_VECTORS * sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
-    return GPU_RUNTIME_BYTES + mapped_bytes(spec) + vectors + _audit_pass_bytes(spec)
+    base = _base_bytes(spec, 0, 1, precision=spec.training.precision)
+    return GPU_RUNTIME_BYTES + base + vectors + _audit_pass_bytes(spec)
 
 
 def verifier_host_bytes(spec: JobSpec) -> int:
     """Return the main memory of a verifier that has a GPU."""
     vectors = [_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages)]
     copies = _VERIFIER_VECTORS + _REPLICA_VECTORS * spec.parallelism.replicas
-    # The verifier holds the pipeline's tensors of one step, and the audit computes those of one stage twice more.
-    tensors = (spec.parallelism.stages + 3) * _boundary_bytes(spec)
+    # The verifier holds the pipeline's tensors of two steps, and the audit computes those of one stage again.
+    tensors = (2 * spec.parallelism.stages + 1) * _boundary_bytes(spec)
     return PROGRAM_BYTES + spec.data.size + copies * sum(vectors) + _AUDIT_VECTORS * max(vectors) + tensors
 
 
@@ -115,7 +114,7 @@ def _worker_state_bytes(spec: JobSpec, stage: int) -> int:
 
 
 def _audit_pass_bytes(spec: JobSpec) -> int:
-    return int(_NOISE_FACTOR * max(_pass_bytes(spec, stage, "fp32") for stage in range(spec.parallelism.stages)))
+    return max(_pass_bytes(spec, stage, spec.training.precision) for stage in range(spec.parallelism.stages))
 
 
 def _pass_bytes(spec: JobSpec, stage: int, precision: Precision) -> int:
@@ -139,7 +138,7 @@ def _layer_bytes(spec: JobSpec, precision: Precision) -> int:
     mask_row = model.seq_len
     hidden_states = _HIDDEN_STATE_COPIES * model.dim
     mlp_values = 3 * model.layer_weights // (2 * model.dim)  # Their width is estimated from the size of the matrices.
-    scores = _SCORE_COPIES * kept_attention_scores(model)
+    scores = _SCORE_COPIES * kept_attention_scores(model, portable=spec.compute_class.kind == "portable")
     numbers_per_token = mask_row + hidden_states + mlp_values + scores
     bytes_per_number = _FLOAT_BYTES if precision == "fp32" else _MIXED_BYTES
     return bytes_per_number * _microbatch_tokens(spec) * numbers_per_token
@@ -152,10 +151,10 @@ def _boundary_bytes(spec: JobSpec) -> int:
     return 2 * _FLOAT_BYTES * spec.training.batch_size * spec.model.seq_len * spec.model.dim
 
 
-def _base_bytes(spec: JobSpec, stage: int, num_stages: int, *, only_precision: Precision = "fp32") -> int:
+def _base_bytes(spec: JobSpec, stage: int, num_stages: int, *, precision: Precision = "fp32") -> int:
     """Return the size of a stage's part of the base model.
 
-    With an `only_precision` of 16 bits, all weights but the embedding count in that type, as on a worker's GPU.
+    With bf16, all weights but the embedding count in that type, as on a GPU.
     """
     model = spec.model
     if not model.is_pretrained:
@@ -164,7 +163,7 @@ def _base_bytes(spec: JobSpec, stage: int, num_stages: int, *, only_precision: P
     total_bits = 0
     for name, parameter in get_stage_parameters(model, stage, num_stages).items():
         if ".lora_" not in name:
-            keeps_type = only_precision == "fp32" or name == embedding
+            keeps_type = precision == "fp32" or name == embedding
             total_bits += parameter.numel() * (model.base_bits if keeps_type else 16)
     return total_bits // 8
 

@@ -1,15 +1,10 @@
-"""A plain `transformers` and `peft` module over the shared base model: the whole model, or one pipeline stage of it.
-
-A *stage* is a range of consecutive layers. A worker trains a `StageModel`, and a verifier uses one to *audit* a step,
-which is to compute it again. In shapes, B is the number of sequences, T their length, D the width of the model, V the
-size of its vocabulary, and N the length of the stage's flat vector of trained weights (see `models.layout`).
-"""
+"""A plain `transformers` and `peft` module over the shared base model: the whole model, or one pipeline stage of it."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
@@ -18,37 +13,38 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_outputs import BaseModelOutputWithPastAndCrossAttentions
 
+from sentinel_market.compute.portable import portable_arithmetic
 from sentinel_market.config.device import is_cpu
 from sentinel_market.config.job import ModelSection, Precision
 from sentinel_market.data.corpus import position_ids, token_ids
 from sentinel_market.models.architecture import get_layers, get_meta_model
 from sentinel_market.models.initialization import make_initial_weights
-from sentinel_market.models.layout import flat_size, get_parameter_specs, get_stage_parameters, stage_layers
+from sentinel_market.models.layout import get_parameter_specs, get_stage_parameters, stage_layers
 from sentinel_market.models.store import load_base_weight
+from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.casting import CASTING_LAYERS, cast_on_use
-from sentinel_market.training.precision import DTYPES
+from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.training.objectives import compute_losses
+from sentinel_market.training.precision import DTYPES, autocast, round_for_transport
+from sentinel_market.training.stage import Stage
 from sentinel_market.utils.memory import release_free_memory
 
 
-class StageModel(nn.Module):
-    """One stage of a model, which is the whole model by default. One thread at a time may use it.
+class StageModel(nn.Module, Stage):
+    """A stage that computes in this process.
 
     It runs the forward pass of `transformers` and skips the layers of other stages. It stays in evaluation mode,
-    because a step with dropout could not be computed again. Trained weights and gradients enter and leave as flat
-    vectors on the CPU. There each parameter starts a new block of the quantizer, and the padding between them is zero.
+    because a step with dropout could not be replayed.
 
     Args:
         section: The model of the job. Its base model must be on this machine.
-        checkpoint_activations: Save memory by computing each layer again in the backward pass.
-        only_precision: With fp16 or bf16, a GPU holds the frozen linear layers in that type. The model can then
-            compute in no other precision, and cannot audit. With fp32 they keep their stored type.
+        checkpoint_activations: Save memory by computing each layer again in the backward pass. It changes no bit.
+        precision: With bf16, a GPU holds the frozen linear layers in that type. Otherwise they keep their stored type.
+        portable: Compute with `compute.portable`, which gives the same bits on every machine.
 
     Attributes:
-        specs: The name, shape and offset of each trained parameter.
-        trained_parameters: These parameters, in the same order.
-        size: N, the length of the flat vectors.
-        decay_mask: fp32, shape [N]. It is 1 where weight decay applies, and 0 elsewhere.
-        padding_mask: bool, shape [N]. It is true between the parameters.
+        trained_parameters: The parameters of `specs`, in the same order.
 
     Raises:
         ConfigError: The base model is missing.
@@ -62,31 +58,25 @@ class StageModel(nn.Module):
         *,
         device: str = "cpu",
         checkpoint_activations: bool = False,
-        only_precision: Precision = "fp32",
+        precision: Precision = "fp32",
+        portable: bool = False,
     ) -> None:
-        super().__init__()
-        self.section = section
-        self.stage = stage
-        self.num_stages = num_stages
+        nn.Module.__init__(self)
+        Stage.__init__(self, section, stage, num_stages, get_parameter_specs(section, stage, num_stages))
         self.device = torch.device(device)
-        self.is_first = stage == 0
-        self.is_last = stage == num_stages - 1
-        self.specs = get_parameter_specs(section, stage, num_stages)
-        self.size = flat_size(section, stage, num_stages)
+        self.portable = portable
         self._own_layers = stage_layers(section, stage, num_stages)
-        self.transformer = self._build_transformer(only_precision)
+        self.transformer = self._build_transformer(precision)
         cast_on_use(self.transformer)
         self.to(self.device)
         self.eval()
         self.trained_parameters = [self.transformer.get_parameter(spec.name) for spec in self.specs]
-        self.decay_mask = self._flatten([torch.tensor(float(spec.decay)) for spec in self.specs])
-        self.padding_mask = self._flatten([torch.tensor(1.0)] * len(self.specs)) == 0
         if checkpoint_activations:
             for index in self._own_layers:
                 layer = get_layers(self.transformer)[index]
                 layer.forward = partial(checkpoint, _run_layer, layer.forward, use_reentrant=False)
 
-    def _build_transformer(self, only_precision: Precision) -> Any:
+    def _build_transformer(self, precision: Precision) -> Any:
         """Copy the meta model, with real parameters and without the parts of other stages."""
         template = get_meta_model(self.section)
         own_names = get_stage_parameters(self.section, self.stage, self.num_stages)
@@ -97,7 +87,7 @@ class StageModel(nn.Module):
             if name in trained_names:
                 value = torch.zeros(parameter.shape, device=self.device)
             elif name in own_names:
-                value = self._load_frozen(name, only_precision)
+                value = self._load_frozen(name, precision)
             else:
                 value = torch.zeros((), device=self.device).expand(parameter.shape)  # These zeros take no memory.
             replacements[id(parameter)] = nn.Parameter(value, requires_grad=name in trained_names)
@@ -107,14 +97,14 @@ class StageModel(nn.Module):
         # As the memo of `deepcopy`, `replacements` puts each value in place of the object with that id.
         return copy.deepcopy(template, replacements)
 
-    def _load_frozen(self, name: str, only_precision: Precision) -> Tensor:
+    def _load_frozen(self, name: str, precision: Precision) -> Tensor:
         """Return a frozen parameter on the device. On the CPU a matrix stays in the file that all processes map."""
         weight = load_base_weight(self.section, name)
         layer = get_meta_model(self.section).get_submodule(name.rpartition(".")[0])
         if weight.ndim != 2 or not isinstance(layer, CASTING_LAYERS):
             return weight.to(self.device, torch.float32)
-        keeps_type = is_cpu(str(self.device)) or only_precision == "fp32" or isinstance(layer, nn.Embedding)
-        return weight.to(self.device, weight.dtype if keeps_type else DTYPES[only_precision])
+        keeps_type = is_cpu(str(self.device)) or precision == "fp32" or isinstance(layer, nn.Embedding)
+        return weight.to(self.device, weight.dtype if keeps_type else DTYPES[precision])
 
     def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:
         """Return the activation: fp32, shape [B, T, D]. All three tensors are on the model's device.
@@ -154,30 +144,62 @@ class StageModel(nn.Module):
         return logits
 
     def initial_weights(self, seed: int) -> Tensor:
-        """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
         return make_initial_weights(self.section, self.stage, self.num_stages, seed)
 
     @torch.no_grad()
     def load_weights(self, weights: Tensor) -> None:
-        """Copy trained weights (fp32, shape [N]) into the module, and forget its gradient."""
         for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
             parameter.copy_(spec.view(weights))
             parameter.grad = None
 
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        return [self.run_microbatch(microbatch, config, num_targets) for microbatch in microbatches]
+
+    def run_microbatch(
+        self, microbatch: Microbatch, config: TrainingConfig, num_targets: int | None
+    ) -> MicrobatchOutput:
+        """Run one microbatch forward, and backward unless `num_targets` or its output gradient is missing."""
+        start_gradient = None
+        if num_targets is not None and self.is_last:
+            start_gradient = torch.tensor(1 / num_targets, device=self.device)  # The loss is the mean over the step.
+        elif num_targets is not None and microbatch.output_gradient is not None:
+            start_gradient = self._copy_input(microbatch.output_gradient)
+        runs_backward = start_gradient is not None
+        activation = None
+        if microbatch.activation is not None:
+            activation = self._copy_input(microbatch.activation).requires_grad_(runs_backward)
+        inputs = Microbatch(microbatch.tokens.to(self.device), microbatch.targets, activation)
+
+        with portable_arithmetic() if self.portable else nullcontext():
+            with torch.set_grad_enabled(runs_backward), autocast(self.device, config.precision):
+                result = compute_losses(self, inputs, config) if self.is_last else self(inputs.tokens, activation)
+            if start_gradient is not None:
+                torch.autograd.backward(result, start_gradient.expand_as(result))
+
+        input_gradient = None
+        if activation is not None and activation.grad is not None:
+            input_gradient = round_for_transport(activation.grad, config.precision).cpu()
+        if self.is_last:
+            return MicrobatchOutput(losses=result.detach().cpu(), input_gradient=input_gradient)
+        sent = round_for_transport(result.detach(), config.precision).cpu()
+        return MicrobatchOutput(activation=sent, input_gradient=input_gradient)
+
     def accumulated_gradient(self) -> Tensor:
-        """Return the sum of the gradients of all backward passes since `load_weights`: fp32, shape [N]."""
-        gradients = [parameter.grad for parameter in self.trained_parameters]
-        return self._flatten([torch.zeros(()) if gradient is None else gradient for gradient in gradients])
+        return self._flatten_gradients().cpu()
 
-    def is_true_on_any_rank(self, condition: bool) -> bool:
-        """Return the condition. `worker.sharding` overrides this, so that the processes of one stage agree on it."""
-        return condition
-
-    def _flatten(self, tensors: list[Tensor]) -> Tensor:
-        flat = torch.zeros(self.size)
-        for spec, tensor in zip(self.specs, tensors, strict=True):
-            spec.view(flat).copy_(tensor)
+    def _flatten_gradients(self) -> Tensor:
+        """Return the parameters' gradients as one vector [N] on the device. Adding them to +0 turns -0 into +0."""
+        flat = torch.zeros(self.size, device=self.device)
+        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
+            if parameter.grad is not None:
+                spec.view(flat).add_(parameter.grad)
         return flat
+
+    def _copy_input(self, tensor: Tensor) -> Tensor:
+        """Copy a tensor to fresh memory on the device, because kernels may round by its strides and its alignment."""
+        return tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
 
 
 def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) -> Tensor:

@@ -14,17 +14,18 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
+from sentinel_market.config.job import ModelSection
 from sentinel_market.config.objectives import ObjectiveName
 from sentinel_market.data.corpus import IGNORED
 from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.model import StageModel
 
 MAX_LOGITS = 1 << 25
 """The most logits that are in memory at once. Those of a long sequence would be larger than a small model."""
@@ -32,7 +33,21 @@ _TIE_NATS = 1e-6
 """The loss of a tie is ln 2, up to the rounding of fp32."""
 
 
-LossFunction = Callable[[StageModel, Microbatch, TrainingConfig], Tensor]
+class LanguageModel(Protocol):
+    """What a loss function may use of the last `model.StageModel`, which has the shapes."""
+
+    section: ModelSection
+    device: torch.device
+
+    @property
+    def __call__(self) -> Callable[..., Any]: ...
+
+    def compute_logits(self, activation: Tensor) -> Tensor: ...
+
+    def modules(self) -> Iterator[nn.Module]: ...
+
+
+LossFunction = Callable[[LanguageModel, Microbatch, TrainingConfig], Tensor]
 AccuracyFunction = Callable[[Tensor], float]
 
 
@@ -59,13 +74,13 @@ def register_loss(
     return register
 
 
-def compute_losses(model: StageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
+def compute_losses(model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
     """Return the losses of the job's objective: fp32, shape [n]. `batches.count_targets` gives n."""
     return LOSSES[config.objective].compute(model, microbatch, config)
 
 
 @register_loss("cross_entropy")
-def cross_entropy_loss(model: StageModel, microbatch: Microbatch, _config: TrainingConfig) -> Tensor:
+def cross_entropy_loss(model: LanguageModel, microbatch: Microbatch, _config: TrainingConfig) -> Tensor:
     """Return the cross-entropy in nats of each of the n target tokens: fp32, shape [n]."""
     return compute_token_losses(model, microbatch, cross_entropy)
 
@@ -82,7 +97,7 @@ def ranking_accuracy(losses: Tensor) -> float:
 
 
 @register_loss("dpo", accuracy=ranking_accuracy)
-def dpo_loss(model: StageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
+def dpo_loss(model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
     """Return the loss in nats of each of the B preference pairs: fp32, shape [B].
 
     Source: Rafailov et al., "Direct Preference Optimization", arXiv 2305.18290, equation 7.
@@ -94,8 +109,7 @@ def dpo_loss(model: StageModel, microbatch: Microbatch, config: TrainingConfig) 
 def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
     """Return the negative log-probability of each target in nats: fp32, shape [n].
 
-    The usual formula rounds a probability near 1, and keeps few digits of a small loss and of its gradient. Honest
-    machines would then disagree on examples that the model knows by heart.
+    The usual formula rounds a probability near 1, and keeps few digits of a small loss and of its gradient.
     So this computes the same value as `softplus(logsumexp(other logits) - target logit)`.
 
     Args:
@@ -107,7 +121,7 @@ def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def compute_token_losses(
-    model: StageModel, microbatch: Microbatch, criterion: Callable[[Tensor, Tensor], Tensor]
+    model: LanguageModel, microbatch: Microbatch, criterion: Callable[[Tensor, Tensor], Tensor]
 ) -> Tensor:
     """Run the last stage, and return the loss of each of the n target tokens: fp32, shape [n].
 
@@ -131,7 +145,7 @@ def compute_token_losses(
     return torch.cat(losses)
 
 
-def compute_preference_margins(model: StageModel, microbatch: Microbatch) -> Tensor:
+def compute_preference_margins(model: LanguageModel, microbatch: Microbatch) -> Tensor:
     """Return the log-ratio of each chosen answer minus that of the rejected one, in nats: fp32, shape [B].
 
     The log-ratio of an answer is log p(answer) - log p_reference(answer). The reference is the model without its
@@ -156,7 +170,7 @@ def _target_indices(microbatch: Microbatch) -> Tensor:
 
 
 @contextmanager
-def _adapters_off(model: StageModel) -> Iterator[None]:
+def _adapters_off(model: LanguageModel) -> Iterator[None]:
     """Disable the adapters. The public switch of `peft` would change `requires_grad`, on which sharding relies."""
     from peft.tuners.tuners_utils import BaseTunerLayer
 

@@ -9,22 +9,21 @@ The readers here bound the size and check the gradient. `verification.rules` che
 from __future__ import annotations
 
 import safetensors.torch
-import torch
 
 from sentinel_market.config.job import Precision
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput, present_tensors
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.precision import DTYPES, to_16_bits
+from sentinel_market.training.precision import DTYPES
 from sentinel_market.training.quantization import BLOCK_SIZE, QuantizedGradient
+from sentinel_market.training.stage import Stage
 from sentinel_market.training.step import Update
 from sentinel_market.training.tensors import file_limit, load_tensors, require_tensor, save_tensors
 from sentinel_market.utils.errors import MalformedError
 
 _SENT_FIELDS = {"activation", "input_gradient"}
-# These are an activation or an input gradient, its scale, and the losses.
-_MAX_OUTPUT_TENSORS = 3
+# These are an activation or an input gradient, and the losses.
+_MAX_OUTPUT_TENSORS = 2
 
 
 def encode_update(update: Update) -> bytes:
@@ -37,12 +36,12 @@ def encode_update(update: Update) -> bytes:
     return save_tensors(tensors)
 
 
-def max_update_bytes(model: StageModel, config: TrainingConfig) -> int:
+def max_update_bytes(model: Stage, config: TrainingConfig) -> int:
     """Return the size limit of an update's blob."""
     return file_limit(_max_update_tensors(config), _update_payload_bytes(model, config))
 
 
-def decode_update(data: bytes, model: StageModel, batch: Batch, *, config: TrainingConfig) -> Update:
+def decode_update(data: bytes, model: Stage, batch: Batch, *, config: TrainingConfig) -> Update:
     """Read an untrusted update. Its outputs hold only the losses, because activations travel in blobs of their own.
 
     Raises:
@@ -57,21 +56,19 @@ def decode_update(data: bytes, model: StageModel, batch: Batch, *, config: Train
 
 
 def encode_output(output: MicrobatchOutput, precision: Precision) -> bytes:
-    """Return the blob of a tensor message. In 16 bits each tensor but the losses has one fp32 scale."""
+    """Return the blob of a tensor message. All tensors but the losses travel in the job's precision."""
     tensors = present_tensors(output)
-    if precision != "fp32":
-        for name in _SENT_FIELDS & tensors.keys():
-            tensors[name], scale = to_16_bits(tensors[name], precision)
-            tensors[f"{name}.scale"] = torch.tensor(scale)
+    for name in _SENT_FIELDS & tensors.keys():
+        tensors[name] = tensors[name].to(DTYPES[precision])
     return bytes(safetensors.torch.save({name: tensor.contiguous() for name, tensor in tensors.items()}))
 
 
-def max_output_bytes(model: StageModel, microbatch: Microbatch) -> int:
+def max_output_bytes(model: Stage, microbatch: Microbatch) -> int:
     """Return the size limit of a tensor message's blob."""
     return file_limit(_MAX_OUTPUT_TENSORS, _output_payload_bytes(model, microbatch))
 
 
-def decode_output(data: bytes, model: StageModel, microbatch: Microbatch, *, precision: Precision) -> MicrobatchOutput:
+def decode_output(data: bytes, model: Stage, microbatch: Microbatch, *, precision: Precision) -> MicrobatchOutput:
     """Read the blob of an untrusted tensor message. Tensors that were sent in 16 bits come back as fp32.
 
     Raises:
@@ -79,12 +76,9 @@ def decode_output(data: bytes, model: StageModel, microbatch: Microbatch, *, pre
     """
     payload_bytes = _output_payload_bytes(model, microbatch)
     tensors = load_tensors(data, max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=payload_bytes)
-    if precision != "fp32":
-        shape = (*microbatch.tokens.shape, model.section.dim)
-        for name in _SENT_FIELDS & tensors.keys():
-            values = require_tensor(tensors[name], f"the {name}", shape, dtype=DTYPES[precision])
-            scale = require_tensor(tensors.pop(f"{name}.scale", None), "the scale", (), dtype=torch.float32)
-            tensors[name] = values.float() * scale
+    shape = (*microbatch.tokens.shape, model.section.dim)
+    for name in _SENT_FIELDS & tensors.keys():
+        tensors[name] = require_tensor(tensors[name], f"the {name}", shape, dtype=DTYPES[precision]).float()
     if not tensors.keys() <= {"losses", *_SENT_FIELDS}:
         raise MalformedError("the tensors are not the outputs of a microbatch")
     return MicrobatchOutput(**tensors)
@@ -95,12 +89,12 @@ def _max_update_tensors(config: TrainingConfig) -> int:
     return config.batch_size + 2
 
 
-def _update_payload_bytes(model: StageModel, config: TrainingConfig) -> int:
+def _update_payload_bytes(model: Stage, config: TrainingConfig) -> int:
     """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and an fp32 loss per token."""
     gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
     return gradient_bytes + 4 * config.batch_size * model.section.seq_len
 
 
-def _output_payload_bytes(model: StageModel, microbatch: Microbatch) -> int:
-    """Return the most bytes of an output's tensors: one fp32 activation or gradient, a loss per token, and a scale."""
-    return 4 * microbatch.tokens.numel() * (model.section.dim + 1) + 4
+def _output_payload_bytes(model: Stage, microbatch: Microbatch) -> int:
+    """Return the most bytes of an output's tensors: one fp32 activation or gradient, and a loss per token."""
+    return 4 * microbatch.tokens.numel() * (model.section.dim + 1)

@@ -2,8 +2,8 @@
 
 The gradient is a flat vector of N elements, in blocks of 256. Each block has one fp32 *scale*, and each element becomes
 the small integer *code* for which `code * scale` is nearest to it. There is no error feedback. Zero is a code. So zeros
-stay zeros, and no element grows to more than twice its size. Decoding is one fp32 product, which gives the same bits on
-every machine.
+stay zeros, and no element grows to more than twice its size. Encoding and decoding run on the CPU, and give the same
+bits on every machine.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from sentinel_market.training.tensors import NonFiniteError, is_finite, require_tensor
@@ -26,6 +28,8 @@ _MIN_SCALE = 2.0**-100
 _MAX_SCALE = 2.0**100
 # For normal numbers and three levels, this multiple of the root mean square has the least error (Max, 1960).
 _TERNARY_SCALE = 1.224
+# This many blocks are squared at a time, so that they stay in the cache.
+_CHUNK_BLOCKS = 512
 
 
 @dataclass(frozen=True)
@@ -98,6 +102,23 @@ def max_code(bits: int) -> int:
     return (1 << (bits - 1)) - 1
 
 
+def squared_block_norms(gradient: Tensor) -> NDArray[np.float32]:
+    """Return the sum of the squares in each block of a gradient (fp32, shape [N]): shape [N / 256].
+
+    The halves of a block are added until one number is left. A library's sum would order its terms by the width of the
+    processor's vectors.
+    """
+    blocks = gradient.detach().numpy().reshape(-1, BLOCK_SIZE)
+    result = np.empty(len(blocks), dtype=np.float32)
+    with np.errstate(all="ignore"):
+        for start in range(0, len(blocks), _CHUNK_BLOCKS):
+            terms = np.square(blocks[start : start + _CHUNK_BLOCKS])
+            while half := terms.shape[1] // 2:
+                terms = terms[:, :half] + terms[:, half:]
+            result[start : start + _CHUNK_BLOCKS] = terms[:, 0]
+    return result
+
+
 def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
     """Round a gradient to `bits` bits for each element, with one scale for each block of 256.
 
@@ -114,7 +135,9 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
     if bits == 32:
         return QuantizedGradient(bits, blocks, None)
     if bits == 2:
-        scales = blocks.norm(dim=1, keepdim=True) * (_TERNARY_SCALE / BLOCK_SIZE**0.5)
+        # On some processors the last bit of torch's square root is wrong.
+        root_mean_squares = np.sqrt(squared_block_norms(gradient) / BLOCK_SIZE)
+        scales = torch.from_numpy(root_mean_squares).unsqueeze(1) * _TERNARY_SCALE
     else:
         scales = blocks.abs().amax(dim=1, keepdim=True) / max_code(bits)
     is_zero = scales < _MIN_SCALE

@@ -1,25 +1,28 @@
 """One training step from top to bottom, and the held-out loss.
 
-`train_step` computes the gradient, quantizes it, and applies AdamW, without any network. It works on one pipeline
-*stage*, a range of consecutive layers that is the whole model by default. In shapes, B is the number of sequences of a
-microbatch, T their length, D the width of the model, and N the length of a stage's flat vector of trained weights.
+`compute_update` is the step. Workers call it to train, and verifiers and judges call it to replay a worker's step, so
+all of them run the same operations in the same order. `train_step` adds the optimizer.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import torch
 from torch import Tensor
 
-from sentinel_market.training.batches import Batch
+from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput, compute_gradient, run_microbatch
-from sentinel_market.training.model import StageModel
+from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.objectives import LOSSES
 from sentinel_market.training.quantization import QuantizedGradient, quantize_gradient
+from sentinel_market.training.stage import Stage
+
+Direction = Literal["forward", "backward"]
 
 
 @dataclass(frozen=True)
@@ -41,8 +44,86 @@ class Metrics:
     accuracy: float | None
 
 
+class PipelineLink:
+    """A stage's connection to its neighbours during a step.
+
+    This base class is for a batch that already holds the neighbours' tensors, as in an audit.
+    """
+
+    def receive(self, direction: Direction, index: int, microbatch: Microbatch) -> Microbatch:  # noqa: ARG002
+        """Return the microbatch with the previous stage's activation (forward) or the next one's gradient."""
+        return microbatch
+
+    def send(self, direction: Direction, index: int, microbatch: Microbatch, output: MicrobatchOutput) -> None:
+        """Pass on the activation (forward) or the input gradient of a microbatch."""
+
+
+def compute_update(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+) -> Update:
+    """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
+
+    Args:
+        weights: fp32, shape [N].
+
+    Raises:
+        NonFiniteError: An output or the gradient contains NaN or Inf.
+    """
+    outputs, gradient = compute_gradient(model, weights, batch, config=config, link=link)
+    return Update(outputs, quantize_gradient(gradient, config.bits))
+
+
+def compute_gradient(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+) -> tuple[tuple[MicrobatchOutput, ...], Tensor]:
+    """Like `compute_update`, but return the gradient before quantization: fp32, shape [N]."""
+    outputs = run_passes(model, weights, batch, config=config, link=link)
+    return outputs, model.compute_gradient(config)
+
+
+def run_passes(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+) -> tuple[MicrobatchOutput, ...]:
+    """Run all microbatches in the GPipe schedule, and return their outputs. Raises NonFiniteError."""
+    link = link or PipelineLink()
+    microbatches = list(batch.microbatches)
+    outputs: list[MicrobatchOutput] = []
+    model.load_weights(weights)
+
+    # Run all forward passes. The last stage has the loss, so it also runs each backward pass at once.
+    for group in _group_microbatches(model, batch):
+        if not model.is_first:
+            for index in group:
+                microbatches[index] = link.receive("forward", index, microbatches[index])
+        inputs = [microbatches[index] for index in group]
+        outputs += model.compute_outputs(inputs, config, batch.num_targets if model.is_last else None)
+        if model.num_stages > 1:
+            for index in group:
+                link.send("backward" if model.is_last else "forward", index, microbatches[index], outputs[index])
+    if model.is_last:
+        return tuple(outputs)
+
+    # Any other stage runs its backward passes now. Each repeats its forward pass, to save memory.
+    for group in _group_microbatches(model, batch):
+        for index in group:
+            microbatches[index] = link.receive("backward", index, microbatches[index])
+        inputs = [microbatches[index] for index in group]
+        for index, output in zip(group, model.compute_outputs(inputs, config, batch.num_targets), strict=True):
+            outputs[index] = replace(outputs[index], input_gradient=output.input_gradient)
+            if not model.is_first:
+                link.send("backward", index, microbatches[index], outputs[index])
+    return tuple(outputs)
+
+
+def _group_microbatches(model: Stage, batch: Batch) -> list[range]:
+    """Return the indices of the microbatches that run at the same time. With one device, a group has one."""
+    indices = range(len(batch.microbatches))
+    size = model.parallel_microbatches
+    return [indices[start : start + size] for start in indices[::size]]
+
+
 def train_step(
-    model: StageModel, checkpoint: Checkpoint, batch: Batch, *, config: TrainingConfig, position: int
+    model: Stage, checkpoint: Checkpoint, batch: Batch, *, config: TrainingConfig, position: int
 ) -> tuple[Checkpoint, Update]:
     """Return the state after one step, and the update to publish.
 
@@ -54,14 +135,13 @@ def train_step(
     Raises:
         NonFiniteError: Training has diverged.
     """
-    outputs, gradient = compute_gradient(model, checkpoint.weights, batch, config=config)
-    quantized = quantize_gradient(gradient, config.bits)
-    next_checkpoint = apply_gradient(model, checkpoint, quantized, config=config, position=position)
-    return next_checkpoint, Update(outputs, quantized)
+    update = compute_update(model, checkpoint.weights, batch, config=config)
+    assert update.gradient is not None
+    return apply_gradient(model, checkpoint, update.gradient, config=config, position=position), update
 
 
 def train_pipeline_step(
-    stages: Sequence[StageModel],
+    stages: Sequence[Stage],
     checkpoints: Sequence[Checkpoint],
     batch: Batch,
     *,
@@ -92,7 +172,7 @@ def train_pipeline_step(
     return next_checkpoints
 
 
-def forward_stage(model: StageModel, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> list[Tensor]:
+def forward_stage(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> list[Tensor]:
     """Run a stage other than the last forward, and return the activation of each microbatch: fp32, shape [B, T, D].
 
     Args:
@@ -104,7 +184,7 @@ def forward_stage(model: StageModel, weights: Tensor, batch: Batch, *, config: T
     model.load_weights(weights)
     activations = []
     for microbatch in batch.microbatches:
-        output = run_microbatch(model, microbatch, config, num_targets=None)
+        (output,) = model.compute_outputs([microbatch], config, None)
         assert output.activation is not None
         activations.append(output.activation)
     return activations
@@ -125,14 +205,12 @@ def with_output_gradients(batch: Batch, next_stage_outputs: Sequence[MicrobatchO
 
 
 def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
-    """Return the mean loss in nats over all targets in the outputs of a last stage."""
-    losses = [output.losses for output in outputs if output.losses is not None]
-    return sum(float(part.double().sum()) for part in losses) / sum(len(part) for part in losses)
+    """Return the mean loss in nats over all targets in the outputs of a last stage. The sum is exact."""
+    losses = torch.cat([output.losses for output in outputs if output.losses is not None])
+    return math.fsum(losses.tolist()) / len(losses)
 
 
-def evaluate(
-    stages: Sequence[StageModel], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig
-) -> Metrics:
+def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Metrics:
     """Measure a model on a batch in fp32, whatever the job's precision is.
 
     Args:
@@ -148,7 +226,7 @@ def evaluate(
     for microbatch in batch.microbatches:
         output = MicrobatchOutput()
         for model in stages:
-            output = run_microbatch(model, replace(microbatch, activation=output.activation), config, num_targets=None)
+            (output,) = model.compute_outputs([replace(microbatch, activation=output.activation)], config, None)
         outputs.append(output)
     losses = torch.cat([output.losses for output in outputs if output.losses is not None])
     compute_accuracy = LOSSES[config.objective].accuracy

@@ -13,6 +13,9 @@ SentinelError                       1
         ChainUnavailableError
         CoordinatorUnavailableError
     MalformedError                  1
+    ProcessFailedError              1
+    StoppedError                    1
+    DeviceError                     1
     FatalError                      4
         ProtocolMismatchError
 """
@@ -85,6 +88,18 @@ class CoordinatorUnavailableError(RecoverableError):
 
 class MalformedError(SentinelError):
     """Bytes or tensors from another participant do not have the form that the protocol or the job demands."""
+
+
+class ProcessFailedError(SentinelError):
+    """A child process has raised an unexpected exception, crashed, or exceeded its limit on time or memory."""
+
+
+class StoppedError(SentinelError):
+    """A computation was abandoned, because the program is stopping."""
+
+
+class DeviceError(SentinelError):
+    """The device no longer works. The program exits, so that its service manager can start it again."""
 
 
 class FatalError(SentinelError):

@@ -6,8 +6,8 @@ A step passes through these modules in this order. `verifier.checker` calls them
 2. `rules` refuses a step that is malformed or impossible.
 3. `screen` flags a step that is statistically unusual. Its metrics are in `screen_metrics`.
 4. `sampling` draws further steps at random.
-5. `audit` recomputes the flagged and the drawn steps. Only an audit can convict.
-6. `evidence` packs a false step into a file, which arbitrators audit again.
+5. `audit` replays the flagged and the drawn steps, and compares digests. Only an audit can convict.
+6. `evidence` packs a step into a file, which judges replay again.
 
 The letters in tensor shapes are those of `sentinel_market.training`.
 """

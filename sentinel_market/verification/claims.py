@@ -1,7 +1,7 @@
 """A step claim is a worker's signed statement about one training step. This module defines it and its digests.
 
 The worker signs only the digests from `digest_claim`. A verifier or an arbitrator builds the same claim, compares the
-digests, and can then recompute the step. This has nothing to do with claiming a slot (a place in a job) on the chain.
+digests, and can then replay the step. This has nothing to do with claiming a slot (a place in a job) on the chain.
 """
 
 from __future__ import annotations
@@ -18,12 +18,9 @@ from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.training.batches import Batch, Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput, present_tensors
-from sentinel_market.training.model import StageModel
+from sentinel_market.training.stage import Stage
 from sentinel_market.training.step import Update
 from sentinel_market.training.tensors import digest_tensors
-
-VERSION = 3
-"""This number changes with the computation of a step, the limits of an audit, or the form of evidence."""
 
 
 @dataclass(frozen=True)
@@ -45,25 +42,38 @@ class StepClaim:
 def claim_tensors(claim: StepClaim) -> dict[str, dict[str, Tensor]]:
     """Return all tensors of a step claim by name, grouped by the field of `ClaimDigests` that binds them."""
     microbatches = claim.batch.microbatches
-    outputs = claim.update.outputs
-    gradient = claim.update.gradient
     return {
         "weights": {"weights": claim.weights},
         "batch": _collect_tensors(microbatches, "tokens", "targets")
         | {"num_targets": torch.tensor(claim.batch.num_targets)},
         "received": _collect_tensors(microbatches, "activation", "output_gradient"),
-        "losses": _collect_tensors(outputs, "losses"),
-        "sent": _collect_tensors(outputs, "activation", "input_gradient"),
-        "gradient": {} if gradient is None else gradient.to_tensors(),
+        **_update_tensors(claim.update),
     }
 
 
-def digest_claim(model: StageModel, claim: StepClaim, config: TrainingConfig) -> ClaimDigests:
-    """Return the digests that a worker signs, and that verifiers and arbitrators compute again."""
+def _update_tensors(update: Update) -> dict[str, dict[str, Tensor]]:
+    return {
+        "losses": _collect_tensors(update.outputs, "losses"),
+        "sent": _collect_tensors(update.outputs, "activation", "input_gradient"),
+        "gradient": {} if update.gradient is None else update.gradient.to_tensors(),
+    }
+
+
+def digest_update(update: Update) -> str:
+    """Return one digest of all outputs of a step, as 64 hex digits."""
+    return blake3.blake3("".join(map(digest_tensors, _update_tensors(update).values())).encode()).hexdigest()
+
+
+def digest_claim(model: Stage, claim: StepClaim, config: TrainingConfig, *, class_id: str) -> ClaimDigests:
+    """Return the digests that a worker signs, and that verifiers and judges compute again.
+
+    Args:
+        class_id: The id of the compute class in which the step is computed.
+    """
     settings = asdict(config, dict_factory=_with_canonical_numbers)
-    setup = json.dumps([VERSION, asdict(model.section), model.stage, model.num_stages, settings], sort_keys=True)
+    setup = json.dumps([asdict(model.section), model.stage, model.num_stages, settings], sort_keys=True)
     digests = {group: digest_tensors(tensors) for group, tensors in claim_tensors(claim).items()}
-    return ClaimDigests(setup=blake3.blake3(setup.encode()).hexdigest(), **digests)
+    return ClaimDigests(compute_class=class_id, setup=blake3.blake3(setup.encode()).hexdigest(), **digests)
 
 
 def _with_canonical_numbers(fields: list[tuple[str, object]]) -> dict[str, object]:

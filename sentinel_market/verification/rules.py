@@ -18,7 +18,7 @@ from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.training.batches import Batch, count_targets
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import gradient_norm
-from sentinel_market.training.model import StageModel
+from sentinel_market.training.stage import Stage
 from sentinel_market.training.tensors import require_tensor
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import StepClaim, digest_claim
@@ -27,21 +27,28 @@ MAX_NORM_FACTOR = 2.0
 """Quantization never doubles an element, so no honest gradient is longer than this times the clipping bound."""
 
 
-def require_signed_claim(model: StageModel, claim: StepClaim, signed: ClaimDigests, *, config: TrainingConfig) -> None:
+def require_signed_claim(
+    model: Stage, claim: StepClaim, signed: ClaimDigests, *, config: TrainingConfig, class_id: str
+) -> None:
     """Check that the claim is well formed, and is the one that the worker signed.
 
     A verifier builds the claim from its own weights and batch. So this also refuses a wrong start or a wrong batch.
 
+    Args:
+        class_id: The id of the job's compute class.
+
     Raises:
         MalformedError: The claim is malformed, or a digest differs. The step is not paid, but it is no violation.
     """
+    if signed.compute_class != class_id:
+        raise MalformedError(f"it was computed in the class {signed.compute_class[:8]}, and not in {class_id[:8]}")
     require_valid_claim(model, claim, config)
-    for name, digest in asdict(digest_claim(model, claim, config)).items():
+    for name, digest in asdict(digest_claim(model, claim, config, class_id=class_id)).items():
         if digest != getattr(signed, name):
             raise MalformedError(f"the signed digest of '{name}' does not match")
 
 
-def find_broken_rule(model: StageModel, claim: StepClaim, config: TrainingConfig) -> str | None:
+def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> str | None:
     """Return why no honest worker can have made this well-formed claim, or None. Such a claim is audited first."""
     if any(output.losses is not None and output.losses.min() < 0 for output in claim.update.outputs):
         return "a loss is negative"
@@ -58,7 +65,7 @@ def find_broken_rule(model: StageModel, claim: StepClaim, config: TrainingConfig
     return None
 
 
-def require_valid_claim(model: StageModel, claim: StepClaim, config: TrainingConfig) -> None:
+def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) -> None:
     """Check the shapes, types and finiteness of a claim. `QuantizedGradient.from_tensors` has checked its gradient.
 
     Raises:
@@ -86,7 +93,7 @@ def require_valid_claim(model: StageModel, claim: StepClaim, config: TrainingCon
         )
 
 
-def require_valid_batch(model: StageModel, batch: Batch, config: TrainingConfig) -> None:
+def require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> None:
     """Check that this stage can compute a batch, with no more time and memory than a step of the job may take.
 
     Raises:

@@ -1,59 +1,51 @@
-"""The random choice of steps to audit, and the probability that it catches a cheat.
+"""The random choice of steps to audit.
 
-In an audit, a verifier computes a worker's step again. `verifier.checker` audits each step that the statistical screen
-has flagged as an outlier, and also each step that `is_drawn` selects. A worker cannot predict those draws.
+With `--audit sample`, a verifier draws each step of a slot independently, by a secret that no worker can predict. If
+that selects no step of a slot in a round, `verifier.replica` audits one uniformly chosen step before the round record.
+
+A false step voids the round of its replica. So a worker that skips k of a round's n steps is caught with a probability
+of at least k / n, and can expect pay for at most the n - k steps that it has computed.
 """
 
 from __future__ import annotations
 
 import hmac
-from dataclasses import dataclass
+from typing import Final
 
-CLEAN_STEPS_TO_FORGIVE = 8
-_MIN_SECRET_BYTES = 16
+from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.rounds import max_unrecorded_steps
+
+MAX_AUDIT_RATE: Final = 0.25
+_MIN_SECRET_BYTES: Final = 16
 
 
-@dataclass(frozen=True)
-class Probation:
-    """The clean steps that a worker still needs after its last flag. Until then its audit rate is doubled.
+def audit_rate(spec: JobSpec) -> float:
+    """Return the probability that a verifier draws a step."""
+    if spec.audits_every_step:
+        return 1.0
+    return min(MAX_AUDIT_RATE, spec.verification.num_audits * spec.parallelism.replicas / spec.training.steps)
 
-    This replaces the violation counter of the SENTINEL paper. Flags do not add up, because the screen flags about a
-    tenth of honest steps: with a counter of up to 8, an honest job of 100 steps had 76 audits.
+
+def audited_share(spec: JobSpec) -> float:
+    """Return the expected share of steps that one verifier audits at random, with the one audit of each round.
+
+    First steps and flagged steps come on top, and so do the audits of rounds that end early.
     """
-
-    steps_left: int = 0
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the worker has a flag that is not forgiven yet."""
-        return self.steps_left > 0
-
-    def after_step(self, *, flagged: bool) -> Probation:
-        """Return the probation after one more accepted step."""
-        if flagged:
-            return Probation(CLEAN_STEPS_TO_FORGIVE)
-        return Probation(max(self.steps_left - 1, 0))
+    rate = audit_rate(spec)
+    round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
+    return rate + (1.0 - rate) ** round_steps / round_steps
 
 
-def audit_rate(num_audits: int, total_steps: int, *, on_probation: bool = False) -> float:
-    """Return the probability that a step is drawn, so that a job has `num_audits` random audits on average.
+def is_drawn(secret: bytes, worker: str, step: str, *, rate: float) -> bool:
+    """Return whether a verifier audits this step.
 
-    Probation doubles it. With `num_audits = total_steps`, every step is audited.
-    """
-    factor = 2 if on_probation else 1
-    return min(1.0, num_audits * factor / total_steps)
-
-
-def is_drawn(secret: bytes, worker: str, step: int, *, rate: float) -> bool:
-    """Return whether a verifier audits this step. A worker's first step is always audited.
-
-    Steps are drawn independently. With a fixed number of audits, a worker that saw them all happen would be safe
+    Steps are drawn independently, because with a fixed number of audits a worker that saw them all happen would be safe
     afterwards. The draw does not depend on the update, so signing a step again gives no second draw.
 
     Args:
         secret: Random bytes that only this verifier knows.
-        worker: A name for this worker's time in its slot, such as job, slot and generation.
-        step: The number of steps that this worker did before.
+        worker: A name for the worker's generation.
+        step: A name for the step that the worker cannot choose, such as its run and its cursor.
 
     Raises:
         ValueError: The secret is shorter than 16 bytes.
@@ -62,12 +54,4 @@ def is_drawn(secret: bytes, worker: str, step: int, *, rate: float) -> bool:
         raise ValueError(f"the secret for drawing audits needs at least {_MIN_SECRET_BYTES} bytes")
     # The first 8 bytes of the HMAC serve as a uniform random number below 2**64.
     digest = hmac.digest(secret, f"{step}/{worker}".encode(), "sha256")
-    return step == 0 or int.from_bytes(digest[:8], "big") < rate * 2**64
-
-
-def catch_probability(num_false_steps: int, rate: float) -> float:
-    """Return the chance that one verifier draws at least one of a worker's false steps.
-
-    This is the lower bound that a job's quote shows. The screen, probation and further verifiers only raise it.
-    """
-    return 1.0 - (1.0 - rate) ** num_false_steps
+    return int.from_bytes(digest[:8], "big") < rate * 2**64

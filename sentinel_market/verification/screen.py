@@ -13,32 +13,48 @@ arXiv 2603.03592. The parts of the paper's detector are in these places:
 | the distances L1, L2, SFR and SW | `screen_metrics.METRICS` |
 | thresholds from the interquartile range, and the warm-up | `_compute_thresholds` |
 | tainted microbatches, against cascading flags | `screen_step` |
-| the violation counter with forgiveness | `sampling.Probation` |
+| thresholds that adapt to the false positive rate | `_adapt_fences` |
 
-The paper bans a worker after several flags. Here a flag only sends the step to an audit. So a false alarm costs the
-verifier one audit, and costs an honest worker nothing.
+The paper bans a worker after several flags. Here a flag only sends the step to an audit, so a false positive costs the
+verifier one audit and an honest worker nothing. The audit also tells the screen exactly which flags were false.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
 
-from sentinel_market.training.quantization import BLOCK_SIZE
+from sentinel_market.training.quantization import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.training.step import Update
-from sentinel_market.verification.screen_metrics import METRICS, Baseline, compute_metrics, summarize_tensor
+from sentinel_market.verification.screen_metrics import (
+    METRICS,
+    Baseline,
+    Metric,
+    compute_metrics,
+    sample_rows,
+    summarize_tensor,
+)
 
 WARMUP_VALUES = 8
 """A metric gets thresholds once its window has this many values. The paper's 1,000 steps are longer than most jobs."""
 
+MAX_FENCE = 12.0
+"""The upper limit of `Baseline.fence`. Without one, a cheat could blind the screen by provoking flags."""
+
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
-# This is k of the Tukey fence. The paper adapts it to the false positive rate, and here it is fixed.
-_THRESHOLD_RANGES = 4.0
+# The share of honest steps that the screen aims to flag, over all streams together.
+_TARGET_FALSE_POSITIVE_RATE = 0.01
+# A false positive multiplies the fence of its stream by about this factor.
+_FENCE_GROWTH = 1.5
+_MIN_FENCE = 3.0
+# The gradient of a batch that the model has learned is far smaller than the others, so only one that vanishes is odd.
+_GRADIENT_SHRINKAGE = math.log(1000)
 # These are the paper's `beta_h` for activations and `beta_g` for gradients.
 _FORWARD_DECAY = 0.9
 _BACKWARD_DECAY = 0.8
@@ -49,6 +65,11 @@ class TensorStream(NamedTuple):
 
     stage: int
     kind: str
+
+    @property
+    def is_backward(self) -> bool:
+        """Whether the backward pass computes these tensors."""
+        return self.kind.endswith("gradient")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +99,7 @@ class Observation:
         mean: The mean that enters the baseline. See `screen_metrics.TensorSummary`, also for `quantiles`.
         metrics: The value of each metric, by its name.
         thresholds: The lower and upper bound of each metric that is past its warm-up.
+        usual: The middle between the quartiles of each of those metrics.
     """
 
     stream: TensorStream
@@ -85,6 +107,7 @@ class Observation:
     quantiles: Tensor
     metrics: Mapping[str, float]
     thresholds: Mapping[str, tuple[float, float]]
+    usual: Mapping[str, float]
 
 
 @dataclass(frozen=True)
@@ -92,8 +115,8 @@ class Screening:
     """The result of the screen for one step.
 
     Attributes:
-        flags: Each one puts the worker of its stage on probation, which doubles its rate of random audits.
-        clean: These observations may enter the baselines at once.
+        flags: With any flag, all stages of the step must be audited.
+        clean: The observations that are neither flagged nor tainted.
         withheld: Flagged or tainted observations. They enter the baselines only after the step has passed its audit.
     """
 
@@ -123,7 +146,7 @@ def screen_step(baselines: Mapping[TensorStream, Baseline], updates: Sequence[Up
     clean = []
     withheld = []
     tainted: set[int] = set()
-    for stream, microbatch, tensor in _tensors_in_causal_order(updates):
+    for stream, microbatch, tensor in _tensors_in_causal_order(updates, offset):
         baseline = baselines.get(stream)
         observation = _observe(stream, tensor, baseline, offset=offset)
         # The gradient of the whole step has no microbatch. Any tainted microbatch taints it.
@@ -143,23 +166,44 @@ def screen_step(baselines: Mapping[TensorStream, Baseline], updates: Sequence[Up
 def update_baselines(
     baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation]
 ) -> dict[TensorStream, Baseline]:
-    """Return new baselines that include these observations.
+    """Return new baselines that include the observations of one accepted step.
 
-    This is the paper's EMA: m <- beta * m + (1 - beta) * x, where x is the mean of the new tensor.
+    This is the paper's EMA: m <- beta * m + (1 - beta) * x, where x is the mean of the new tensor. A flagged step must
+    have passed its audit, because each observation outside its thresholds counts as a false positive.
     """
     updated = dict(baselines)
     for observation in observations:
-        baseline = updated.get(observation.stream) or Baseline(observation.mean, observation.quantiles, ())
-        decay = _BACKWARD_DECAY if observation.stream.kind.endswith("gradient") else _FORWARD_DECAY
-        updated[observation.stream] = Baseline(
+        baseline = updated.get(observation.stream) or Baseline(observation.mean, observation.quantiles)
+        decay = _BACKWARD_DECAY if observation.stream.is_backward else _FORWARD_DECAY
+        updated[observation.stream] = replace(
+            baseline,
             mean=observation.mean.lerp(baseline.mean, decay),
             quantiles=observation.quantiles.lerp(baseline.quantiles, decay),
             window=(*baseline.window, observation.metrics)[-_WINDOW_SIZE:],
         )
-    return updated
+    return updated | _adapt_fences(updated, observations)
 
 
-def _tensors_in_causal_order(updates: Sequence[Update]) -> Iterator[tuple[TensorStream, int | None, Tensor]]:
+def _adapt_fences(
+    baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation]
+) -> dict[TensorStream, Baseline]:
+    """Widen the fence of each stream with a false positive, and narrow the others a little.
+
+    The two balance when each stream causes its equal share of the target rate, however many stages the job has.
+    """
+    streams = {observation.stream for observation in observations if observation.thresholds}
+    false_positives = {observation.stream for observation in observations if _find_flag(observation, None)}
+    adapted = {}
+    for stream in streams:
+        excess = (stream in false_positives) - _TARGET_FALSE_POSITIVE_RATE / len(streams)
+        fence = baselines[stream].fence * _FENCE_GROWTH**excess
+        adapted[stream] = replace(baselines[stream], fence=min(max(fence, _MIN_FENCE), MAX_FENCE))
+    return adapted
+
+
+def _tensors_in_causal_order(
+    updates: Sequence[Update], offset: int
+) -> Iterator[tuple[TensorStream, int | None, Tensor]]:
     """Yield each tensor with its stream and its microbatch, after all tensors from which it was computed."""
     stages = range(len(updates))
     for kind, order in (("activation", stages), ("losses", stages), ("input_gradient", stages[::-1])):
@@ -169,27 +213,46 @@ def _tensors_in_causal_order(updates: Sequence[Update]) -> Iterator[tuple[Tensor
                     yield TensorStream(stage, kind), microbatch, tensor
     for stage, update in enumerate(updates):
         if update.gradient is not None:
-            yield TensorStream(stage, "gradient"), None, update.gradient.dequantize().view(-1, BLOCK_SIZE)
+            yield TensorStream(stage, "gradient"), None, _sample_blocks(update.gradient, offset)
+
+
+def _sample_blocks(gradient: QuantizedGradient, offset: int) -> Tensor:
+    """Decode only the blocks that the metrics read: fp32, shape [at most 1024, 256]."""
+    scales = None if gradient.scales is None else sample_rows(gradient.scales, offset)
+    sample = QuantizedGradient(gradient.bits, sample_rows(gradient.codes, offset), scales)
+    return sample.dequantize().view(-1, BLOCK_SIZE)
 
 
 def _observe(stream: TensorStream, tensor: Tensor, baseline: Baseline | None, *, offset: int) -> Observation:
     summary = summarize_tensor(stream.kind, tensor, offset=offset)
     metrics = compute_metrics(stream.kind, summary, baseline)
-    thresholds = {} if baseline is None else _compute_thresholds(baseline)
-    return Observation(stream, summary.mean, summary.quantiles, metrics=metrics, thresholds=thresholds)
-
-
-def _compute_thresholds(baseline: Baseline) -> dict[str, tuple[float, float]]:
-    """Return the paper's Tukey fences for each metric that is past its warm-up: Q1 - k * IQR and Q3 + k * IQR."""
     thresholds = {}
+    usual = {}
+    if baseline is not None:
+        for name, quartiles in _compute_quartiles(baseline).items():
+            thresholds[name] = _compute_thresholds(stream, METRICS[name], quartiles, fence=baseline.fence)
+            usual[name] = sum(quartiles) / 2
+    return Observation(stream, summary.mean, summary.quantiles, metrics=metrics, thresholds=thresholds, usual=usual)
+
+
+def _compute_quartiles(baseline: Baseline) -> dict[str, list[float]]:
+    """Return the first and third quartile of each metric that is past its warm-up."""
+    quartiles = {}
     for name in baseline.window[-1]:
         history = [metrics[name] for metrics in baseline.window if name in metrics]
-        if len(history) < WARMUP_VALUES:
-            continue
-        first_quartile, third_quartile = np.quantile(history, [0.25, 0.75]).tolist()
-        margin = _THRESHOLD_RANGES * max(third_quartile - first_quartile, METRICS[name].min_range)
-        thresholds[name] = (first_quartile - margin, third_quartile + margin)
-    return thresholds
+        if len(history) >= WARMUP_VALUES:
+            quartiles[name] = np.quantile(history, [0.25, 0.75]).tolist()
+    return quartiles
+
+
+def _compute_thresholds(
+    stream: TensorStream, metric: Metric, quartiles: Sequence[float], *, fence: float
+) -> tuple[float, float]:
+    """Return the paper's Tukey fences: Q1 - k * IQR and Q3 + k * IQR."""
+    first_quartile, third_quartile = quartiles
+    margin = fence * max(third_quartile - first_quartile, metric.min_range)
+    shrinkage = _GRADIENT_SHRINKAGE if stream.is_backward and metric.is_logarithm else 0.0
+    return first_quartile - margin - shrinkage, third_quartile + margin
 
 
 def _find_flag(observation: Observation, microbatch: int | None) -> ScreenFlag | None:

@@ -16,18 +16,19 @@ from sentinel_market.verification.screen_metrics import METRICS
 
 
 class MetricValue(NamedTuple):
-    """A value of a metric, with its lower and upper threshold. The thresholds are None in the warm-up."""
+    """A value of a metric, with its lower and upper threshold and its usual value. Those are None in the warm-up."""
 
     value: float
     thresholds: tuple[float, float] | None
+    usual: float | None
 
     @property
     def excursion(self) -> float:
-        """The distance from the middle of the thresholds: 0 at the middle, and 1 at either threshold."""
-        if self.thresholds is None:
+        """The distance from the usual value: 0 there, and 1 at either threshold."""
+        if self.thresholds is None or self.usual is None:
             return -math.inf  # A metric in its warm-up ranks below all others.
         lower, upper = self.thresholds
-        return abs(2 * self.value - lower - upper) / (upper - lower)
+        return (self.value - self.usual) / ((upper if self.value > self.usual else lower) - self.usual)
 
 
 ScreenLog = Mapping[int, Mapping[tuple[TensorStream, str], MetricValue]]
@@ -43,7 +44,7 @@ def log_step(log: ScreenLog, cursor: int, screening: Screening) -> ScreenLog:
     for observation in screening.observations:
         for metric, value in observation.metrics.items():
             key = (observation.stream, metric)
-            metric_value = MetricValue(value, observation.thresholds.get(metric))
+            metric_value = MetricValue(value, observation.thresholds.get(metric), observation.usual.get(metric))
             if key not in metric_values or metric_value.excursion > metric_values[key].excursion:
                 metric_values[key] = metric_value
     # After a worker is replaced, steps are done again. Then the entries from `cursor` on are out of date.
@@ -58,7 +59,7 @@ def build_history(log: ScreenLog, stage: int, flag: ScreenFlag | None) -> Screen
     for cursor, metric_values in log.items():
         if (stream, metric) not in metric_values:
             continue
-        value, thresholds = metric_values[stream, metric]
+        value, thresholds, _ = metric_values[stream, metric]
         lower, upper = (None, None) if thresholds is None else map(to_millionths, thresholds)
         points.append((cursor, to_millionths(value), lower, upper))
     return ScreenHistory(

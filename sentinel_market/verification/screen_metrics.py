@@ -1,12 +1,12 @@
 """The metrics of the SENTINEL screen (Dolatabadi et al., arXiv 2603.03592).
 
-`screen` reduces each tensor that a worker publishes with `summarize_tensor`, and passes that to `compute_metrics`. It
-flags a value that is an outlier in the tensor's *stream*: the tensors of the same kind from the same pipeline stage.
+`screen` reduces each tensor that a worker publishes with `summarize_tensor`, and passes that to `compute_metrics`.
 
-The four distances to the moving averages are the paper's. `norm`, `peak` and the metrics of the losses are our own.
+The four distances to the moving averages are the paper's. `norm` and the mean loss are our own.
 In the formulas, x is the mean of the new tensor, and m is the exponential moving average (EMA) of earlier means.
 
-To add a metric, write a function like those below, and give it an entry in `METRICS`.
+To add a metric, write a function like those below, and give it an entry in `METRICS`. Keep it only if
+`python -m lab.bench.screen` shows that it finds some attack more often than a random audit would.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from torch.nn import functional
 # A token is an outlier if its norm is this many times the 10th percentile of its tensor.
 _OUTLIER_FACTOR = 8.0
 # Losses of examples that a model has memorized differ by powers of ten. So these nats are added before the logarithm.
-_LOSS_OFFSET = 0.1
+_LOSS_OFFSET = 1.0
 _MAX_ROWS = 1024
 _NUM_PROJECTIONS = 8
 _NUM_QUANTILES = 9
@@ -38,13 +38,11 @@ class TensorSummary:
         rows: fp64, shape [at most 1024, width]. A row is a token, or a block of the gradient. A larger tensor gives
             every n-th row. Tokens that are all zero are left out, and the norms of outlier tokens are clipped.
             For losses it holds all of them, shape [num_losses].
-        peak: The largest absolute element of the whole tensor, a scalar.
         mean: fp64. It is the mean token, shape [width], or all `rows` of a gradient, flattened. It is empty for losses.
         quantiles: fp64, shape [9, 8]: the deciles of `rows` along 8 random directions. It is empty for losses.
     """
 
     rows: Tensor
-    peak: Tensor
     mean: Tensor
     quantiles: Tensor
 
@@ -57,11 +55,13 @@ class Baseline:
         mean: The EMA of `TensorSummary.mean`.
         quantiles: The EMA of `TensorSummary.quantiles`.
         window: The metrics of the most recent tensors, the oldest first.
+        fence: The k of Tukey's fences, in interquartile ranges. `screen.update_baselines` adapts it.
     """
 
     mean: Tensor
     quantiles: Tensor
-    window: tuple[Mapping[str, float], ...]
+    window: tuple[Mapping[str, float], ...] = ()
+    fence: float = 4.0
 
 
 @dataclass(frozen=True)
@@ -87,10 +87,6 @@ class Metric:
 
 def _root_mean_square(summary: TensorSummary, _baseline: Baseline) -> Tensor:
     return summary.rows.square().mean().sqrt()
-
-
-def _largest_element(summary: TensorSummary, _baseline: Baseline) -> Tensor:
-    return summary.peak
 
 
 def _l1_distance(summary: TensorSummary, baseline: Baseline) -> Tensor:
@@ -119,19 +115,17 @@ def _mean_loss(summary: TensorSummary, _baseline: Baseline) -> Tensor:
     return summary.rows.mean() + _LOSS_OFFSET
 
 
-def _loss_deviation(summary: TensorSummary, _baseline: Baseline) -> Tensor:
-    return summary.rows.std(correction=0) + _LOSS_OFFSET
-
-
 METRICS: Final[Mapping[str, Metric]] = {
-    "norm": Metric(_root_mean_square),
-    "peak": Metric(_largest_element, min_range=0.3),
     "l1": Metric(_l1_distance, uses_baseline=True),
-    "l2": Metric(_normalized_l2_distance, uses_baseline=True, is_logarithm=False, min_range=0.04),
-    "sign_flips": Metric(_sign_flip_ratio, uses_baseline=True, is_logarithm=False, min_range=0.02),
+    "l2": Metric(
+        _normalized_l2_distance, kinds=("activation",), uses_baseline=True, is_logarithm=False, min_range=0.04
+    ),
+    "sign_flips": Metric(
+        _sign_flip_ratio, kinds=("activation", "gradient"), uses_baseline=True, is_logarithm=False, min_range=0.03
+    ),
     "sliced_wasserstein": Metric(_sliced_wasserstein_distance, uses_baseline=True),
+    "norm": Metric(_root_mean_square),
     "mean": Metric(_mean_loss, kinds=("losses",)),
-    "deviation": Metric(_loss_deviation, kinds=("losses",)),
 }
 """All metrics, by name. A name has at most 24 characters of a-z, 0-9 and _.
 
@@ -143,7 +137,7 @@ def compute_metrics(kind: str, summary: TensorSummary, baseline: Baseline | None
     """Return the value of each metric that applies to a tensor. `baseline` is None for the first tensor of a stream."""
     is_first = baseline is None
     if baseline is None:
-        baseline = Baseline(summary.mean, summary.quantiles, window=())
+        baseline = Baseline(summary.mean, summary.quantiles)
 
     values = {}
     for name, metric in METRICS.items():
@@ -162,13 +156,10 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int) -> TensorSummary
         tensor: fp32, shape [..., width], or [num_losses].
         offset: A number that selects the rows of a large tensor. See `screen.screen_step`.
     """
-    peak = tensor.abs().max()
     if kind == "losses":
-        return TensorSummary(rows=tensor.double(), peak=peak, mean=torch.zeros(0), quantiles=torch.zeros(0))
+        return TensorSummary(rows=tensor.double(), mean=torch.zeros(0), quantiles=torch.zeros(0))
 
-    rows = tensor.flatten(end_dim=-2)
-    stride = math.ceil(len(rows) / _MAX_ROWS)
-    rows = rows[offset % stride :: stride].double()
+    rows = sample_rows(tensor.flatten(end_dim=-2), offset).double()
     if kind == "gradient":
         mean = rows.flatten()
     else:
@@ -176,7 +167,13 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int) -> TensorSummary
         mean = rows.mean(dim=0)
     levels = torch.linspace(0.1, 0.9, _NUM_QUANTILES, dtype=torch.float64)
     quantiles = (rows @ _random_directions(rows.shape[1])).quantile(levels, dim=0)
-    return TensorSummary(rows=rows, peak=peak, mean=mean, quantiles=quantiles)
+    return TensorSummary(rows=rows, mean=mean, quantiles=quantiles)
+
+
+def sample_rows(rows: Tensor, offset: int) -> Tensor:
+    """Return every n-th row from row `offset % n` on, with the smallest n that leaves at most 1024."""
+    stride = math.ceil(len(rows) / _MAX_ROWS)
+    return rows[offset % stride :: stride].contiguous()
 
 
 def _clip_outlier_tokens(rows: Tensor) -> Tensor:

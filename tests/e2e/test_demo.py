@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from xml.etree import ElementTree
 
 import psutil
 import pytest
@@ -23,6 +24,7 @@ from sentinel_market.local.network import PASSWORD
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 SENTINEL = [sys.executable, "-m", "sentinel_market"]
+ROUND_STEPS = 4
 
 
 @dataclass(frozen=True)
@@ -82,19 +84,34 @@ def test_both_cheats_are_slashed_and_nobody_else(demo: FinishedDemo) -> None:
     assert all(arbitrator.received > 0 for arbitrator in summary.arbitrators)
 
 
-def test_the_screen_finds_one_cheat_and_the_output_shows_its_figure(demo: FinishedDemo) -> None:
+def test_the_screen_finds_one_cheat_and_a_random_audit_the_other(demo: FinishedDemo) -> None:
     late_cheat, early_cheat = demo.summary.workers[:2]
     assert late_cheat.finding is not None
     assert early_cheat.finding is not None
     assert (late_cheat.finding.cause, late_cheat.finding.step) == ("screen", late_cheat.first_false_step)
-    assert (early_cheat.finding.cause, early_cheat.finding.step) == ("random audit", 1)
     assert "activation of stage 0" in late_cheat.finding.details
-    assert late_cheat.finding.details in " ".join(demo.output.split())
+    assert early_cheat.finding.cause == "random audit"
+    assert 1 < early_cheat.finding.step <= ROUND_STEPS
+    assert "gradient is 1 % off" in early_cheat.finding.reason
 
 
-def test_waiting_workers_take_the_slots(demo: FinishedDemo) -> None:
+@pytest.mark.parametrize("event", ["the EMA check flagged worker-1", "worker-1 is slashed", "worker-2 is slashed"])
+def test_an_event_is_printed_once_though_three_verifiers_see_it(demo: FinishedDemo, event: str) -> None:
+    assert demo.output.count(event) == 1
+
+
+def test_the_figure_shows_each_step_and_both_slashes(demo: FinishedDemo) -> None:
+    figure = ElementTree.parse(demo.folder / "figure.svg").getroot()
+    loss, threshold, metric = (line.attrib["points"].split() for line in figure.iterfind("{*}polyline"))
+    assert len(loss) == demo.summary.steps
+    heights = [-float(line[-1].split(",")[1]) for line in (threshold, metric)]
+    assert heights[0] < heights[1]
+    assert sum("is slashed 5.00 TEST" in text for text in figure.itertext()) == 2
+
+
+def test_a_cheat_loses_its_round_and_a_waiting_worker_takes_its_slot(demo: FinishedDemo) -> None:
     late_cheat, early_cheat, first_stage, last_stage = demo.summary.workers
-    assert late_cheat.steps + 1 == late_cheat.first_false_step
+    assert late_cheat.steps == 2 * ROUND_STEPS
     assert first_stage.steps == demo.summary.steps - late_cheat.steps
     assert (early_cheat.steps, last_stage.steps) == (0, demo.summary.steps)
 
@@ -113,7 +130,8 @@ def test_a_killed_verifier_and_a_killed_worker_come_back(demo: FinishedDemo) -> 
     [
         ("workers", 0, {"banned": False}, "worker-1 cheats, and is slashed and banned"),
         ("workers", 0, {"finding": None}, "the screen has found a cheat"),
-        ("workers", 1, {"steps": 1}, "worker-2 is paid for no false step"),
+        ("workers", 1, {"finding": None}, "a random audit has found a cheat"),
+        ("workers", 1, {"steps": 2}, "worker-2 is paid for no false step"),
         ("workers", 2, {"stake_after": 0}, "worker-3 is honest"),
         ("workers", 3, {"received": 0}, "worker-4 has received its pay"),
         ("verifiers", 0, {"stake_after": 0}, "verifier-1 keeps its stake"),

@@ -13,8 +13,9 @@ import pytest
 
 from sentinel_market.chain.testnet.anvil import BLOCKED_PORTS
 from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.config.settings import is_loopback
+from sentinel_market.config.settings import is_loopback, load_settings
 from sentinel_market.local.certificate import leaf_certificate, make_certificate
+from sentinel_market.membership.network import join_network
 from sentinel_market.protocol.messages import digest_blob
 from sentinel_market.runtime.participant import connect_coordinator
 from sentinel_market.transport.health import coordinator_answers
@@ -125,3 +126,21 @@ def test_a_certificate_can_be_renewed_or_left_to_a_proxy(tmp_path: Path) -> None
         digests.add(line.partition("#")[2])
     assert line.startswith("https://market.example#")
     assert len(digests) == 1
+
+
+@pytest.mark.soak
+def test_slashing_in_a_gpu_class_reaches_the_members_that_join_again(tmp_path: Path) -> None:
+    operator, member, class_id = CommandLine(tmp_path / "operator"), tmp_path / "member", "c" * 64
+    settings, lines = load_settings({"SENTINEL_HOME": str(member)}), set()
+    for options, expected in (
+        ((*COORDINATOR_ONLY, "--port", find_free_port()), ()),
+        (("--slashing-class", class_id), (class_id,)),
+        (("--slashing-class", "none"), ()),
+    ):
+        line = operator.json("network", "up", "--share", "127.0.0.1", "--detach", *options)["join_line"]
+        try:
+            assert join_network(settings, line).slashing_classes == expected
+        finally:
+            operator("network", "down")
+        lines.add(line)
+    assert len(lines) == 2

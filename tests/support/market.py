@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from sentinel_market.arbitration import arbitrator
 from sentinel_market.config.job import (
+    ComputeClass,
     DataSection,
     JobSpec,
     ModelSection,
@@ -30,7 +31,7 @@ from sentinel_market.training.model import StageModel
 from sentinel_market.transport.client import CoordinatorClient
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
-from tests.support.models import chats
+from tests.support.models import chats, cpu_class
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -54,6 +55,7 @@ def make_spec(
     audit: Any = "sample",
     num_audits: int = 2,
     rounds: RoundsSection | None = None,
+    compute_class: ComputeClass | None = None,
     **training: Any,
 ) -> JobSpec:
     """Return a short job on `corpus`, which is `chats()` by default. Further arguments are training settings."""
@@ -67,6 +69,7 @@ def make_spec(
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
         verification=VerificationSection(audit=audit, num_audits=num_audits),
         rounds=rounds or RoundsSection(steps=2),
+        compute_class=compute_class or cpu_class(),
     ).checked()
 
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import random
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from lab.harness.corpus import standard_library
+from sentinel_market.compute.classes import identify_class
 from sentinel_market.config.job import (
+    ComputeClass,
     DataSection,
     JobSpec,
     ModelSection,
@@ -143,6 +146,12 @@ def to_state_dict(model: ModelSection, flats: list[torch.Tensor]) -> dict[str, t
     }
 
 
+@cache
+def cpu_class() -> ComputeClass:
+    """Return this machine's native class with one thread. `conftest` puts the test process into it."""
+    return identify_class("cpu")
+
+
 def make_job_spec(model: ModelSection, *, stages: int = 1, replicas: int = 1, **training: Any) -> JobSpec:
     """Return a job of 600 steps whose data does not exist."""
     return JobSpec(
@@ -151,6 +160,7 @@ def make_job_spec(model: ModelSection, *, stages: int = 1, replicas: int = 1, **
         data=DataSection(digest="da" * 32, size=1000),
         training=TrainingSection(**({"steps": 600, "learning_rate": 0.003} | training)),
         rounds=RoundsSection(steps=50),
+        compute_class=cpu_class(),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
     )
 

@@ -1,26 +1,27 @@
-"""Finds the options that would make a refused job run, or a slow job faster.
+"""Finds the options that would make a refused job run.
 
-`quote.py` calls `plan_job` and `advise_on_speed`. A job is *refused* if it exceeds one of the `limits`, such as the
-memory of a worker. A *remedy* is a set of changed options with which it passes. Each remedy is tested by planning the
-job again with it. So a message names only options that lead to a quote.
+`quote.py` calls `plan_job`. A job is *refused* if it exceeds one of the `limits`, such as the memory of a worker. A
+*remedy* is a set of changed options with which it passes. Each remedy is tested by planning the job again with it. So a
+message names only options that lead to a quote.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from sentinel_market.client.options import NATIVE, PORTABLE
 from sentinel_market.client.quoting import bids, hyperparameters
 from sentinel_market.client.quoting.limits import Limit, Refusal
-from sentinel_market.client.quoting.planner import ACCEPTABLE_SECONDS, choose_plan
+from sentinel_market.client.quoting.planner import choose_plan
 from sentinel_market.client.quoting.request import JobPlan, JobRequest
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.costs.hardware import HARDWARE
 from sentinel_market.models.architecture import with_architecture
 from sentinel_market.utils.errors import ConfigError, UserError
-from sentinel_market.utils.text import format_duration
 
 _MAX_REMEDIES: Final = 3
 _MIN_ADVISED_SEQ_LEN: Final = 128
@@ -47,30 +48,23 @@ def plan_job(request: JobRequest) -> JobPlan:
     if isinstance(outcome, JobPlan):
         return outcome
     if outcome.limit is Limit.NO_WORKER:
-        raise ConfigError(f"{outcome.problem}. To post the job and wait for workers, name their class with --hardware")
+        way_out = _advise_portable_class(request) or "To post the job and wait for workers, name their --hardware"
+        raise ConfigError(f"{outcome.problem}. {way_out}")
     remedies = [_describe_changes(changes) for changes in _find_remedies(request, outcome)]
     raise ConfigError(f"{outcome.problem}; use {', or '.join(remedies) or 'a smaller model'}")
 
 
-def advise_on_speed(request: JobRequest, plan: JobPlan) -> tuple[str, ...]:
-    """Return a warning if a local run has very long steps, or if verifiers with a GPU would halve a long job."""
-    machines = plan.workload.machines
-    if machines.local:
-        batch_size = plan.spec.training.batch_size
-        seconds = plan.workload.audit_seconds(batch_size)
-        if seconds <= hyperparameters.max_audit_seconds(machines, request.options):
-            return ()
-        smaller = "a smaller --batch-size" if batch_size > 1 else "a shorter --seq-len"
-        return (f"One audit takes about {format_duration(seconds)}. Consider {smaller}.",)
-    if plan.seconds <= ACCEPTABLE_SECONDS or machines.verifier.has_gpu or machines.verifier.is_measured:
-        return ()
-    faster = choose_plan(_with_option(request, "verifier_hardware", "24gb"))
-    if isinstance(faster, Refusal) or 2 * faster.seconds > plan.seconds:
-        return ()
-    return (
-        "A verifier on a CPU holds this job back. If all verifiers have a GPU, --verifier-hardware 24gb "
-        f"takes about {format_duration(faster.seconds)}.",
-    )
+def _advise_portable_class(request: JobRequest) -> str | None:
+    """Return the options for the portable class, if it has workers and the options have ruled it out."""
+    changes: dict[str, Any] = {}
+    if request.options.compute_class not in (None, PORTABLE):
+        changes["compute_class"] = PORTABLE
+    if request.options.precision == "bf16":
+        changes["precision"] = "fp32"
+    with suppress(UserError):
+        if changes and isinstance(choose_plan(replace(request, options=replace(request.options, **changes))), JobPlan):
+            return f"For workers of the portable class, use {_describe_changes(changes)}"
+    return None
 
 
 def _find_remedies(request: JobRequest, refusal: Refusal) -> list[dict[str, Any]]:
@@ -126,15 +120,14 @@ def _possible_changes(request: JobRequest) -> dict[str, list[Any]]:
     if options.round_seconds:
         changes["round_seconds"] = [hyperparameters.MAX_ROUND_SECONDS]
     changes["batch_size"] = _halvings(options.batch_size or 1, 1)
-    if rules.local:
-        changes["verifier_hardware"] = ["cpu"]
-        changes["precision"] = ["fp32"]
-    else:
+    if not rules.local:
         if options.hardware or rules.online:
             changes["hardware"] = gpus
         if bids.weakest_verifier(options, rules.online) is None:
             changes["verifier_hardware"] = gpus
-        changes["precision"] = ["fp32", "fp16"]
+    if options.compute_class == PORTABLE:
+        changes["compute_class"] = [NATIVE]
+    changes["precision"] = ["fp32", "bf16"]
     if model.method == "lora":
         changes["lora_rank"] = _halvings(model.lora_rank, _MIN_ADVISED_LORA_RANK)
     elif model.is_pretrained:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.client.options import SELF, Options
-from sentinel_market.config.job import JobSpec, ModelSection
+from sentinel_market.config.job import ComputeClass, JobSpec, ModelSection
 from sentinel_market.costs import estimates, rates
 from sentinel_market.costs.hardware import Hardware, JobMachines
 from sentinel_market.costs.memory import MemoryNeed, worker_memory
@@ -163,9 +163,11 @@ def weakest_hardware(machines: Sequence[Hardware]) -> Hardware:
     )
 
 
-def candidate_workers(model: ModelSection, options: Options, online: OnlineListings) -> list[Hardware]:
-    """Return the machines for which a plan is worth making: the cheapest for their speed, and the largest."""
-    willing = [listing for listing in online.workers if _exclusion_reason(listing, model, options) is None]
+def candidate_workers(
+    model: ModelSection, compute_class: ComputeClass, options: Options, online: OnlineListings
+) -> list[Hardware]:
+    """Return the machines of a compute class that are worth a plan: the cheapest for their speed, and the largest."""
+    willing = [listing for listing in online.workers if not _exclusion_reason(listing, model, compute_class, options)]
     by_value = sorted(willing, key=lambda listing: (listing.is_busy, listing.hourly_price / listing.machine.half_flops))
     by_size = sorted(willing, key=lambda listing: (-listing.machine.gpu_bytes, -listing.machine.host_bytes))
     machines = dict.fromkeys(listing.machine for listing in by_value[:_MAX_CANDIDATES] + by_size[:_MAX_CANDIDATES])
@@ -183,7 +185,7 @@ def collect_bids(spec: JobSpec, options: Options, online: OnlineListings) -> Wor
             machines = JobMachines(local=False, worker=hardware, verifier=hardware)
             need_by_has_gpu[hardware.has_gpu] = worker_memory(spec, machines)
         need = need_by_has_gpu[hardware.has_gpu]
-        if reason := _exclusion_reason(listing, spec.model, options):
+        if reason := _exclusion_reason(listing, spec.model, spec.compute_class, options):
             rejections[reason] += 1
         elif need.gpu_bytes > hardware.gpu_bytes or need.host_bytes > hardware.host_bytes:
             rejections["too little memory"] += 1
@@ -218,7 +220,10 @@ def check_verifiers(spec: JobSpec, options: Options, online: OnlineListings, *, 
         if account == SELF:
             continue
         if (listing := online.find_verifier(account)) is None:
-            warnings.append(f"The verifier {account} is not online. The job may stand still until it is.")
+            warnings.append(
+                f"The verifier {account} is not online. The job may stand still until it is, with the compute class "
+                f"{spec.compute_class}."
+            )
         elif not allows_publisher(listing.publishers, spec.model):
             raise ConfigError(
                 f"the verifier {account} takes no models of {get_publisher(spec.model)}; choose a model of "
@@ -231,10 +236,14 @@ def check_verifiers(spec: JobSpec, options: Options, online: OnlineListings, *, 
     return tuple(warnings)
 
 
-def _exclusion_reason(listing: Listing, model: ModelSection, options: Options) -> str | None:
+def _exclusion_reason(
+    listing: Listing, model: ModelSection, compute_class: ComputeClass, options: Options
+) -> str | None:
     """Return why the job excludes a worker or the worker excludes the model, or None if neither does."""
     if options.allowed_workers and listing.account.lower() not in map(str.lower, options.allowed_workers):
         return "not among --allow-workers"
     if not allows_publisher(listing.publishers, model):
         return f"not taking models of {get_publisher(model)}"
+    if compute_class not in listing.machine.classes:
+        return f"not of the compute class {compute_class}"
     return None

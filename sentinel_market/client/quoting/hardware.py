@@ -1,7 +1,7 @@
 """The machines that a quote assumes if it does not know who is online: a class of hardware, or this machine.
 
-A *class* is a typical machine from `costs.hardware`, such as "24gb". The planner calls these functions. Speeds are in
-FLOPs a second, and uplinks in bits a second.
+Here a *class* is a typical machine from `costs.hardware`, such as "24gb". The planner calls these functions. Speeds are
+in FLOPs a second, and uplinks in bits a second.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Final
 import torch
 
 from sentinel_market.client.options import SELF, Options, given_or
+from sentinel_market.compute.device import free_device_memory
 from sentinel_market.config.device import is_cpu
 from sentinel_market.costs.hardware import (
     CPU_SLOWDOWN_IN_16_BITS,
@@ -23,7 +24,7 @@ from sentinel_market.costs.hardware import (
     JobMachines,
     nearest_gpu_class,
 )
-from sentinel_market.models.device import free_device_memory
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
 
 _CORE_FLOPS: Final = 35e9
@@ -37,18 +38,21 @@ def hardware_class(name: HardwareName, options: Options) -> Hardware:
     return replace(HARDWARE[name], uplink=1e6 * options.uplink_mbps if options.uplink_mbps else HOME_UPLINK)
 
 
-def verifier_class(worker: Hardware, options: Options) -> Hardware:
-    """Return the class of the verifiers' machines.
+def verifier_class(worker: Hardware, options: Options, *, is_preview: bool) -> Hardware:
+    """Return the class of the verifiers' machines, which by default is that of the workers.
 
-    By default it is a CPU if the submitter is a verifier, and otherwise the class of the workers.
+    If the submitter verifies a real job on its CPU, the default is a CPU.
     """
-    submitter_verifies = SELF in (options.verifiers or [SELF])
-    default_name = "cpu" if submitter_verifies else worker.name
-    return hardware_class(options.verifier_hardware or default_name, options)
+    verifies_on_cpu = SELF in (options.verifiers or [SELF]) and is_cpu(options.device) and not is_preview
+    return hardware_class(options.verifier_hardware or ("cpu" if verifies_on_cpu else worker.name), options)
 
 
 def local_machines(options: Options, num_workers: int) -> JobMachines:
-    """Return this machine with its free memory. The workers share its speed."""
+    """Return this machine with its free memory. The workers share its speed, and the verifier computes as they do.
+
+    Raises:
+        ConfigError: The options name other hardware than that of their device.
+    """
     cpu_flops = _CORE_FLOPS * torch.get_num_threads()
     cpu = replace(
         HARDWARE["cpu"],
@@ -59,22 +63,20 @@ def local_machines(options: Options, num_workers: int) -> JobMachines:
     gpu_bytes = free_device_memory(options.device)
     device_class = "cpu" if is_cpu(options.device) else nearest_gpu_class(gpu_bytes or 0)
     name = options.hardware or device_class
-
-    def divide_among_workers(name: HardwareName) -> Hardware:
-        hardware = cpu if name == "cpu" else HARDWARE[name]
-        return replace(
-            hardware,
-            gpu_bytes=given_or(gpu_bytes, hardware.gpu_bytes),
-            host_bytes=free_memory(),
-            fp32_flops=hardware.fp32_flops / num_workers,
-            half_flops=hardware.half_flops / num_workers,
-            hourly_price=hardware.hourly_price / num_workers,
-            uplink=1e6 * (options.uplink_mbps or math.inf),
-        )
-
-    return JobMachines(
-        local=True,
-        worker=divide_among_workers(name),
-        verifier=divide_among_workers(options.verifier_hardware or name),
-        ruling_period=math.inf,
+    for flag, given in (("--hardware", options.hardware), ("--verifier-hardware", options.verifier_hardware)):
+        if given is not None and (given == "cpu") != is_cpu(options.device):
+            raise ConfigError(
+                f"{flag} {given} contradicts --device {options.device}, on which the workers and the verifier of a "
+                "local job compute; leave it out, or name another --device"
+            )
+    whole = cpu if name == "cpu" else HARDWARE[name]
+    share = replace(
+        whole,
+        gpu_bytes=given_or(gpu_bytes, whole.gpu_bytes),
+        host_bytes=free_memory(),
+        fp32_flops=whole.fp32_flops / num_workers,
+        half_flops=whole.half_flops / num_workers,
+        hourly_price=whole.hourly_price / num_workers,
+        uplink=1e6 * (options.uplink_mbps or math.inf),
     )
+    return JobMachines(local=True, worker=share, verifier=share, ruling_period=math.inf)

@@ -2,7 +2,7 @@
 
 The planner calls the `plan_*` functions, and each returns one section of the job file. In each step, a worker uploads
 an *update*: its gradient, quantized to `bits` bits per element. A *round* is the steps between two checkpoints. In an
-*audit*, a verifier computes a step again. All functions are pure. A value that the options give is never changed.
+*audit*, a verifier replays a step. All functions are pure. A value that the options give is never changed.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ _MAX_EVAL_SEQUENCES: Final = 64
 _MIN_STEP_TIMEOUT_SECONDS: Final = 30
 _MAX_STEP_TIMEOUT_SECONDS: Final = 86_400
 _NUM_AUDITS: Final = 20
-_AUDITS_PER_RULING_PERIOD: Final = 20
+_AUDITS_PER_RULING_PERIOD: Final = 8
 """This many audits must fit into the ruling period, which is the time that arbitrators have to judge a disputed step.
 
-An arbitrator computes the step about six times, and must first fetch the evidence and the base model.
+An arbitrator replays two steps, and must first fetch the evidence and the base model.
 """
 
 Bits = Literal[2, 4, 8, 32]
@@ -105,7 +105,7 @@ def choose_evaluation(
     tenth to the job. A verifier that is slower than the workers evaluates fewer.
     """
     machines = workload.machines
-    relative_speed = min(1, machines.verifier.fp32_flops / machines.worker.flops(workload.precision))
+    relative_speed = min(1, machines.verifier.flops(workload.precision) / machines.worker.flops(workload.precision))
     affordable_sequences = int(relative_speed * trained_sequences) // 5  # This is for all evaluations together.
     default_sequences = min(data.held_out_sequences, _MAX_EVAL_SEQUENCES, max(4, affordable_sequences // 4))
     eval_sequences = options.eval_sequences or default_sequences
@@ -154,16 +154,6 @@ def plan_rounds(workload: Workload, training: TrainingSection, options: Options)
     )
 
 
-def plan_verification(workload: Workload, training: TrainingSection, options: Options) -> VerificationSection:
-    """Audit every step if a network's verifiers can keep pace, and otherwise a sample."""
-    machines = workload.machines
-    parallelism = workload.parallelism
-    steps = training.steps
-    auditing_seconds = parallelism.stages * parallelism.replicas * workload.audit_seconds(training.batch_size)
-    keeps_pace = auditing_seconds <= workload.compute_seconds(training.batch_size)
-    audits_all = keeps_pace and not machines.local and options.num_audits is None
-    audit: Literal["all", "sample"] = options.audit or ("all" if audits_all else "sample")
-    # On one machine the audits take their time from the training, so a short job gets fewer.
-    default_audits = min(_NUM_AUDITS, max(4, steps // 5)) if machines.local else _NUM_AUDITS
-    num_audits = steps if audit == "all" else min(steps, given_or(options.num_audits, default_audits))
-    return VerificationSection(audit=audit, num_audits=num_audits)
+def plan_verification(options: Options) -> VerificationSection:
+    """Audit a sample by default, because with `all` each verifier repeats the whole training."""
+    return VerificationSection(audit=options.audit or "sample", num_audits=given_or(options.num_audits, _NUM_AUDITS))

@@ -2,7 +2,7 @@
 
 The planner calls `check_limits` for each candidate plan. It checks the size of a checkpoint's *blob* (a file that the
 coordinator stores), the time to upload a checkpoint, the memory, and the time of an *audit*, in which a verifier
-computes a worker's step again.
+replays a worker's step.
 """
 
 from __future__ import annotations
@@ -110,5 +110,5 @@ def _memory_shortages(need: MemoryNeed, hardware: Hardware) -> Iterator[tuple[st
 
 def _describe_machine(hardware: Hardware, role: _Role) -> str:
     if not hardware.is_measured:
-        return f"a {role} of the class {hardware.name}"
+        return f"a {role} of the type {hardware.name}"
     return "the largest worker that is online" if role == "worker" else "the weakest of the job's verifiers"

@@ -47,21 +47,14 @@ def plan_terms(
         ConfigError: An option is malformed, or outside the bounds of the network.
     """
     verifiers = parse_accounts("verifiers", options.verifiers or [SELF])
-    class_price, class_verifier_price = _class_prices(workload, spec)
+    price, asked_verifier_price = _asked_prices(workload, spec, options, rules=rules, bids=bids)
     if bids is None:
-        price = class_price
         ceiling = price if rules.local else 2 * price
         stake = _choose_stake(spec, options, rules, price=price)
     else:
-        price = bids.price
         ceiling = bids.ceiling
         stake = bids.stake
     opening_price, highest_price = _choose_auction(options, price, min(ceiling, rules.bounds.max_price))
-
-    # All verifiers get the same price, so the most expensive one sets it. One without a listing asks its class's price.
-    verifier_prices = [verifier_price(spec, listing) for listing in listed_verifiers(options, rules.online)]
-    if len(verifier_prices) < len(verifiers):
-        verifier_prices.append(class_verifier_price)
 
     max_duration = rules.bounds.max_duration
     default_duration = min(max_duration, max(24 * _HOUR, 10 * training_seconds(workload, spec)))
@@ -75,7 +68,7 @@ def plan_terms(
         threshold=given_or(options.threshold, len(verifiers) // 2 + 1),
         deadline=math.ceil(duration),
         auction_period=given_or(options.auction_seconds, default_auction_seconds),
-        verifier_price=given_or(_parse_amount_option(options, "verifier_price"), max(verifier_prices)),
+        verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
         opening_price=opening_price,
         highest_price=highest_price,
         stake=stake,
@@ -84,6 +77,32 @@ def plan_terms(
     )
     _require_within_bounds(terms, rules)
     return _fit_budget(terms, options, rules.fee_bps)
+
+
+def audit_all_surcharge(
+    workload: Workload, spec: JobSpec, options: Options, *, rules: NetworkRules, bids: WorkerBids | None
+) -> int:
+    """Return how much more the workers and the verifiers would ask for the job with `--audit all`, with the fee."""
+    num_verifiers = len(options.verifiers or [SELF])
+
+    def asked_pay(job: JobSpec) -> int:
+        worker, verifier = _asked_prices(workload, job, options, rules=rules, bids=bids)
+        return (worker * job.parallelism.stages + verifier * num_verifiers) * job.training.steps
+
+    more = asked_pay(replace(spec, verification=replace(spec.verification, audit="all"))) - asked_pay(spec)
+    return more + coordinator_fee(more, rules.fee_bps)
+
+
+def _asked_prices(
+    workload: Workload, spec: JobSpec, options: Options, *, rules: NetworkRules, bids: WorkerBids | None
+) -> tuple[int, int]:
+    """Return the prices of a step that the expected workers and the verifiers ask."""
+    class_price, class_verifier_price = _class_prices(workload, spec)
+    # All verifiers get the same price, so the most expensive one sets it. One without a listing asks its class's price.
+    verifier_prices = [verifier_price(spec, listing) for listing in listed_verifiers(options, rules.online)]
+    if len(verifier_prices) < len(options.verifiers or [SELF]):
+        verifier_prices.append(class_verifier_price)
+    return class_price if bids is None else bids.price, max(verifier_prices)
 
 
 def _choose_auction(options: Options, price: int, ceiling: int) -> tuple[int, int]:

@@ -15,15 +15,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.client.options import SELF, Options, given_or
-from sentinel_market.client.quoting.advice import advise_on_speed, plan_job
+from sentinel_market.client.quoting.advice import plan_job
 from sentinel_market.client.quoting.bids import WorkerBids, check_verifiers, collect_bids, with_default_verifiers
 from sentinel_market.client.quoting.data import absolute_name, measure_shape, prepare_data
-from sentinel_market.client.quoting.pricing import parse_accounts, plan_terms, total_cost
+from sentinel_market.client.quoting.hyperparameters import max_audit_seconds
+from sentinel_market.client.quoting.pricing import audit_all_surcharge, parse_accounts, plan_terms, total_cost
 from sentinel_market.client.quoting.request import JobRequest, NetworkRules
 from sentinel_market.client.quoting.summary import summarize
 from sentinel_market.config.job import DataSection, JobSpec, ModelSection, StartSection
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
-from sentinel_market.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER, Workload, count_rounds, training_seconds
+from sentinel_market.costs.workload import (
+    CHECKPOINT_BYTES_PER_PARAMETER,
+    Workload,
+    checking_seconds,
+    count_rounds,
+    training_seconds,
+)
 from sentinel_market.data.corpus import Corpus
 from sentinel_market.data.loading.sources import Data
 from sentinel_market.data.prepare import PreparedData
@@ -37,7 +44,7 @@ from sentinel_market.result.receipt import JobSources
 from sentinel_market.training.job import read_corpus
 from sentinel_market.training.memory import mapped_bytes
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import format_gigabytes
+from sentinel_market.utils.text import format_duration, format_gigabytes
 
 PENDING_DIGEST: Final = "0" * 64
 """The placeholder for the base model's digest until its weights have been read."""
@@ -88,7 +95,6 @@ class Quote:
         prepared: The report on the data, and the held-out samples. It is None for a job that continues another.
         plan_warnings: The warnings about this plan. `warnings` has all of them.
         notes: The warnings that remain if the job is planned again.
-        needs_trial: Whether the job computes in 16 bits, and `Client.try_model` has not tried that yet.
         run_name: The folder in which a local run keeps its checkpoint. The same job always gets the same name.
     """
 
@@ -103,7 +109,6 @@ class Quote:
     prepared: PreparedData | None = field(default=None, repr=False)
     plan_warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    needs_trial: bool = False
     run_name: str = ""
 
     @property
@@ -122,10 +127,11 @@ class Quote:
         return (*self.notes, *self.plan_warnings)
 
     def has_same_terms(self, other: Quote) -> bool:
-        """Return whether another quote of this job has the same prices, training settings and class of workers."""
+        """Return whether another quote of this job has the same prices, training settings and machines."""
         return (
             self.terms == other.terms
             and self.spec.training == other.spec.training
+            and self.spec.compute_class == other.spec.compute_class
             and self.workload.machines.worker.name == other.workload.machines.worker.name
         )
 
@@ -143,11 +149,12 @@ class Quote:
     def seconds(self) -> int:
         """About how long the job takes once all workers are there."""
         seconds = training_seconds(self.workload, self.spec)
-        # On one machine the audits and the held-out passes share the cores with the training.
-        slowdown = 1.5 if self.workload.machines.local else 1
-        return math.ceil(_STARTUP_SECONDS + slowdown * seconds)
+        if self.workload.machines.local:  # The verifier's work takes cores from the workers.
+            seconds += checking_seconds(self.workload, self.spec) / (self.terms.stages * self.terms.replicas)
+        return math.ceil(_STARTUP_SECONDS + seconds)
 
     def __str__(self) -> str:
+        rules = self.request.rules
         return summarize(
             self.spec,
             self.terms,
@@ -159,21 +166,18 @@ class Quote:
             preparation=self._describe_preparation(),
             warnings=self.warnings,
             seconds=self.seconds,
-            fee_bps=self.fee_bps,
+            audit_all_surcharge=audit_all_surcharge(
+                self.workload, self.spec, self.options, rules=rules, bids=self.bids
+            ),
+            rules=rules,
         )
 
     def _describe_preparation(self) -> list[str]:
         model = self.spec.model
-        sentences = []
-        if model.is_on_hub and (model.digest == PENDING_DIGEST or self.needs_trial):
-            size = format_gigabytes(mapped_bytes(self.spec))
-            sentences.append(f"If you start, this machine downloads its weights ({size}), unless it has them.")
-        if self.needs_trial:
-            sentences.append(
-                f"It has not been tried in {self.spec.training.precision} yet. That is done before anything is paid. "
-                "If it fails, you get another quote or a refusal."
-            )
-        return sentences
+        if not model.is_on_hub or model.digest != PENDING_DIGEST:
+            return []
+        size = format_gigabytes(mapped_bytes(self.spec))
+        return [f"If you start, this machine downloads its weights ({size}), unless it has them."]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -235,7 +239,7 @@ def quote_continuation(earlier: EarlierJob, options: Options, *, rules: NetworkR
     """Plan a job that goes on from a checkpoint. By default it does the steps that the earlier job had left.
 
     The weights, the optimizer state and the position in the data are kept. The learning rate follows the schedule that
-    a single job with the steps of both would have. Raises UserError.
+    a single job with the steps of both would have. The compute class is chosen anew. Raises UserError.
     """
     options = _continuing_options(earlier, options)
     corpus = read_corpus(earlier.spec, earlier.data)
@@ -247,23 +251,34 @@ def quote_continuation(earlier: EarlierJob, options: Options, *, rules: NetworkR
         start=earlier.start,
         rules=rules,
     )
-    # The model has passed its trial in the earlier job's precision already.
-    needs_trial = quote.needs_trial and quote.spec.training.precision != earlier.spec.training.precision
     notes = quote.notes
     if options.map or not (isinstance(options.held_out, str) and options.held_out == ""):
         notes += ("The job reads the tokens of the earlier job, so the options held_out and map have no effect.",)
-    return replace(quote, start_blobs=earlier.blobs, needs_trial=needs_trial, notes=notes)
+    return replace(quote, start_blobs=earlier.blobs, notes=notes)
 
 
-def replan(quote: Quote, request: JobRequest, *, reason: str) -> Quote:
-    """Return the quote of the same data for a changed request. The reason is its first warning. Raises UserError."""
-    planned = _quote_request(request, quote.source, quote.data)
-    note = f"{reason[0].upper()}{reason[1:]}. This quote takes that into account."
+def with_base_model(quote: Quote) -> Quote:
+    """Download the base model, and return the quote that can be posted.
+
+    The job is planned again if the weights are larger than their config.json says. Its first warning then says so.
+
+    Raises:
+        UserError: The model cannot be downloaded, or the job cannot run with the larger weights.
+    """
+    spec = with_base_digest(quote)
+    request = replace(quote.request, model=spec.model)
+    if spec.model.base_bits <= quote.spec.model.base_bits:
+        return replace(quote, spec=spec, request=request)
+    reason = "weights have 32 bits, and their config.json says 16"
+    try:
+        planned = _quote_request(request, quote.source, quote.data)
+    except ConfigError as error:
+        raise ConfigError(f"the {reason}, so {error}") from None
     return replace(
         planned,
         start_blobs=quote.start_blobs,
         prepared=quote.prepared,
-        notes=(note, *quote.notes),
+        notes=(f"The {reason}. This quote takes that into account.", *quote.notes),
         run_name=quote.run_name,
     )
 
@@ -351,7 +366,7 @@ def _quote_request(request: JobRequest, source: JobSources, data: bytes) -> Quot
     plan = plan_job(request)
     workload, spec = plan.workload, plan.spec
     terms = plan_terms(workload, spec, request.options, rules=request.rules, bids=plan.bids)
-    warnings = (*_check_precision(workload), *advise_on_speed(request, plan), *_check_storage(spec))
+    warnings = (*_check_precision(workload), *_check_local_step(workload, spec, request.options), *_check_storage(spec))
     return Quote(
         spec=spec,
         terms=terms,
@@ -361,7 +376,6 @@ def _quote_request(request: JobRequest, source: JobSources, data: bytes) -> Quot
         workload=workload,
         data=data,
         plan_warnings=(*_check_online(request, spec, terms), *warnings),
-        needs_trial=spec.training.precision != "fp32",
     )
 
 
@@ -386,6 +400,16 @@ def _check_precision(workload: Workload) -> tuple[str, ...]:
     if workload.precision == "fp32" or workload.machines.worker.has_gpu:
         return ()
     return (f"On most CPUs {workload.precision} is about ten times slower than --precision fp32.",)
+
+
+def _check_local_step(workload: Workload, spec: JobSpec, options: Options) -> tuple[str, ...]:
+    """Return a warning if a local run has steps so long that a network would refuse them."""
+    batch_size = spec.training.batch_size
+    seconds = workload.compute_seconds(batch_size)
+    if not workload.machines.local or seconds <= max_audit_seconds(workload.machines, options):
+        return ()
+    smaller = "a smaller --batch-size" if batch_size > 1 else "a shorter --seq-len"
+    return (f"One step takes about {format_duration(seconds)}. Consider {smaller}.",)
 
 
 def _check_storage(spec: JobSpec) -> tuple[str, ...]:

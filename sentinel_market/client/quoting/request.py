@@ -43,6 +43,7 @@ class NetworkRules:
         ruling_period: The seconds that the arbitrators have to judge a disputed step.
         bounds: The upper limits that the contract sets on a job's size, duration, prices and stake.
         online: The workers and verifiers that are online. Without them, the quote is for a class of hardware.
+        slashing_classes: The ids of the GPU compute classes in which a false step costs stake.
     """
 
     local: bool
@@ -51,10 +52,16 @@ class NetworkRules:
     ruling_period: int
     bounds: Bounds
     online: OnlineListings | None = None
+    slashing_classes: tuple[str, ...] = ()
 
     @classmethod
     def from_deployment(
-        cls, deployment: Deployment, *, local: bool, online: OnlineListings | None = None
+        cls,
+        deployment: Deployment,
+        *,
+        local: bool,
+        online: OnlineListings | None = None,
+        slashing_classes: tuple[str, ...] = (),
     ) -> NetworkRules:
         """Return the rules of a running network."""
         return cls(
@@ -64,6 +71,7 @@ class NetworkRules:
             ruling_period=deployment.ruling_period,
             bounds=deployment.bounds,
             online=online,
+            slashing_classes=slashing_classes,
         )
 
 

@@ -13,8 +13,9 @@ from typing import Final
 
 from sentinel_market.client.options import SELF
 from sentinel_market.client.quoting.bids import WorkerBids
+from sentinel_market.client.quoting.classes import PREVIEW_ID
 from sentinel_market.client.quoting.pricing import total_cost
-from sentinel_market.client.quoting.request import DataShape
+from sentinel_market.client.quoting.request import DataShape, NetworkRules
 from sentinel_market.config.job import JobSpec
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.costs.hardware import Hardware
@@ -27,15 +28,10 @@ from sentinel_market.protocol.market import Terms
 from sentinel_market.training.memory import local_bytes, mapped_bytes, verifier_bytes
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import escape_controls, format_duration, format_gigabytes
-from sentinel_market.verification.sampling import audit_rate, catch_probability
+from sentinel_market.verification.sampling import audited_share
 
 LABEL_COLUMNS: Final = 10
 _TEXT_COLUMNS: Final = 70
-_FALSE_STEPS: Final = 8
-"""The summary states the chance that audits catch a worker who falsifies this many steps.
-
-In our measurements, that was enough to plant a trigger word in a small model.
-"""
 
 
 def summarize(
@@ -50,7 +46,8 @@ def summarize(
     preparation: Sequence[str],
     warnings: Sequence[str],
     seconds: int,
-    fee_bps: int,
+    audit_all_surcharge: int,
+    rules: NetworkRules,
 ) -> str:
     """Return labelled paragraphs within 80 columns.
 
@@ -59,7 +56,7 @@ def summarize(
         report: The report on the data, or None if the data is that of an earlier job.
         preparation: Sentences about what happens to the model before the payment, such as its download.
         seconds: The estimated duration of the job.
-        fee_bps: The coordinator's fee, in basis points of the pay.
+        audit_all_surcharge: What `--audit all` would add to the cost, in base units.
     """
     machines = workload.machines
     data_sentences = report.sentences() if report else ["The same data as in the earlier job."]
@@ -69,10 +66,11 @@ def summarize(
         "Example": report.example_lines(_TEXT_COLUMNS) if report else [],
         "Training": _wrap(_describe_training(spec, shape)),
         "Workers": _wrap([*_describe_workers(spec, workload), *_describe_bids(spec, bids)]),
+        "Class": _wrap(_describe_class(spec, workload)),
         "Memory": _wrap(_describe_memory(spec, workload)),
-        "Checks": _wrap(_describe_checks(spec, terms, workload)),
+        "Audits": _wrap([*_describe_audits(spec, rules, audit_all_surcharge), *_describe_verifiers(terms, workload)]),
         "Time": _wrap([_describe_time(seconds, workload)]),
-        "Price": _wrap(_describe_price(spec, terms, workload, fee_bps=fee_bps)),
+        "Price": _wrap(_describe_price(spec, terms, workload, fee_bps=rules.fee_bps)),
         "Warning": _wrap(warnings),
     }
     rows = []
@@ -165,7 +163,24 @@ def _describe_bids(spec: JobSpec, workers: WorkerBids | None) -> list[str]:
 
 
 def _name_hardware(hardware: Hardware) -> str:
-    return f"a GPU of the class {hardware.name}" if hardware.has_gpu else "a CPU"
+    return f"a GPU of the type {hardware.name}" if hardware.has_gpu else "a CPU"
+
+
+def _describe_class(spec: JobSpec, workload: Workload) -> list[str]:
+    compute_class, worker = spec.compute_class, workload.machines.worker
+    is_preview = compute_class.id == PREVIEW_ID
+    if compute_class.kind == "portable":
+        basis = " (calculated)" if worker.has_gpu else ""
+        return [
+            compute_class.name if is_preview else str(compute_class),
+            f"It gives the same bits on any machine, but computes about {worker.portable_slowdown} times slower{basis} "
+            "than a native class in fp32. The time and the price include that.",
+        ]
+    if is_preview:
+        return [
+            f"Assumed to be native: the workers and the verifiers have the same {'GPU' if worker.has_gpu else 'CPU'}."
+        ]
+    return [str(compute_class), "Workers and verifiers of this compute class get the same bits."]
 
 
 def _describe_memory(spec: JobSpec, workload: Workload) -> list[str]:
@@ -193,28 +208,32 @@ def _format_memory(memory: MemoryNeed) -> str:
     return f"{on_gpu}{format_gigabytes(memory.host_bytes)} of main memory"
 
 
-def _describe_checks(spec: JobSpec, terms: Terms, workload: Workload) -> list[str]:
-    """Return who verifies the job, and how many steps they audit (compute again)."""
-    machines, precision = workload.machines, spec.training.precision
+def _describe_audits(spec: JobSpec, rules: NetworkRules, surcharge: int) -> list[str]:
+    if spec.audits_every_step:
+        sentences = ["Every step is audited: a verifier replays it bit for bit."]
+    else:
+        percent = min(99, max(1, round(100 * audited_share(spec))))
+        price = "about twice the compute" if rules.local else f"{show_amount(surcharge)} more"
+        sentences = [
+            f"About {percent} % of the steps are audited: a verifier replays them bit for bit. That deters skipped "
+            f"work, but a backdoor could slip through; `--audit all` rules it out for {price}."
+        ]
+    compute_class = spec.compute_class
+    if rules.online is not None and not compute_class.is_slashable(rules.slashing_classes):
+        sentences.append(
+            "A cheat is dropped and loses its unrecorded pay, but is not slashed, because this network has not turned "
+            "slashing on for this GPU class."
+        )
+    return sentences
+
+
+def _describe_verifiers(terms: Terms, workload: Workload) -> list[str]:
+    machines = workload.machines
     num_verifiers = len(terms.verifiers)
-    steps = spec.training.steps
-    num_audits = spec.verification.num_audits
     signers = f", of which {terms.threshold} must sign each round" if num_verifiers > 1 else ""
     sentences = [f"{_count(num_verifiers, 'verifier')} on {_name_hardware(machines.verifier)}{signers}."]
     if not machines.local:
         sentences += [account for account in terms.verifiers if account != SELF]
-    if spec.audits_every_step:
-        sentences.append("Every step is computed twice.")
-    else:
-        false_steps = min(_FALSE_STEPS, steps)
-        percent = int(100 * catch_probability(false_steps, audit_rate(num_audits, steps)))
-        sentences.append(
-            f"Suspects and about {_count(num_audits, 'random step')} are computed twice: "
-            f"{false_steps} false steps are caught with probability {min(percent, 99)} %."
-        )
-    if precision != "fp32":
-        sentences.append("In 16 bits, a worker that fails an audit is slashed only if rounding cannot explain it.")
-        sentences.append(f"The rounding of {precision} can hide a planted behaviour, even from --audit all.")
     if SELF in terms.verifiers and not machines.local:
         command = f"sentinel run verifier NAME{' --device cuda' if machines.verifier.has_gpu else ''}"
         sentences.append(f"You are a verifier: run `{command}`, or name others with --verifier.")
@@ -224,7 +243,8 @@ def _describe_checks(spec: JobSpec, terms: Terms, workload: Workload) -> list[st
 def _describe_time(seconds: int, workload: Workload) -> str:
     if workload.machines.local:
         return f"About {format_duration(seconds)} on this machine."
-    speed = _format_speed(workload.machines.worker.flops(workload.precision))
+    worker = workload.machines.worker
+    speed = _format_speed(worker.flops(workload.precision) / (worker.portable_slowdown if workload.portable else 1))
     return f"About {format_duration(seconds)} after all have joined, if a worker computes {speed}."
 
 
@@ -233,7 +253,7 @@ def _describe_price(spec: JobSpec, terms: Terms, workload: Workload, *, fee_bps:
     budget = total_cost(terms, terms.highest_price, fee_bps)
     tokens = terms.steps * spec.training.batch_size * workload.mean_length
     return [
-        f"At most {show_amount(budget)}. You pay that in, and what is not spent returns.",
+        f"At most {show_amount(budget)}. That budget is held in escrow, and the remainder is refunded.",
         f"At the opening price it costs {show_amount(cost)}: "
         f"{show_amount(cost * 10**6 // tokens)} for a million tokens.",
         "This is test money." if workload.machines.local else "",

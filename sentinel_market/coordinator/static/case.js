@@ -20,13 +20,11 @@ import {
 
 const METRIC_NAMES = {
   norm: "norm",
-  peak: "largest element",
   mean: "mean",
-  deviation: "standard deviation",
-  l1: "distance from the moving average",
-  l2: "change of direction",
-  sign_flips: "share of flipped signs",
-  sliced_wasserstein: "change of distribution",
+  l1: "L1 distance to the EMA",
+  l2: "normalized L2 distance to the EMA",
+  sign_flips: "sign flip ratio against the EMA",
+  sliced_wasserstein: "sliced Wasserstein distance to the EMA",
 };
 
 export function renderCase([view]) {
@@ -98,6 +96,8 @@ function screenChart({ stage, tensor, metric, is_logarithm: isLogarithm, points 
 
 const auditCard = (view) => card("The audit", {}, paragraph(view.audit), blockquote(view.reason));
 
+const trueDigest = (vote) => vote.result && ["Digest of the true result: ", element("code", {}, vote.result)];
+
 function rulingCard(view) {
   return card(
     "The ruling",
@@ -109,7 +109,7 @@ function rulingCard(view) {
         columns: [
           { title: "Arbitrator", cell: (vote) => accountLink(vote.arbitrator) },
           { title: "Ruling", cell: (vote) => badge(vote.upheld ? "upheld" : "dismissed") },
-          { title: "Result of its own audit", cell: (vote) => toSentence(vote.reason) },
+          { title: "Result of its own audit", cell: (vote) => twoLines(toSentence(vote.reason), trueDigest(vote)) },
         ],
       }),
   );

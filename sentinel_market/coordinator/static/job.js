@@ -112,6 +112,7 @@ function workersCard(job) {
 }
 
 function findingsCard(job) {
+  const cause = (finding) => (finding.cause === "screen" ? "EMA check" : capitalize(finding.cause ?? "–"));
   const link = (finding) =>
     caseLink(finding.id, finding.status === "not reported" ? `Finding ${finding.id}` : undefined);
   return card(
@@ -124,7 +125,7 @@ function findingsCard(job) {
         { title: "Details", cell: link },
         { title: "Worker", cell: (finding) => accountLink(finding.worker) },
         { title: "Step", cell: (finding) => (finding.step === null ? "–" : formatCount(finding.step)) },
-        { title: "Caught by", cell: (finding) => capitalize(finding.cause ?? "–") },
+        { title: "Caught by", cell: cause },
         { title: "State", cell: (finding) => badge(finding.status) },
       ],
     }),

@@ -56,7 +56,7 @@ function introduction(market) {
       "ul",
       { class: "points" },
       bulletPoint("The budget stays in a contract.", "What is not spent goes back to the submitter."),
-      bulletPoint("Verifiers screen every step,", "and recompute the suspicious ones and a random sample."),
+      bulletPoint("Verifiers screen every step,", "and replay the suspicious ones and a random sample bit for bit."),
       bulletPoint(
         "A proven cheat loses half of the job's stake.",
         `Workers lock at least ${market.min_stake}, until ${formatDuration(market.slashable_seconds)} after their work.`,
@@ -115,11 +115,11 @@ function risksCard(market) {
       bulletPoint("A submitter trusts its verifiers.", "Their signatures spend the budget, and recorded pay is final."),
       bulletPoint(
         "A worker trusts the arbitrators,",
-        `whom the operator chose. A ruling by ${quorum} can take half of a job's stake. Going offline costs no stake.`,
+        `whom the operator chose. A ruling by ${quorum} can take half of a job's stake. Going offline costs no stake, but a card that flips bits is slashed like a cheat.`,
       ),
       bulletPoint(
-        "A random sample can miss a false step.",
-        "The quote states the chance. A job can pay for an audit of every step.",
+        "A random sample can miss a backdoor.",
+        "Auditing every step rules that out, for twice the compute.",
       ),
     ),
   );
@@ -143,7 +143,7 @@ function listingsCard(market) {
   const unlisted = market.num_workers + market.num_verifiers - market.listings.length;
   return card(
     "Online now",
-    { hint: "Devices, speeds and prices are self-reported. Nobody checks them." },
+    { hint: "Devices, compute classes, speeds and prices are self-reported. Nobody checks them." },
     table(market.listings, {
       key: (listing) => listing.role + listing.account,
       whenEmpty: market.is_local
@@ -151,6 +151,7 @@ function listingsCard(market) {
         : "Nobody is online. A machine appears here a moment after it joins.",
       columns: [
         { title: "Device", cell: (listing) => twoLines(strong(listing.device), memory(listing)) },
+        { title: "Compute classes", cell: (listing) => element("div", {}, listing.classes.map((name) => note(name))) },
         {
           title: "Role",
           cell: (listing) => [
@@ -177,9 +178,12 @@ function openJobsCard(market, machine) {
     "Pay on",
     element("select", { name: "machine" }, Object.entries(MACHINE_NAMES).map(option)),
   );
-  const pay = (job) => (job.hourly_pay[machine] ? strong(`≈ ${job.hourly_pay[machine]}`) : "Too large");
+  const pay = (job) => {
+    if (!(machine in job.hourly_pay)) return "Other class";
+    return job.hourly_pay[machine] ? strong(`≈ ${job.hourly_pay[machine]}`) : "Too large";
+  };
   const unlisted = market.num_open_jobs - market.open_jobs.length;
-  const hint = `Pay per hour is an estimate for a typical ${MACHINE_NAMES[machine]}, if the job fits on it. A job pays by the step.`;
+  const hint = `Pay per hour is an estimate for a typical ${MACHINE_NAMES[machine]}, if it has the job's compute class and enough memory. A job pays by the step.`;
   return card(
     "Open jobs",
     market.open_jobs.length ? { hint, aside: choice } : {},
@@ -188,6 +192,7 @@ function openJobsCard(market, machine) {
       whenEmpty: "No job needs a worker now.",
       columns: [
         { title: "Job", cell: (job) => jobCell(job.summary) },
+        { title: "Compute class", cell: (job) => note(job.compute_class) },
         {
           title: "Vacant slots",
           isNumber: true,

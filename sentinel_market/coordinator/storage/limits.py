@@ -146,8 +146,9 @@ def _estimate_verifier_usage(spec: JobSpec) -> Usage:
     slots = spec.parallelism.stages * spec.parallelism.replicas
     votes = _REPEATS * spec.training.steps + 16 * slots + 64
     vote_bytes = _checkpoint_bytes(spec) + 8192
-    # Evidence holds the weights and the gradient in fp32, and the input, output and both gradients of each sequence.
-    evidence_bytes = 8 * _max_stage_parameters(spec) + 4 * spec.training.batch_size * _sequence_bytes(spec)
+    # A step has the weights and the gradient in fp32, and the input, output and both gradients of each sequence.
+    step_bytes = 8 * _max_stage_parameters(spec) + 4 * spec.training.batch_size * _sequence_bytes(spec)
+    evidence_bytes = 2 * step_bytes  # It holds the qualifying step and the false one.
     reupload_bytes = spec.parallelism.stages * _estimate_worker_usage(spec).size
     size = votes * vote_bytes + 16 * slots * evidence_bytes + reupload_bytes
     return Usage(size, messages=4 * votes)

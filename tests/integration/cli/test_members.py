@@ -26,6 +26,7 @@ from sentinel_market.chain.testnet.process import find_free_port
 from sentinel_market.chain.vault import StakeVault
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.client import Client
+from sentinel_market.config.device import Devices
 from sentinel_market.config.settings import environment_without_settings, load_settings
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.costs.rates import REFERENCE_MACHINES
@@ -38,7 +39,7 @@ from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import close_round, post_job, report_violation, submit_ruling
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
-from tests.unit.client.support import chat_rows, write_rows
+from tests.unit.client.support import CLASSES, chat_rows, write_rows
 
 pytestmark = pytest.mark.chain
 
@@ -54,7 +55,7 @@ class SharedMarket:
         return self.network.join_line(f"https://{host}:{self.port}")
 
     def list_online(self, party: Party, role: Any) -> None:
-        machine = REFERENCE_MACHINES["cpu"]
+        machine = REFERENCE_MACHINES["cpu"].model_copy(update={"classes": (CLASSES["cpu"],)})
         listing = Listing(
             role=role, account=party.account, machine=machine, hourly_price=UNIT, max_stake=UNIT * 50, publishers=()
         )
@@ -125,7 +126,13 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
     output = member("join", market.line(), *options, answer="y\n").output
     assert output.count("[y/N]") == 1 and str(member.home / "password") in output
     assert "Depositing 50.00 TEST" in output and "gas =" not in output
-    for part in ("0.50 TEST for an hour", "up to 7.00 TEST", "3 GB", market.net.reader.deployment.arbitrators[0]):
+    for part in (
+        "0.50 TEST for an hour",
+        "up to 7.00 TEST",
+        "3 GB",
+        "--burn-in 10",
+        market.net.reader.deployment.arbitrators[0],
+    ):
         assert part in " ".join(output.split())
     assert (member.home / "password").stat().st_mode & 0o777 == 0o600
     assert replace(served[0], machine=None) == JobPolicy(
@@ -260,7 +267,7 @@ def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member
     hot_key, settings = member.status()["hot"], load_settings({"SENTINEL_HOME": str(member.home)})
     market.net.chain.rpc("hardhat_setBalance", hot_key, "0x1")
     assert member.status()["low_on_gas"] == [hot_key]
-    with open_participant(settings, "worker", settings.password.read() or "") as node:
+    with open_participant(settings, "worker", settings.password.read() or "", devices=Devices()) as node:
         collect_money(node)
         assert (member.status()["low_on_gas"], member.status()["pid"]) == ([], os.getpid())
     assert member.status()["pid"] is None
@@ -352,6 +359,8 @@ def test_a_submitter_needs_only_the_line(
     assert output.count("[y/N]") == 1 and f":{market.port}/#/job/1" in output
     terms = member.json("job", "show", 1)["terms"]
     assert (terms["allowed_workers"], terms["verifiers"]) == ([worker.account], [market.verifier.account])
+    assert str(CLASSES["cpu"]) in member("job", "show", 1).output
+    assert f"compute class: the job needs {CLASSES['cpu']}" in member("doctor", "--job", 1, code=2).output
     assert member.status("submitter")["submitted"] == [1]
     member("job", "close", 1)
     assert member.status("submitter")["wallet"] == str(100 * UNIT)
@@ -379,6 +388,7 @@ def test_verifiers_are_listed_with_their_history(market: SharedMarket, member: M
         0,
     )
     assert [second[name] for name in ("jobs", "steps", "reports_upheld", "reports_dismissed")] == [2, 7, 1, 1]
-    assert "1.00 TEST an hour" in member("network", "verifiers").output
+    output = member("network", "verifiers").output
+    assert "1.00 TEST an hour" in output and str(CLASSES["cpu"]) in output
     history = summarize_account(worker.account, read_recent_jobs(net.reader, max_reads=8))
     assert ([job.number for job in history.worked], len(history.accusations)) == ([2], 1)

@@ -31,7 +31,7 @@ from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import Party, TestNetwork
 from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
-CLAIM = ClaimDigests(**dict.fromkeys(("setup", "weights", "batch", "received", "losses", "sent", "gradient"), DIGEST))
+CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, DIGEST))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,11 +17,12 @@ from sentinel_market.utils.amounts import show_amount
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import Party
-from tests.unit.coordinator.support import DATA, PRICE, make_listing
+from tests.unit.coordinator.support import COMPUTE_CLASS, DATA, PRICE, make_listing
 
 pytestmark = pytest.mark.chain
 
 EVIDENCE = b"the private batch of the false step"
+TRUE_RESULT = "7" * 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +77,10 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     case_id = job.report(roster[1], evidence=evidence)
     arbitrator = parties.net.arbitrators[0]
     signature = arbitrator.key.sign(bytes.fromhex(server.domain.ruling_digest(case_id, True))).hex()
-    server.post(arbitrator, RulingMessage(job=job.id, case=case_id, upheld=True, reason="Off.", signature=signature))
+    ruling = RulingMessage(
+        job=job.id, case=case_id, upheld=True, result=TRUE_RESULT, reason="Off.", signature=signature
+    )
+    server.post(arbitrator, ruling)
     job.rule(case_id, upheld=True)
     server.client(honest).put_listing(make_listing(honest.account))
     return SlashedJob(
@@ -100,12 +104,14 @@ def test_the_market_shows_the_join_line_the_machines_and_the_open_jobs(parties: 
     assert [(row["account"], row["flops"]) for row in view["listings"]] == [(slashed.honest.account, 10**9)]
     job = next(job for job in view["open_jobs"] if job["summary"]["number"] == slashed.number)
     assert (job["summary"]["model"], job["vacant_slots"], job["step_price"]) == ("tiny", 1, show_amount(PRICE))
-    assert job["hourly_pay"]["cpu"].endswith(" TEST")
+    assert list(job["hourly_pay"]) == ["cpu"] and job["hourly_pay"]["cpu"].endswith(" TEST")
+    assert view["listings"][0]["classes"] == [job["compute_class"]] == [str(COMPUTE_CLASS)]
 
 
 def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: SlashedJob) -> None:
     view = get_json(slashed.server, f"jobs/{slashed.number}")
     assert view["waits_for"] == "The job waits for a worker for stage 1."
+    assert dict(view["settings"])["Compute class"] == str(COMPUTE_CLASS)
     assert view["training_loss"] == [[1, 3.0], [2, 2.5]]
     assert view["held_out_loss"] == [[2, 2.5]]
     slots = [(slot["state"], slot["worker"]) for slot in view["grid"][0]]
@@ -140,7 +146,8 @@ def test_the_case_shows_the_screen_the_ruling_and_the_money_that_the_chain_moved
     assert f"false result for step 4 of job {slashed.number}" in view["headline"]
     assert view["screen"]["points"] == [[3, 1.0, None, None], [4, 9.1, 0.5, 1.2]]
     assert "9.1" in view["details"] and "80 %" in view["reason"]
-    assert view["votes"] == [{"arbitrator": parties.net.arbitrators[0].account, "upheld": True, "reason": "Off."}]
+    arbitrator = parties.net.arbitrators[0].account
+    assert view["votes"] == [{"arbitrator": arbitrator, "upheld": True, "reason": "Off.", "result": TRUE_RESULT}]
     assert get_json(slashed.server, f"cases/{slashed.number}-1") == view
     assert get_json(slashed.server, f"cases/{slashed.number}-2")["transfers"] == []
 

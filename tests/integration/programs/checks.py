@@ -18,7 +18,8 @@ from tests.support.models import chats, pairs
 
 
 def build_stages(spec: JobSpec) -> list[StageModel]:
-    return [StageModel(spec.model, stage, spec.parallelism.stages) for stage in range(spec.parallelism.stages)]
+    num_stages, portable = spec.parallelism.stages, spec.compute_class.kind == "portable"
+    return [StageModel(spec.model, stage, num_stages, portable=portable) for stage in range(num_stages)]
 
 
 def train_honestly(spec: JobSpec, records: Sequence[RoundRecord], stages: Sequence[StageModel]) -> list[Checkpoint]:

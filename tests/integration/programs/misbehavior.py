@@ -12,7 +12,7 @@ from torch import Tensor
 from sentinel_market.config.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import Envelope, Message, open_envelope, sign_message
-from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.transport.client import CoordinatorClient
 from tests.integration.programs.checks import assert_complete, dropped_accounts
@@ -25,14 +25,15 @@ def lying_trainer(kind: str, falsify: Callable[[Tensor], Tensor], *, steps: rang
     """Return a trainer that changes its gradient, activation or input_gradient in the steps with these cursors."""
 
     class Liar(StageTrainer):
-        def compute_output(self, microbatch: Microbatch, num_targets: int | None) -> MicrobatchOutput:
-            output = super().compute_output(microbatch, num_targets)
-            if self.cursor in steps and (tensor := getattr(output, kind, None)) is not None:
-                return replace(output, **{kind: falsify(tensor)})
-            return output
+        def compute_outputs(self, *args: Any) -> list[MicrobatchOutput]:
+            outputs = super().compute_outputs(*args)
+            for index, output in enumerate(outputs):
+                if self.cursor in steps and (tensor := getattr(output, kind, None)) is not None:
+                    outputs[index] = replace(output, **{kind: falsify(tensor)})
+            return outputs
 
-        def compute_gradient(self) -> Tensor:
-            gradient = super().compute_gradient()
+        def compute_gradient(self, config: TrainingConfig) -> Tensor:
+            gradient = super().compute_gradient(config)
             return falsify(gradient) if kind == "gradient" and self.cursor in steps else gradient
 
     return Liar
@@ -42,10 +43,10 @@ def hanging_trainer(cursor: int, wake: threading.Event) -> type[StageTrainer]:
     """Return a trainer that stands still at a step until `wake` is set."""
 
     class Hanging(StageTrainer):
-        def begin_step(self, weights: Tensor, step_cursor: int) -> None:
-            if step_cursor >= cursor:
+        def load_weights(self, weights: Tensor) -> None:
+            if self.cursor is not None and self.cursor >= cursor:
                 wake.wait()
-            super().begin_step(weights, step_cursor)
+            super().load_weights(weights)
 
     return Hanging
 

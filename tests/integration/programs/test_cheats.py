@@ -13,11 +13,12 @@ import torch
 
 from sentinel_market.arbitration.evidence_folder import pull_evidence
 from sentinel_market.arbitration.judge import judge_folder
+from sentinel_market.config.device import Devices
 from sentinel_market.config.job import ModelSection, RoundsSection
 from sentinel_market.models.store import add_base_model, store_folder
 from sentinel_market.protocol.market import CaseStatus, GenerationId
-from sentinel_market.protocol.messages import FindingMessage, TensorMessage, UpdateMessage
-from sentinel_market.training.batches import Microbatch
+from sentinel_market.protocol.messages import FindingMessage, RulingMessage, TensorMessage, UpdateMessage, VoteMessage
+from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.tensors import NonFiniteError
 from tests.integration.programs.checks import assert_complete, paid_steps
@@ -46,7 +47,7 @@ def test_a_cheat_is_reported_ruled_on_slashed_and_banned(
         cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), verifiers=3, trainer=trainer)
         market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
 
-        assert paid_steps(records) == 3
+        assert paid_steps(records) == 2  # The false step has voided its round, which began with the third step.
         account = market.chain.vault.get_account(cheat.account)
         assert (account.free_stake, account.locked_stake) == (5 * STAKE - STAKE // 2, 0)
         cases = market.chain.court.list_cases_against(records[0].job, GenerationId(0, 1))
@@ -54,7 +55,9 @@ def test_a_cheat_is_reported_ruled_on_slashed_and_banned(
         assert all(market.chain.vault.get_account(case.report.reporter).free_stake == 5 * STAKE for case in cases)
 
         pull_evidence(market.chain, market.client, cases[0], tmp_path / "evidence")
-        assert judge_folder(tmp_path / "evidence").outcome == "upheld"
+        ruling = judge_folder(tmp_path / "evidence", Devices())
+        assert ruling.outcome == "upheld"
+        assert {signed.message.result for signed in market.messages(records[0].job, RulingMessage)} == {ruling.result}
 
 
 def test_noise_before_the_screen_is_warm_breaks_a_rule(market: Market, model: ModelSection) -> None:
@@ -66,25 +69,52 @@ def test_noise_before_the_screen_is_warm_breaks_a_rule(market: Market, model: Mo
     assert finding.message.evidence is not None
 
 
-def test_a_small_lie_is_not_paid_and_costs_no_stake(market: Market, model: ModelSection) -> None:
-    trainer = lying_trainer("gradient", lambda gradient: gradient * 1.01, steps=range(2, 10))
-    _, records = run_with_faulty_worker(market, make_spec(model, audit="all", steps=5), trainer=trainer)
+def test_a_small_lie_is_found_before_the_record_even_without_a_draw(market: Market, model: ModelSection) -> None:
+    trainer = lying_trainer("gradient", lambda gradient: gradient * 1.01, steps=range(4, 20))
+    spec = make_spec(model, num_audits=0, steps=20, rounds=RoundsSection(steps=4))
+    _, records = run_with_faulty_worker(market, spec, trainer=trainer)
 
-    assert paid_steps(records) == 2
-    assert not market.chain.court.list_cases_against(records[0].job, GenerationId(0, 1))
+    (finding,) = market.messages(records[0].job, FindingMessage)
+    assert (finding.message.cause, paid_steps(records)) == ("random audit", 4)
+    assert len(market.chain.court.list_cases_against(records[0].job, GenerationId(0, 1))) == 1
+    votes = [signed.message for signed in market.messages(records[0].job, VoteMessage)]
+    assert all(vote.audited for vote in votes if vote.record.work)
 
 
-def test_the_unrecorded_steps_of_a_faulty_worker_are_all_audited(market: Market, model: ModelSection) -> None:
-    """The quiet lie of step 1 passes. The crude one of step 3 is refused, and the verifier goes back."""
+def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(market: Market, model: ModelSection) -> None:
+    """The quiet lie of the second step passes. The fourth step is malformed, and the verifier goes back."""
 
-    class TwoLies(StageTrainer):
-        def compute_gradient(self) -> torch.Tensor:
-            return super().compute_gradient() * {1: -1, 3: 1000}.get(self.cursor, 1)
+    def spoil(message: Any) -> Any:
+        return message.model_copy(update={"loss": 1}) if message.cursor == 3 else message
 
+    party, trainer = market.party(), lying_trainer("gradient", torch.neg, steps=range(1, 2))
     spec = make_spec(model, num_audits=0, steps=25, rounds=RoundsSection(steps=5))
-    _, records = run_with_faulty_worker(market, spec, trainer=TwoLies)
+    client = tampering_client(market, party, spoil)
+    _, records = run_with_faulty_worker(market, spec, party=party, client=client, trainer=trainer)
 
-    assert paid_steps(records) == 1
+    findings = [signed.message for signed in market.messages(records[0].job, FindingMessage)]
+    assert [(finding.cursor, finding.cause, bool(finding.evidence)) for finding in findings] == [
+        (3, "rule", False),
+        (1, "suspect", True),
+    ]
+    assert paid_steps(records) == 0
+
+
+def test_a_restart_of_the_verifier_gives_a_cheat_no_second_first_step(market: Market, model: ModelSection) -> None:
+    may_lie = threading.Event()
+
+    class Patient(hanging_trainer(2, may_lie), lying_trainer("gradient", torch.neg, steps=range(2, 10))):
+        """It is honest in its first round."""
+
+    verifier = market.start_verifier()
+    job_id = market.post(make_spec(model), [verifier.party])
+    market.start_worker(trainer=Patient)
+    market.wait_for_steps(job_id, 2)
+    verifier.stop()
+    market.start_verifier(verifier.party)
+    may_lie.set()
+
+    market.wait_until(lambda: market.chain.court.list_cases_against(job_id, GenerationId(0, 1)))
 
 
 @pytest.mark.parametrize(
@@ -116,10 +146,10 @@ def test_a_cheat_among_replicas_loses_only_its_own_steps(market: Market, model: 
 
 def test_a_false_report_of_divergence_does_not_end_the_job(market: Market, model: ModelSection) -> None:
     class Pessimist(StageTrainer):
-        def compute_output(self, microbatch: Microbatch, num_targets: int | None) -> MicrobatchOutput:
+        def compute_outputs(self, *args: Any) -> list[MicrobatchOutput]:
             if self.cursor == 2:
                 raise NonFiniteError("NaN")
-            return super().compute_output(microbatch, num_targets)
+            return super().compute_outputs(*args)
 
     _, records = run_with_faulty_worker(market, make_spec(model, steps=5), trainer=Pessimist)
 
@@ -177,9 +207,9 @@ def test_a_worker_far_below_the_minimum_speed_is_dropped(market: Market, model: 
     class Slow(StageTrainer):
         """No single step reaches the timeout."""
 
-        def compute_gradient(self) -> torch.Tensor:
+        def compute_gradient(self, config: TrainingConfig) -> torch.Tensor:
             time.sleep(5)
-            return super().compute_gradient()
+            return super().compute_gradient(config)
 
     _, records = run_with_faulty_worker(market, make_spec(model, steps=20, rounds=SHORT_TIMEOUTS), trainer=Slow)
 

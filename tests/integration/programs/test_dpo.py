@@ -16,7 +16,7 @@ from tests.support.localnet import LocalNet
 from tests.support.market import STAKE, make_spec, run_market
 from tests.support.models import pairs
 
-pytestmark = [pytest.mark.chain, pytest.mark.usefixtures("judge_in_process")]
+pytestmark = pytest.mark.chain
 
 
 def test_more_pairs_are_ranked_correctly_and_a_cheat_is_slashed(

@@ -114,7 +114,8 @@ def test_a_step_that_is_repeated_from_other_weights_gives_no_evidence(market: Ma
     batch = replace(batch, microbatches=(replace(batch.microbatches[0], output_gradient=gradient),))
     _, update = train_step(first_stage, start, batch, config=config, position=1)
     assert not torch.equal(update.outputs[0].activation, activation)
-    assert signed.message.claim == digest_claim(first_stage, StepClaim(start.weights, batch, update), config)
+    claim = StepClaim(start.weights, batch, update)
+    assert signed.message.claim == digest_claim(first_stage, claim, config, class_id=spec.compute_class.id)
 
 
 def test_a_job_without_its_start_checkpoint_frees_the_verifier_when_it_ends(

@@ -1,4 +1,4 @@
-"""Live jobs in real autocast."""
+"""A live job in bf16."""
 
 from __future__ import annotations
 
@@ -7,24 +7,29 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.config.job import ModelSection, Precision
+from sentinel_market.config.job import ModelSection
 from tests.integration.programs.checks import paid_steps
 from tests.integration.programs.misbehavior import lying_trainer, run_with_faulty_worker
 from tests.support.localnet import LocalNet
 from tests.support.market import STAKE, make_spec, run_market
 
-pytestmark = [pytest.mark.chain, pytest.mark.usefixtures("judge_in_process")]
+pytestmark = pytest.mark.chain
 
 
-@pytest.mark.parametrize(("precision", "stages"), [("bf16", 2), ("fp16", 1)])
-def test_a_cheat_is_slashed_and_honest_workers_finish_the_job(
-    localnet: LocalNet, model: ModelSection, tmp_path: Path, precision: Precision, stages: int
+def flip_one_bit(activation: torch.Tensor) -> torch.Tensor:
+    flipped = activation.bfloat16()
+    flipped.view(-1).view(torch.int16)[0] ^= 1
+    return flipped.float()
+
+
+def test_one_flipped_bit_is_slashed_and_honest_workers_finish_the_job(
+    localnet: LocalNet, model: ModelSection, tmp_path: Path
 ) -> None:
-    spec = make_spec(model, steps=6, stages=stages, audit="all", precision=precision)
+    spec = make_spec(model, steps=6, stages=2, audit="all", precision="bf16")
     with run_market(localnet, tmp_path) as market:
         market.start_arbitrators()
         cheat, records = run_with_faulty_worker(
-            market, spec, trainer=lying_trainer("gradient", torch.neg, steps=range(2, 3))
+            market, spec, trainer=lying_trainer("activation", flip_one_bit, steps=range(2, 3))
         )
         market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
 

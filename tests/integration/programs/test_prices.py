@@ -19,6 +19,7 @@ from sentinel_market.runtime.measurement import measure_machine
 from sentinel_market.runtime.policy import JobPolicy
 from tests.support.localnet import UNIT
 from tests.support.market import PRICE, STAKE, Market, make_spec
+from tests.support.models import cpu_class
 from tests.unit.client.support import chat_rows
 from verifier import service as verifier_service
 
@@ -27,7 +28,8 @@ CPU = rates.REFERENCE_MACHINES["cpu"]
 
 
 def make_policy(hourly_price: int, **changes: Any) -> JobPolicy:
-    return JobPolicy(**{"machine": CPU, "hourly_price": hourly_price} | changes)
+    machine = CPU.model_copy(update={"classes": (cpu_class(),)})
+    return JobPolicy(**{"machine": machine, "hourly_price": hourly_price} | changes)
 
 
 def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns(

@@ -76,9 +76,10 @@ def test_a_worker_does_not_wait_for_checks_but_stops_at_a_fifth_of_the_job(marke
     may_train = threading.Event()
 
     class Gated(StageTrainer):
-        def begin_step(self, weights: torch.Tensor, cursor: int) -> None:
-            may_train.wait()
-            super().begin_step(weights, cursor)
+        def load_weights(self, weights: torch.Tensor) -> None:
+            if self.cursor is not None:
+                may_train.wait()
+            super().load_weights(weights)
 
     verifier = market.start_verifier()
     spec = make_spec(model, steps=25, rounds=RoundsSection(steps=2, step_seconds=60, timeout_seconds=60))

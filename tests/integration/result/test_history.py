@@ -12,6 +12,7 @@ from lab.demo.report import write_report
 from sentinel_market.config.job import ModelSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import (
+    DIVERGED_REASON,
     MICRONATS,
     CheckpointManifest,
     ClaimDigests,
@@ -171,11 +172,13 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
     history.refresh()
     assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 1)]
     assert (list(history.losses), history.steps_seen, history.diverged) == ([0, 1, 2], 3, False)
-    assert (
-        "flagged by the moving averages in step 5 (l2 is 9.1, and the threshold is 1.2)"
-        in describe_incidents(history)[0]
-    )
-    assert describe_incidents(history)[1].endswith("was dropped: it lied.")
+    name = f"worker {history.generations[script.generation].worker[:10]}"
+    assert describe_incidents(history)[:4] == [
+        f"Step 5: the EMA check flagged {name} (l2 is 9.1, and the threshold is 1.2).",
+        f"Step 5: a verifier refused the result of {name} (<script>).",
+        f"Record 4: {name} was dropped (it lied).",
+        "Record 4: 1 earlier step is discarded with the refused one, and not paid.",
+    ]
     write_report(history, tmp_path / "report.html")
     assert "&lt;script&gt;" in (tmp_path / "report.html").read_text()
     assert "<script>" not in (tmp_path / "report.html").read_text()
@@ -201,7 +204,7 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
         pull_result(history, tmp_path / "result", source=source)
     market.client.put_job_file(script.job_id, script.spec.to_bytes())
     script.update(2, 3)
-    script.vote(script.verifiers[0], script.record(1, last=True), reason="NaN in step 4")
+    script.vote(script.verifiers[0], script.record(1, last=True), reason=DIVERGED_REASON)
     history.refresh()
     assert (history.losses, history.diverged) == ({0: 5.0, 1: 4.0, 2: 3.0}, True)
     assert pull_result(history, tmp_path / "result", source=source).best_record is None
@@ -214,6 +217,13 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     with pytest.raises(ConfigError, match="has lost updates"):
         pull_result(late, tmp_path / "updates", source=source, with_updates=True)
     assert not list((tmp_path / "updates").iterdir())
+
+
+def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
+    script.vote(script.verifiers[0], script.record(1, last=True), reason="its process keeps crashing")
+    script.history.refresh()
+    assert not script.history.diverged
+    assert describe_incidents(script.history) == ["The verifiers ended the job: its process keeps crashing."]
 
 
 def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: ModelSection, tmp_path: Path) -> None:

@@ -21,8 +21,10 @@ from sentinel_market.result.receipt import RECEIPT_FILE, JobSources, read_receip
 from sentinel_market.result.replay import replay_result
 from sentinel_market.result.updates import UPDATES_FILE
 from sentinel_market.result.verify import find_changes, verify_result
+from sentinel_market.training.config import TrainingConfig
 from sentinel_market.utils.errors import ConfigError
 from tests.support.market import Market, make_spec
+from verifier.replica import ReplicaTracker, StepStatus
 from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
@@ -31,15 +33,21 @@ pytestmark = pytest.mark.chain
 class QuietCheat(StageTrainer):
     """It halves its gradient from the third step on. The screen has no averages yet, so only an audit shows that."""
 
-    def compute_gradient(self) -> Tensor:
-        return super().compute_gradient() * (0.5 if self.cursor >= 2 else 1)
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        return super().compute_gradient(config) * (0.5 if (self.cursor or 0) >= 2 else 1)
 
 
 class LateCheat(StageTrainer):
     """Its sixth gradient breaks the rule for norms."""
 
-    def compute_gradient(self) -> Tensor:
-        return super().compute_gradient() * (1000 if self.cursor == 5 else 1)
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        return super().compute_gradient(config) * (1000 if self.cursor == 5 else 1)
+
+
+@pytest.fixture
+def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rounds of a test are so short that their one audit would leave few steps unaudited, and by chance."""
+    monkeypatch.setattr(ReplicaTracker, "audit_before_record", lambda _: StepStatus.ACCEPTED)
 
 
 def follow(market: Market, job_id: str) -> JobHistory:
@@ -67,10 +75,11 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
     assert [float(row["training_loss"]) for row in rows[:10]] == list(history.losses.values())
     assert (float(rows[10]["held_out_loss"]), rows[10]["training_loss"]) == (receipt.held_out_loss, "")
+    assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
     assert ElementTree.parse(folder / "loss.svg").getroot().tag.endswith("svg")
     check = verify_result(folder, market.chain, num_audits=10)
     assert (check.problems, check.confirmed_by_chain) == ((), True)
-    assert "audited and accepted steps 1-10." in check.sentences[-1]
+    assert "audited steps 1-10," in check.sentences[-1]
 
     start, blobs = read_start(folder)
     second = replace(spec, start=start, training=replace(spec.training, steps=2))
@@ -123,6 +132,7 @@ def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
     assert replay_result(folder).problems == ("the signed update of slot 0, generation 1 for step 1 is missing",)
 
 
+@pytest.mark.usefixtures("no_audit_before_records")
 def test_the_submitters_audit_finds_a_false_step_that_was_recorded(
     market: Market, base: ModelSection, tmp_path: Path
 ) -> None:
@@ -135,6 +145,7 @@ def test_the_submitters_audit_finds_a_false_step_that_was_recorded(
     assert problem.startswith("step 3 fails its audit")
 
 
+@pytest.mark.usefixtures("no_audit_before_records")
 def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base: ModelSection, tmp_path: Path) -> None:
     verifier, cheat = market.start_verifier(), market.start_worker(trainer=LateCheat)
     market.start_arbitrators()
@@ -150,9 +161,16 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     market.wait_until(is_ruled)
     (unaudited,) = history.unaudited
     assert (unaudited.account, unaudited.record) == (cheat.party.account, 1)
-    assert unaudited.steps[:3] == ((0, 1), (0, 2), (0, 3))
+    assert unaudited.steps == ((0, 1), (0, 2), (0, 3))
+    assert (list(history.losses), history.steps_seen) == (list(range(10)), 10)
     notes = "\n".join(describe_incidents(history))
-    for words in ("broke a rule in step 6", "was dropped: ", "is slashed and banned", "pull 1 FOLDER --record 1"):
+    for words in (
+        "Step 6: worker",
+        "broke a rule",
+        "1 earlier step is discarded",
+        "is slashed and banned",
+        "pull 1 FOLDER --record 1",
+    ):
         assert words in notes
 
     source = JobSources(model=base.name)

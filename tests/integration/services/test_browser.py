@@ -20,7 +20,8 @@ import pytest
 from PIL import Image
 from torch import Tensor
 
-from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.compute.classes import portable_class
+from sentinel_market.config.job import ComputeClass, ModelSection, RoundsSection
 from sentinel_market.costs.rates import REFERENCE_MACHINES
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import GenerationId, Report
@@ -37,6 +38,7 @@ from verifier import service as verifier_service
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
 
 MARKUP = "<img src=x onerror=alert(1)>"
+GPU_CLASS = ComputeClass(id="5d41c7e2" * 8, name="NVIDIA GeForce RTX 4090", kind="cuda")
 LARGE_MODEL = ModelSection(
     name="Qwen2.5-7B-Instruct",
     seq_len=1024,
@@ -99,7 +101,8 @@ def measure_policy(market: Market, party: Party) -> JobPolicy:
 
 def list_gpu(market: Market, device: str, hourly_price: int) -> None:
     party = market.party()
-    machine = REFERENCE_MACHINES["24gb"].model_copy(update={"device": device})
+    classes = (replace(GPU_CLASS, name=device), portable_class())
+    machine = REFERENCE_MACHINES["24gb"].model_copy(update={"device": device, "classes": classes})
     client = market.connect(party)
     client.put_listing(
         Listing(role="worker", account=party.account, machine=machine, hourly_price=hourly_price, publishers=())
@@ -109,14 +112,14 @@ def list_gpu(market: Market, device: str, hourly_price: int) -> None:
 
 def export_docs_images(screenshots: Path, directory: Path) -> None:
     """Crop two screenshots below a card, and reduce their colors to keep the files small."""
-    for view in ("market", "job"):
+    for view, height in (("market", 1248), ("job", 1132)):
         with Image.open(screenshots / f"{view}-desktop-light.png") as screenshot:
-            top = screenshot.convert("RGB").crop((0, 0, screenshot.width, 1132))
+            top = screenshot.convert("RGB").crop((0, 0, screenshot.width, height))
         top.quantize(256, Image.Quantize.MAXCOVERAGE).save(directory / f"page-{view}.png", optimize=True)
 
 
 def shrink(gradient: Tensor) -> Tensor:
-    return gradient / 30
+    return gradient / 10**6
 
 
 def test_all_views_follow_a_live_network(market: Market, browser: Browser, tmp_path: Path) -> None:
@@ -135,12 +138,12 @@ def test_all_views_follow_a_live_network(market: Market, browser: Browser, tmp_p
     spec = make_spec(model, steps=40, stages=2, num_audits=0, rounds=RoundsSection(steps=5))
     job_id = market.post(replace(spec, name="support-chats"), [verifier])
     large = make_spec(LARGE_MODEL, steps=2000, replicas=2, precision="bf16", rounds=RoundsSection(steps=50))
-    market.post(replace(large, name="legal-summaries"), [verifier], opening_price=UNIT // 2000)
+    market.post(replace(large, name="legal-summaries", compute_class=GPU_CLASS), [verifier], opening_price=UNIT // 2000)
     honest = market.start_worker(job=1, slot=0, policy=policy).party
     cheat = market.start_worker(job=1, slot=1, trainer=lying_trainer("gradient", shrink, steps=range(24, 40))).party
 
     browser.run("open", f"{market.coordinator.url}/#/job/1")
-    browser.run("waitForText", "24 of 40", "The job waits for a worker for stage 1", "Upheld")
+    browser.run("waitForText", "20 of 40", "The job waits for a worker for stage 1", "Upheld", str(spec.compute_class))
     browser.run("focusAndScroll", honest.account[:6])
     wake = threading.Event()
     try:
@@ -152,6 +155,7 @@ def test_all_views_follow_a_live_network(market: Market, browser: Browser, tmp_p
         list_gpu(market, "NVIDIA GeForce RTX 4090", UNIT * 35 // 100)
         browser.run("open", join_line)
         browser.run("waitForText", "RTX 4090", "Recommended", "Busy", "Qwen2.5-7B-Instruct", "typical 24 GB GPU")
+        browser.run("waitForText", str(GPU_CLASS), str(portable_class()))
         browser.run("waitForText", "self-reported", "2 of the 3 arbitrators", market.net.network.contracts["Market"])
         browser.run("checkLayout", "market")
         list_gpu(market, MARKUP, UNIT // 2)
@@ -171,10 +175,11 @@ def test_all_views_follow_a_live_network(market: Market, browser: Browser, tmp_p
         "false result for step 25 of job 1, lost 1.00 TEST",
         "It flagged this one",
         "Result of its own audit",
+        "Digest of the true result",
     )
     browser.run("checkLayout", "case", 1)
     browser.run("clickLink", cheat.account[:6])
-    browser.run("waitForText", "Banned", "0.24 TEST", "Upheld")
+    browser.run("waitForText", "Banned", "0.20 TEST", "Upheld")
     browser.run("search", honest.account.lower())
     browser.run("waitForText", "0.40 TEST", "Slot 0 of job 1")
     browser.run("checkLayout", "account")

@@ -11,10 +11,14 @@ from sentinel_market.client import Options, Quote
 from sentinel_market.client.quoting.quote import make_quote
 from sentinel_market.client.quoting.request import LOCAL_RULES
 from sentinel_market.client.tiny_model import tiny_model
-from sentinel_market.config.job import ModelSection
+from sentinel_market.config.job import ComputeClass, ModelSection
+from sentinel_market.costs.rates import REFERENCE_MACHINES
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.models.architecture import get_meta_model
 from sentinel_market.models.base_model import resolve_model
+from sentinel_market.protocol.listing import ListedRole, Listing
+from sentinel_market.protocol.signing import to_checksum_address
+from tests.support.localnet import UNIT
 from tests.support.models import CONFIGS
 
 
@@ -46,6 +50,24 @@ def sparse_model(folder: Path, **config: Any) -> Path:
 ROWS = chat_rows(400)
 NETWORK = replace(LOCAL_RULES, local=False)
 VERIFIERS = [f"0x{digit * 40}" for digit in "123"]
+PORTABLE = ComputeClass(id="a" * 64, name="portable", kind="portable")
+CLASSES = {
+    "cpu": ComputeClass(id="b" * 64, name="Some CPU, 8 threads", kind="cpu", threads=8),
+    "24gb": ComputeClass(id="c" * 64, name="NVIDIA GeForce RTX 4090", kind="cuda"),
+}
+
+
+def listing(number: int, cents: int = 10, role: ListedRole = "worker", kind: str = "cpu", **changes: Any) -> Listing:
+    """Return the listing of a typical machine. `changes` are fields of the machine or of the listing."""
+    machine = REFERENCE_MACHINES[kind]
+    figures = {name: changes.pop(name) for name in list(changes) if hasattr(machine, name)}
+    return Listing(
+        role=role,
+        account=to_checksum_address(bytes([number]) * 20),
+        machine=machine.model_copy(update={"classes": (CLASSES[kind], PORTABLE)} | figures),
+        hourly_price=cents * UNIT // 100,
+        **{"max_stake": 100 * UNIT, "publishers": ("Qwen",)} | changes,
+    )
 
 
 def quote(model: Path | None = None, *, local: bool = False, rows: Any = ROWS, **options: Any) -> Quote:

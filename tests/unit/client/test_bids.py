@@ -13,28 +13,14 @@ from sentinel_market.client.quoting.advice import plan_job
 from sentinel_market.client.quoting.bids import OnlineListings
 from sentinel_market.client.quoting.quote import make_quote
 from sentinel_market.client.tiny_model import tiny_model
+from sentinel_market.compute.classes import portable_class
 from sentinel_market.costs import estimates, rates
-from sentinel_market.protocol.listing import ListedRole, Listing
-from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.protocol.listing import Listing
 from sentinel_market.utils.errors import ConfigError
 from tests.support.localnet import UNIT
-from tests.unit.client.support import chat_rows, summary_text
+from tests.unit.client.support import chat_rows, listing, summary_text
 
 CENT = UNIT // 100
-
-
-def listing(number: int, cents: int = 10, role: ListedRole = "worker", kind: str = "cpu", **changes: Any) -> Listing:
-    machine = rates.REFERENCE_MACHINES[kind]
-    figures = {name: changes.pop(name) for name in list(changes) if hasattr(machine, name)}
-    return Listing(
-        role=role,
-        account=to_checksum_address(bytes([number]) * 20),
-        machine=machine.model_copy(update=figures),
-        hourly_price=cents * CENT,
-        **{"max_stake": 100 * UNIT, "publishers": ("Qwen",)} | changes,
-    )
-
-
 VERIFIER = listing(99, role="verifier")
 
 
@@ -101,7 +87,8 @@ def test_a_busy_worker_counts_only_if_no_other_is_free() -> None:
 
 def test_verifiers_that_are_away_are_named() -> None:
     away = listing(7).account
-    assert f"The verifier {away} is not online" in " ".join(quote(listing(1), verifiers=[away]).warnings)
+    quoted = quote(listing(1, classes=(portable_class(),)), verifiers=[away])
+    assert f"The verifier {away} is not online" in " ".join(quoted.warnings)
     rules = replace(RULES, online=OnlineListings.from_listings([listing(1)], [away]))
     with pytest.raises(ConfigError, match="none of the network's recommended verifiers is online"):
         make_quote(str(tiny_model()), chat_rows(40), Options(), rules=rules)
@@ -110,9 +97,10 @@ def test_verifiers_that_are_away_are_named() -> None:
 
 
 def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it_and_trusts_its_publisher() -> None:
-    verifier = listing(99, role="verifier", kind="80gb")
+    verifier = listing(99, role="verifier", kind="24gb")
     right = listing(3, 75, kind="24gb")
-    others = [listing(1, 1, kind="8gb"), listing(2, 1, kind="24gb", publishers=()), listing(4, 900, kind="80gb")]
+    small, distrustful = listing(1, 1, kind="24gb", gpu_bytes=8 * 10**9), listing(2, 1, kind="24gb", publishers=())
+    others = [small, distrustful, listing(4, 200, kind="24gb")]
     request = make_job_request("Llama-3.1-8B", Options(epochs=1, verifiers=[verifier.account]))
     request = replace(
         request,

@@ -11,7 +11,7 @@ import pytest
 
 from lab.bench.price_table import CONFIGS, OPTIONS, RULES, make_job_request
 from sentinel_market.client import Quote
-from sentinel_market.client.quoting.advice import advise_on_speed, plan_job
+from sentinel_market.client.quoting.advice import plan_job
 from sentinel_market.client.quoting.pricing import plan_terms
 from sentinel_market.costs.workload import training_seconds
 from sentinel_market.training.memory import local_bytes, mapped_bytes, verifier_bytes, worker_device_bytes
@@ -36,11 +36,9 @@ def quote_texts(model: Path, **options: Any) -> Quote:
 
 def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Path]) -> None:
     quoted = quote_texts(models["8B"], hardware="24gb", verifiers=VERIFIERS)
-    assert quoted.spec.training.precision == "fp16" and worker_device_bytes(quoted.spec) < 24e9
+    assert quoted.spec.training.precision == "bf16" and worker_device_bytes(quoted.spec) < 24e9
     assert max(map(len, str(quoted).splitlines())) <= 80
-    for part in ("has not been tried in fp16", "on its GPU and", "slashed only if rounding cannot explain it"):
-        assert part in summary_text(quoted)
-    assert "fp16 can hide a planted behaviour" in summary_text(quoted)
+    assert "on its GPU and" in summary_text(quoted)
 
 
 @pytest.mark.parametrize(
@@ -54,19 +52,18 @@ def test_a_long_job_gets_the_smallest_class_that_is_fast_enough(name: str, hardw
 def test_a_small_job_stays_on_a_cpu_and_in_fp32() -> None:
     quoted = quote()
     assert (quoted.workload.machines.worker.name, quoted.spec.training.precision) == ("cpu", "fp32")
-    assert not quoted.needs_trial and "rounding" not in summary_text(quoted)
     assert "ten times slower" in summary_text(quote(local=True, precision="bf16"))
 
 
 @pytest.mark.parametrize(
     ("size", "options", "problem"),
     [
-        ("8B", {"hardware": "24gb"}, "one audit would take .* on a verifier of the class cpu"),
+        ("8B", {"hardware": "80gb", "verifier_hardware": "cpu"}, "one audit would take .* of the type cpu"),
         ("8B", {"hardware": "8gb"}, "a worker needs .* of GPU memory"),
         ("8B", {"hardware": "cpu", "verifiers": VERIFIERS}, "a worker needs .* of main memory"),
         ("8B", {"replicas": 64, "hardware": "24gb", "verifiers": VERIFIERS}, "a verifier needs .* of main memory"),
         ("8B", {"method": "full"}, "a coordinator takes at most 8.0 GB"),
-        ("1B", {"hardware": "24gb"}, "one audit would take"),
+        ("1B", {"hardware": "cpu", "compute_class": "portable"}, "one audit would take"),
         ("135M", {"method": "full", "uplink_mbps": 5, "verifiers": VERIFIERS}, "at 5 Mbit/s each checkpoint"),
     ],
 )
@@ -80,11 +77,6 @@ def test_each_advice_in_a_refusal_gives_a_quote(
         changes = {name.replace("-", "_"): int(value) if value.isdecimal() else value for name, value in flags}
         assert changes, remedy
         quote_texts(models[size], **options | changes)
-
-
-def test_a_verifier_on_a_cpu_is_named_if_it_holds_a_long_job_back() -> None:
-    request = make_job_request("SmolLM2-135M", replace(OPTIONS, verifier_hardware=None, epochs=10))
-    assert "--verifier-hardware 24gb" in advise_on_speed(request, plan_job(request))[0]
 
 
 def test_a_gpu_earns_the_price_of_its_class() -> None:

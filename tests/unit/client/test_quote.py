@@ -41,11 +41,6 @@ def test_local_defaults(epochs: int) -> None:
     assert quoted.terms.opening_price == quoted.terms.highest_price
 
 
-@pytest.mark.parametrize(("steps", "audits"), [(2, 2), (10, 4), (50, 10), (1000, 20)])
-def test_a_short_local_job_gets_fewer_audits(steps: int, audits: int) -> None:
-    assert quote(local=True, steps=steps).spec.verification.num_audits == audits
-
-
 def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
     long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
     quoted = quote(local=True, rows=[*ROWS, *long_rows])
@@ -68,10 +63,10 @@ def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -
 
 
 def test_a_slow_audit_shrinks_the_step_or_is_refused_on_a_network(base: Path) -> None:
-    hurried = quote(base, uplink_mbps=1, round_seconds=1, hardware="24gb")
+    hurried = quote(base, uplink_mbps=1, round_seconds=1, hardware="24gb", verifier_hardware="cpu")
     assert hurried.spec.training.batch_size < quote(base, uplink_mbps=1).spec.training.batch_size
-    with pytest.raises(UserError, match="must fit in 90 seconds; use --batch-size 2048"):
-        quote(base, precision="fp16", hardware="24gb", batch_size=4096, seq_len=48)
+    with pytest.raises(UserError, match="must fit in 150 seconds; use --batch-size 2048"):
+        quote(base, hardware="24gb", verifier_hardware="cpu", batch_size=4096, seq_len=48)
     assert "Consider a smaller --batch-size" in summary_text(quote(base, local=True, round_seconds=1, batch_size=4096))
 
 
@@ -83,12 +78,12 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
         "Read 400 rows",
         "anybody with stake",
         "2 must sign",
-        "Every step is computed twice",
+        "a backdoor could slip through",
         "At most",
     ):
         assert part in summary_text(quoted)
     pipeline = summary_text(quote(base, method="full", stages=2, steps=86, allowed_workers=VERIFIERS))
-    for part in ("8 false steps are caught with probability 87 %", "Pipelines need fast links", "stays frozen"):
+    for part in ("About 25 % of the steps are audited", "Pipelines need fast links", "stays frozen"):
         assert part in pipeline
     assert "the workers that you allow" in pipeline and "sentinel run verifier" in pipeline
 

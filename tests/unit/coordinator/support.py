@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sentinel_market.config.job import (
+    ComputeClass,
     DataSection,
     JobSpec,
     ModelSection,
@@ -20,6 +21,7 @@ DATA = b"the private examples of the submitter"
 DIGEST = "ab" * 32
 PRICE = 10**16
 WORKER = GenerationId(2**16 - 1, 2**32 - 1)
+COMPUTE_CLASS = ComputeClass(id="c" * 64, name="Some CPU, 1 thread", kind="cpu", threads=1)
 _MODEL = ModelSection(name="tiny", seq_len=16, dim=32, num_layers=2, vocab_size=64, layer_weights=999, layer_trained=99)
 
 
@@ -30,6 +32,7 @@ def make_spec(*, stages: int = 1, replicas: int = 1, model: ModelSection = _MODE
         data=DataSection(digest=digest_blob(DATA), size=len(DATA)),
         training=TrainingSection(**{"steps": 20, "learning_rate": 0.001} | training),
         rounds=RoundsSection(steps=4),
+        compute_class=COMPUTE_CLASS,
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
     )
 
@@ -60,5 +63,13 @@ def make_update(cursor: int, loss: int, replica: int = 0) -> UpdateMessage:
 
 
 def make_listing(account: str) -> Listing:
-    machine = Machine(device="cpu", gpu_bytes=0, host_bytes=10**9, fp32_flops=10**9, half_flops=10**9, uplink=10**7)
+    machine = Machine(
+        device="cpu",
+        gpu_bytes=0,
+        host_bytes=10**9,
+        fp32_flops=10**9,
+        half_flops=10**9,
+        uplink=10**7,
+        classes=(COMPUTE_CLASS,),
+    )
     return Listing(role="worker", account=account, machine=machine, hourly_price=1, publishers=())

@@ -50,7 +50,7 @@ def test_the_largest_message_of_each_kind_fits() -> None:
             job=DIGEST, record=record, signature="0" * 130, audited=((7, 5000),) * 5000, reasons=(SENTENCE,) * 17
         ),
         FindingMessage(**step, cause="random audit", details=SENTENCE, reason=SENTENCE, evidence=DIGEST, screen=screen),
-        RulingMessage(job=DIGEST, case=DIGEST, upheld=False, reason=SENTENCE, signature="0" * 130),
+        RulingMessage(job=DIGEST, case=DIGEST, upheld=False, result=DIGEST, reason=SENTENCE, signature="0" * 130),
     ]
     for message in messages:
         assert len(message.to_bytes()) <= max_message_bytes(message.kind, terms)

@@ -50,6 +50,13 @@ def test_a_later_start_remembers_the_options_and_may_change_the_ways() -> None:
     assert public_url("market.example", moved) == "https://market.example"
 
 
+def test_a_later_start_may_turn_slashing_on_and_off() -> None:
+    first, second = "a" * 64, "b" * 64
+    stored = resolve_options({"slashing_class": (second, first)}, resolve_options({}, None))
+    assert resolve_options({}, stored).slashing_class == (first, second)
+    assert resolve_options({"slashing_class": ("none",)}, stored).slashing_class == ()
+
+
 @pytest.mark.parametrize(
     ("given", "stored", "sentence"),
     [
@@ -58,6 +65,7 @@ def test_a_later_start_remembers_the_options_and_may_change_the_ways() -> None:
         ({"tls_key": "/key.pem"}, None, "give both"),
         (TLS | {"behind_proxy": True}, None, "leave out --tls-certificate"),
         ({"publisher": ("a/b",)}, None, "--publisher 'a/b' is not allowed"),
+        ({"slashing_class": ("abcd1234",)}, {}, "--slashing-class 'abcd1234' is no id"),
         (REAL, {}, "has its own test chain"),
         (TLS, {}, "only its own certificate"),
         ({"token": "test"}, REAL, f"--token cannot change, and this network was made with {ACCOUNT}"),

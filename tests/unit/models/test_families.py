@@ -13,7 +13,6 @@ from torch import Tensor
 from torch.nn import functional
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lab.harness.arithmetic import ARITHMETICS, other_arithmetic
 from sentinel_market.config.job import ModelSection
 from sentinel_market.models.architecture import kept_attention_scores, lora_config, max_seq_len, with_architecture
 from sentinel_market.models.checks import require_trainable
@@ -29,7 +28,7 @@ from sentinel_market.result.weights import (
 )
 from sentinel_market.training.model import StageModel
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.verification.audit import AuditOutcome, audit_claim
+from sentinel_market.verification.audit import audit_claim
 from tests.support.models import ALL_CONFIGS, load_test_model, to_state_dict, write_model
 from tests.unit.support import HonestReplica
 
@@ -114,10 +113,8 @@ def test_loss_and_gradient_are_those_of_transformers(base: Path, models: dict[st
 def test_honest_work_is_accepted(models: dict[str, ModelSection], method: str, num_stages: int) -> None:
     # Adapters need one step before both of their matrices have a gradient.
     job = HonestReplica(models[method], num_stages, steps=1 if method == "lora" else 0, batch_size=2)
-    with other_arithmetic(ARITHMETICS[-1]):
-        claims = job.claims()
-    for stage, claim in zip(job.stages, claims, strict=True):
-        assert audit_claim(stage, claim, job.config).outcome == AuditOutcome.ACCEPTED
+    for stage, claim in zip(job.stages, job.claims(), strict=True):
+        assert audit_claim(stage, claim, job.config).passed
 
 
 @pytest.mark.parametrize("method", ["lora", "full"])
@@ -156,6 +153,21 @@ def test_random_weights_have_the_norms_and_biases_of_transformers(base: Path, mo
 def test_only_capped_attention_keeps_its_scores(family: str, scores: int) -> None:
     model = with_architecture(ModelSection(name="base", method="full", seq_len=16), ALL_CONFIGS[family])
     assert kept_attention_scores(model) == scores
+
+
+@pytest.mark.parametrize("family", ["llama-3.2", "gpt-2"])
+def test_the_portable_class_keeps_the_scores_of_every_family(family: str) -> None:
+    model = with_architecture(ModelSection(name="base", method="full", seq_len=16), ALL_CONFIGS[family])
+    assert kept_attention_scores(model, portable=True) == 4 * 16
+
+
+@pytest.mark.parametrize(
+    "architecture",
+    ["", "[]", "[" * 30_000, "9" * 5000, "{}", '{"n_head": "4"}', '{"n_head": -4}', '{"n_head": 1' + "0" * 400 + "}"],
+    ids=lambda architecture: architecture[:16],
+)
+def test_the_scores_of_a_hostile_architecture_are_counted_without_an_error(architecture: str) -> None:
+    assert kept_attention_scores(ModelSection(name="base", seq_len=16, architecture=architecture), portable=True) == 0
 
 
 def test_longrope_ends_at_its_original_length() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from sentinel_market.config.job import (
+    ComputeClass,
     DataSection,
     JobSpec,
     ModelSection,
@@ -27,6 +28,7 @@ def make_spec(*, stages: int = 1, replicas: int = 1, steps: int = 100, round_ste
         training=TrainingSection(steps=steps, learning_rate=0.1),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
         rounds=RoundsSection(steps=round_steps, seconds=100, timeout_seconds=200),
+        compute_class=ComputeClass(id="5" * 64, name="portable", kind="portable"),
     )
 
 

@@ -26,7 +26,7 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
         "timed_out": {},
         "accused": (),
         "compute_ms": {},
-        "diverged": False,
+        "failure": None,
         "seconds": 0,
         "unanswered_seconds": 0,
     }

@@ -18,11 +18,11 @@ from sentinel_market.models.architecture import get_meta_model
 from sentinel_market.training import casting, gradient, memory
 from sentinel_market.training import model as model_module
 from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.gradient import compute_gradient
 from sentinel_market.training.job import training_config
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.objectives import compute_losses
 from sentinel_market.training.precision import autocast
+from sentinel_market.training.step import compute_gradient
 from tests.unit.support import HonestReplica
 from tests.unit.training.test_memory import make_large_spec
 
@@ -58,7 +58,7 @@ class MetaAsGpu(TorchDispatchMode):
     [
         ("lora", 3, {"batch_size": 2}),
         ("full", 1, {"batch_size": 2}),
-        ("lora", 3, {"batch_size": 4, "precision": "fp16"}),  # The loss scale adds a second microbatch to the first.
+        ("lora", 3, {"batch_size": 4, "precision": "bf16"}),
         ("lora", 1, {"batch_size": 2, "objective": "dpo"}),
     ],
 )
@@ -69,8 +69,8 @@ def test_no_tensor_is_on_the_wrong_device(
     num_stages: int,
     settings: dict[str, Any],
 ) -> None:
-    # The meta device has no autocast. The loss scale of fp16 and the casts of the base run all the same.
-    monkeypatch.setattr(gradient, "autocast", lambda device, _: autocast(device, "fp32"))
+    # The meta device has no autocast. The casts of the base run all the same.
+    monkeypatch.setattr(model_module, "autocast", lambda device, _: autocast(device, "fp32"))
     section: ModelSection = request.getfixturevalue(method)
     job = HonestReplica(section, num_stages, steps=0, **settings)
     for stage, claim in enumerate(job.claims()):
@@ -81,7 +81,7 @@ def test_no_tensor_is_on_the_wrong_device(
                 num_stages,
                 device="meta",
                 checkpoint_activations=True,
-                only_precision=job.config.precision,
+                precision=job.config.precision,
             )
             outputs, result = compute_gradient(model, claim.weights, claim.batch, config=job.config)
         assert gpu.num_products > 0
@@ -120,7 +120,7 @@ class PeakMemory(TorchDispatchMode):
 def test_llama_8b_at_2048_tokens_fits_24_gb(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fake tensors have shapes and no values. They follow the CPU's autocast, and its attention keeps no scores."""
     spec = make_large_spec("8B")
-    spec = replace(spec, model=replace(spec.model, base_bits=16), training=replace(spec.training, precision="fp16"))
+    spec = replace(spec, model=replace(spec.model, base_bits=16), training=replace(spec.training, precision="bf16"))
     template = get_meta_model(spec.model)
     monkeypatch.setattr(
         model_module, "load_base_weight", lambda _, name: torch.empty(template.get_parameter(name).shape).bfloat16()
@@ -136,7 +136,7 @@ def test_llama_8b_at_2048_tokens_fits_24_gb(monkeypatch: pytest.MonkeyPatch) -> 
             model = StageModel(spec.model, checkpoint_activations=checkpoints)
         tokens = torch.zeros(1, 2048, dtype=torch.int64)
         with PeakMemory(list(model.parameters())) as tensors:
-            with autocast(model.device, "fp16"):
+            with autocast(model.device, "bf16"):
                 losses = compute_losses(model, Microbatch(tokens, tokens), training_config(spec))
             losses.mean().backward()
 

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.arithmetic import ARITHMETICS, other_arithmetic
-from lab.harness.pipeline import Lie, apply_claims, compute_claims
+from lab.harness.pipeline import Lie, compute_claims
 from sentinel_market.config.job import DataSection, JobSpec, ModelSection
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.data.corpus import IGNORED, Corpus, Sequences, token_ids
@@ -19,14 +18,13 @@ from sentinel_market.data.prepare import prepare
 from sentinel_market.models.architecture import lora_config
 from sentinel_market.training.batches import Batch, Microbatch, load_batch, make_batch
 from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.gradient import compute_gradient
 from sentinel_market.training.job import read_corpus, training_config
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.objectives import ranking_accuracy
 from sentinel_market.training.optimizer import AdamWConfig
-from sentinel_market.training.step import evaluate, mean_loss, train_step
+from sentinel_market.training.step import compute_gradient, evaluate, mean_loss, train_step
 from sentinel_market.utils.errors import ConfigError, JobSpecError, MalformedError
-from sentinel_market.verification.audit import AuditOutcome, audit_claim
+from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.rules import require_valid_batch
 from tests.support.models import load_test_model, make_job_spec, pairs, to_state_dict, write_model
 from tests.unit.data.support import unpack_tokens
@@ -132,33 +130,12 @@ def test_activation_checkpointing_gives_the_same_gradient(section: ModelSection)
     assert torch.equal(plain, checkpointed)
 
 
-@pytest.mark.parametrize("arithmetic", ARITHMETICS)
-def test_honest_steps_are_accepted(section: ModelSection, arithmetic: str) -> None:
-    model = StageModel(section)
-    states = [Checkpoint.initial(model, 0)]
-    for step in range(4):
-        with other_arithmetic(arithmetic):
-            claims = compute_claims([model], states, load_batch(pairs().train, step, CONFIG), config=CONFIG)
-        assert audit_claim(model, claims[0], CONFIG).outcome is AuditOutcome.ACCEPTED
-        states = apply_claims([model], states, claims, config=CONFIG)
-
-
-def test_a_submitter_cannot_frame_a_worker_with_pairs_whose_gradient_is_only_rounding(section: ModelSection) -> None:
-    tokens = torch.tensor([[40, 41, 42, 10, 11, ~40, 41, 42, 10, 11]])
-    targets = torch.tensor([[IGNORED, IGNORED, 10, 11, 12] * 2])
-    model = StageModel(section)
-    state = train(model, 2)
-    with other_arithmetic("split sums"):
-        (claim,) = compute_claims([model], [state], Batch((Microbatch(tokens, targets),), 1), config=CONFIG)
-    assert audit_claim(model, claim, CONFIG).outcome is AuditOutcome.ACCEPTED
-
-
 @pytest.mark.parametrize("kind", ["gradient", "losses"])
-def test_a_lie_is_a_violation(section: ModelSection, kind: str) -> None:
+def test_a_lie_fails_its_audit(section: ModelSection, kind: str) -> None:
     model = StageModel(section)
     batch = load_batch(pairs().train, 2, CONFIG)
     (claim,) = compute_claims([model], [train(model, 2)], batch, config=CONFIG, lies=[Lie(0, kind, torch.zeros_like)])
-    assert audit_claim(model, claim, CONFIG).outcome is AuditOutcome.VIOLATION
+    assert not audit_claim(model, claim, CONFIG).passed
 
 
 def dpo_spec(section: ModelSection, corpus: Corpus, **settings: Any) -> JobSpec:

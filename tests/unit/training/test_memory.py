@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import gc
 import json
-from dataclasses import replace
 
 import pytest
 import torch
 
 from sentinel_market.config.job import JobSpec, ModelSection
-from sentinel_market.models.architecture import get_layers, with_architecture
+from sentinel_market.models.architecture import with_architecture
 from sentinel_market.models.layout import flat_size
 from sentinel_market.training import memory
-from sentinel_market.training.batches import Batch, Microbatch
-from sentinel_market.training.job import training_config
 from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import Update
-from sentinel_market.verification.claims import StepClaim
-from sentinel_market.verification.perturbation import run_perturbed
 from tests.support.models import CONFIGS, make_job_spec
 
 NAMES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads")
@@ -73,17 +66,3 @@ def test_the_activations_of_a_long_sequence_are_not_underestimated() -> None:
     assert sum(tensor.untyped_storage().nbytes() for tensor in kept.values()) < 1.2 * memory._pass_bytes(
         spec, 0, "fp32"
     )
-
-
-def test_an_audit_with_noise_keeps_no_more_of_a_checkpointed_layer_than_its_input(lora: ModelSection) -> None:
-    model = StageModel(replace(lora, seq_len=13), checkpoint_activations=True)
-    tokens = torch.ones(1, 13).long()
-    claim = StepClaim(model.initial_weights(0), Batch((Microbatch(tokens, tokens),), 13), Update((), None))
-    alive = []
-
-    def count_mlp_tensors(*_: object) -> None:
-        alive.append(sum(type(item) is torch.Tensor and item.shape == (1, 13, 48) for item in gc.get_objects()))
-
-    get_layers(model.transformer)[-1].register_forward_pre_hook(count_mlp_tensors)
-    run_perturbed(model, claim, training_config(make_job_spec(lora)), amplitude=1e-6, seed=0)
-    assert alive == [0]

@@ -9,9 +9,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from sentinel_market.compute.classes import apply_settings
+from sentinel_market.compute.device import require_device
 from sentinel_market.data.corpus import IGNORED
 from sentinel_market.models.architecture import get_meta_model
-from sentinel_market.models.device import require_device
 from sentinel_market.models.layout import ALIGNMENT, embedding_and_head_names, get_parameter_specs
 from sentinel_market.training import objectives
 from sentinel_market.training.batches import Microbatch
@@ -107,7 +108,7 @@ def test_a_device_that_is_not_there_is_refused(name):
         require_device(name)
 
 
-def test_choosing_a_device_turns_short_products_off():
+def test_the_settings_of_a_class_turn_tf32_off():
     torch.set_float32_matmul_precision("high")
-    require_device("cpu")
+    apply_settings()
     assert torch.get_float32_matmul_precision() == "highest"

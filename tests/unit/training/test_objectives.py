@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 import torch
 
-from lab.harness.arithmetic import other_arithmetic
 from lab.harness.pipeline import Lie, compute_claims
 from sentinel_market.config.job import ModelSection
 from sentinel_market.config.objectives import OBJECTIVES
@@ -17,7 +16,7 @@ from sentinel_market.training.job import training_config
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.objectives import LOSSES
 from sentinel_market.training.step import evaluate, train_step
-from sentinel_market.verification.audit import AuditOutcome, audit_claim
+from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.rules import find_broken_rule
 from tests.support.models import chats, make_job_spec, pairs
 
@@ -41,9 +40,8 @@ def test_an_objective_lowers_its_loss_and_can_be_audited(lora: ModelSection, obj
         state, _ = train_step(model, state, batch, config=config, position=position)
     assert evaluate([model], [state.weights], batch, config=config).loss < loss_before
 
-    with other_arithmetic("split sums"):
-        (honest,) = compute_claims([model], [state], batch, config=config)
+    (honest,) = compute_claims([model], [state], batch, config=config)
     (lazy,) = compute_claims([model], [state], batch, config=config, lies=[Lie(0, "gradient", torch.zeros_like)])
     assert find_broken_rule(model, honest, config) is None
-    assert audit_claim(model, honest, config).outcome is AuditOutcome.ACCEPTED
-    assert audit_claim(model, lazy, config).outcome is AuditOutcome.VIOLATION
+    assert audit_claim(model, honest, config).passed
+    assert not audit_claim(model, lazy, config).passed

@@ -1,4 +1,4 @@
-"""A base of 16 bits, autocast, the loss scale of fp16, and the tensors between stages."""
+"""A base of 16 bits, autocast, and the tensors between stages."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ from torch import Tensor
 from sentinel_market.config.job import ModelSection, Precision
 from sentinel_market.models.base_model import require_base_model
 from sentinel_market.models.store import load_base_weight
-from sentinel_market.training import casting, gradient
-from sentinel_market.training.gradient import MicrobatchOutput, compute_gradient
+from sentinel_market.training import casting
+from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.payloads import decode_output, encode_output
 from sentinel_market.training.precision import round_for_transport
+from sentinel_market.training.step import compute_gradient
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from tests.support.models import load_test_model
 from tests.unit.support import HonestReplica
-
-SIXTEEN_BITS = pytest.mark.parametrize("precision", ["fp16", "bf16"])
 
 
 def compute_job_gradient(job: HonestReplica, precision: Precision = "fp32") -> Tensor:
@@ -68,62 +67,30 @@ def test_a_job_cannot_understate_the_size_of_its_base(lora: ModelSection) -> Non
         require_base_model(replace(lora, base_bits=16))
 
 
-@pytest.mark.parametrize(("precision", "smallest", "largest"), [("fp16", 1e-4, 1e-2), ("bf16", 1e-3, 1e-1)])
-def test_the_gradient_is_that_of_fp32_up_to_rounding(
-    lora: ModelSection, precision: Precision, smallest: float, largest: float
-) -> None:
+def test_the_gradient_in_bf16_is_that_of_fp32_up_to_rounding(lora: ModelSection) -> None:
     job = HonestReplica(lora)
-    assert smallest < distance(compute_job_gradient(job, precision), compute_job_gradient(job)) < largest
+    assert 1e-3 < distance(compute_job_gradient(job, "bf16"), compute_job_gradient(job)) < 1e-1
 
 
-def test_after_an_overflow_the_microbatch_is_repeated_with_a_smaller_scale(
-    lora: ModelSection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = HonestReplica(lora)
-    expected = compute_job_gradient(job, "fp16")
-    monkeypatch.setattr(gradient, "_FP16_GRADIENT_SIZES", (2.0**24, *gradient._FP16_GRADIENT_SIZES))
-    assert torch.equal(compute_job_gradient(job, "fp16"), expected)
-    monkeypatch.setattr(gradient, "_FP16_GRADIENT_SIZES", (2.0**24,))
-    with pytest.raises(NonFiniteError, match="overflows in fp16"):
-        compute_job_gradient(job, "fp16")
-
-
-@pytest.mark.parametrize("factor", [2.0**-50, 2.0**40])
-def test_a_neighbours_gradient_of_any_size_fits_fp16(lora: ModelSection, factor: float) -> None:
-    job = HonestReplica(lora, 3, precision="fp16", max_grad_norm=1e9)
-    claim = job.claims()[1]
-    microbatch = claim.batch.microbatches[0]
-    scaled = replace(microbatch, output_gradient=factor * microbatch.output_gradient)
-    (output,), _ = compute_gradient(
-        job.stages[1], claim.weights, replace(claim.batch, microbatches=(scaled,)), config=job.config
-    )
-    assert distance(output.input_gradient / factor, claim.update.outputs[0].input_gradient) < 1e-3
-
-
-@SIXTEEN_BITS
 @pytest.mark.parametrize("size", [0.0, 1e-38, 1e-12, 1.0, 1e6, 1e30])
-def test_activations_travel_in_16_bits_and_arrive_as_they_were_signed(
-    lora: ModelSection, precision: Precision, size: float
-) -> None:
+def test_activations_travel_in_16_bits_and_arrive_as_they_were_signed(lora: ModelSection, size: float) -> None:
     job = HonestReplica(lora, 2, steps=0)
     microbatch = job.batch().microbatches[0]
     exact = size * torch.randn(*microbatch.tokens.shape, lora.dim) ** 5
-    signed = round_for_transport(exact, precision)
-    blob = encode_output(MicrobatchOutput(activation=signed), precision)
+    signed = round_for_transport(exact, "bf16")
+    blob = encode_output(MicrobatchOutput(activation=signed), "bf16")
 
-    assert torch.equal(decode_output(blob, job.stages[0], microbatch, precision=precision).activation, signed)
+    assert torch.equal(decode_output(blob, job.stages[0], microbatch, precision="bf16").activation, signed)
     assert len(blob) < 2 * exact.numel() + 200
     assert size < 1e-30 or distance(signed, exact) < 0.01
+    in_fp32 = encode_output(MicrobatchOutput(activation=signed), "fp32")
     with pytest.raises(MalformedError):
-        decode_output(
-            encode_output(MicrobatchOutput(activation=signed), "fp32"), job.stages[0], microbatch, precision=precision
-        )
+        decode_output(in_fp32, job.stages[0], microbatch, precision="bf16")
 
 
-@SIXTEEN_BITS
-def test_an_activation_that_is_rounded_to_infinity_is_not_signed(lora: ModelSection, precision: Precision) -> None:
-    job = HonestReplica(lora, 3, steps=0, precision=precision)
+def test_an_activation_that_is_rounded_to_infinity_is_not_signed(lora: ModelSection) -> None:
+    job = HonestReplica(lora, 3, steps=0, precision="bf16")
     microbatch = job.batch().microbatches[0]
     hostile = torch.full((*microbatch.tokens.shape, lora.dim), torch.finfo(torch.float32).max)
     with pytest.raises(NonFiniteError):
-        gradient.run_microbatch(job.stages[1], replace(microbatch, activation=hostile), job.config, num_targets=None)
+        job.stages[1].compute_outputs([replace(microbatch, activation=hostile)], job.config, None)

@@ -14,9 +14,9 @@ from lab.harness.pipeline import evaluate_loss
 from sentinel_market.config.job import ModelSection
 from sentinel_market.models.store import load_base_weight
 from sentinel_market.training.batches import batch_index, load_batch, make_batch
-from sentinel_market.training.gradient import compute_gradient, gradient_norm
+from sentinel_market.training.gradient import gradient_norm
 from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import mean_loss, train_step
+from sentinel_market.training.step import compute_gradient, mean_loss, train_step
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import load_test_model
@@ -114,11 +114,6 @@ def test_replicas_read_every_sequence_once_in_an_epoch_and_the_next_epoch_differ
 def test_a_wrong_setting_is_named(setting: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match=next(iter(setting))):
         make_config(**setting)
-
-
-def test_an_epsilon_that_would_amplify_accepted_errors_is_refused() -> None:
-    with pytest.raises(ConfigError, match="eps"):
-        make_config(optimizer=replace(make_config().optimizer, eps=1e-16))
 
 
 @pytest.mark.parametrize(("replica", "num_replicas"), [(1, 1), (2, 2), (-1, 2)])

@@ -1,28 +1,18 @@
-"""The screen, probation and sampling, alone and in a job."""
+"""The EMA screen."""
 
 from __future__ import annotations
 
-import random
 from dataclasses import replace
 
 import pytest
 import torch
 
-from lab.bench.caught import Scenario, run_job
 from lab.harness.pipeline import Lie
-from lab.harness.workloads import tiny_workload
 from sentinel_market.config.job import ModelSection
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.quantization import BLOCK_SIZE, quantize_gradient
 from sentinel_market.training.step import Update
-from sentinel_market.verification.sampling import (
-    CLEAN_STEPS_TO_FORGIVE,
-    Probation,
-    audit_rate,
-    catch_probability,
-    is_drawn,
-)
-from sentinel_market.verification.screen import WARMUP_VALUES, TensorStream, screen_step, update_baselines
+from sentinel_market.verification.screen import MAX_FENCE, WARMUP_VALUES, TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_metrics import Baseline
 from tests.unit.support import HonestReplica
 
@@ -45,6 +35,10 @@ def activation_step(scale: float = 1.0, outlier: float = 0.0) -> list[Update]:
     activation = scale * (torch.linspace(-1, 1, 32) + torch.randn(2, 64, 32))
     activation[:, 0] += outlier * torch.randn(2, 32)
     return [Update((MicrobatchOutput(activation=activation),), None)]
+
+
+def loss_step(loss: float) -> list[Update]:
+    return [Update((MicrobatchOutput(losses=torch.tensor([loss])),), None)]
 
 
 @pytest.fixture(scope="module")
@@ -114,39 +108,37 @@ def test_a_lie_between_the_rows_of_one_offset_is_flagged_with_the_others(offset:
     assert bool(screen_step(baselines, gradient_step(lie), offset=offset).flags) == (offset != 0)
 
 
-def test_probation_doubles_the_audit_rate_until_clean_steps_end_it() -> None:
-    probation = Probation().after_step(flagged=True).after_step(flagged=True)
-    rates = []
-    for _ in range(3 * CLEAN_STEPS_TO_FORGIVE + 1):
-        rates.append(audit_rate(10, 100, on_probation=probation.is_active))
-        probation = probation.after_step(flagged=False)
-    assert rates[::CLEAN_STEPS_TO_FORGIVE] == pytest.approx([0.2, 0.1, 0.1, 0.1])
+def test_the_thresholds_adapt_until_one_percent_of_honest_steps_are_flagged() -> None:
+    torch.manual_seed(0)
+    # These tails are so heavy that the initial fence flags about 3 % of the steps.
+    noise = torch.distributions.StudentT(1.7).sample((2000,))
+    _, flagged = learn([loss_step(float(loss)) for loss in (10 + 0.1 * noise).clamp(0, 20).exp()])
+    assert sum(flagged) / len(flagged) == pytest.approx(0.01, abs=0.004)
 
 
-def test_false_steps_are_drawn_with_the_stated_probability() -> None:
-    rate = audit_rate(20, 100)
-    secrets = [random.Random(index).randbytes(16) for index in range(4000)]
-    caught = sum(any(is_drawn(secret, "worker", step, rate=rate) for step in range(50, 58)) for secret in secrets)
-    assert caught / len(secrets) == pytest.approx(catch_probability(8, rate), abs=0.02)
-    assert catch_probability(8, rate) == pytest.approx(0.832, abs=0.001)
+def test_false_positives_widen_only_their_own_stream_and_only_up_to_a_limit() -> None:
+    def step(loss: float) -> list[Update]:
+        return activation_step() + loss_step(loss)
+
+    before, _ = learn([step(1.0) for _ in range(20)])
+    # Rare outliers leave the quartiles alone, so each one is flagged.
+    after, flagged = learn([step(1e6 if index % 8 == 0 else 1.0) for index in range(160)], before)
+    assert sum(flagged) == 20
+    assert after[TensorStream(1, "losses")].fence == pytest.approx(MAX_FENCE, rel=0.02)
+    assert after[TensorStream(0, "activation")].fence < before[TensorStream(0, "activation")].fence
+    assert screen_step(after, step(30.0)).flags
 
 
-def test_the_first_step_is_always_drawn_and_workers_have_their_own_draws() -> None:
-    def drawn(worker: str, rate: float) -> list[int]:
-        return [step for step in range(100) if is_drawn(bytes(16), worker, step, rate=rate)]
+@pytest.mark.parametrize(("factor", "is_flagged"), [(0.01, False), (0.0, True), (10.0, True)])
+def test_a_gradient_may_shrink_but_not_vanish_or_grow(factor: float, is_flagged: bool) -> None:
+    def gradient_step(scale: float) -> list[Update]:
+        return [Update((), quantize_gradient(scale * torch.randn(8 * BLOCK_SIZE), 8))]
 
-    assert drawn("a", 0.0) == [0] and drawn("a", 1.0) == list(range(100))
-    assert drawn("a", 0.5) != drawn("b", 0.5)
-    with pytest.raises(ValueError, match="secret"):
-        is_drawn(b"", "a", 1, rate=0.5)
+    baselines, _ = learn([gradient_step(1.0) for _ in range(20)])
+    assert bool(screen_step(baselines, gradient_step(factor)).flags) == is_flagged
 
 
-@pytest.mark.parametrize(
-    "scenario", [Scenario("300 times noise", steps=[0]), Scenario("backdoor", steps=[3, 5])], ids=str
-)
-def test_with_every_step_audited_the_model_is_that_of_an_honest_job(scenario: Scenario) -> None:
-    workload = tiny_workload(8)
-    attacked = run_job(workload, scenario, "all", secret=bytes(16))
-    honest = run_job(workload, replace(scenario, steps=[]), "none", secret=bytes(16))
-    assert attacked.finding.startswith("violation")
-    assert attacked.checkpoints[0].digest() == honest.checkpoints[0].digest()
+def test_scaled_activations_are_flagged_by_a_distance_to_the_ema_from_the_tenth_step() -> None:
+    baselines, _ = learn([activation_step() for _ in range(9)])
+    (flag,) = screen_step(baselines, activation_step(30.0)).flags
+    assert flag.metric == "l1"

@@ -2,7 +2,7 @@
 
 A *finding* is a verifier's message that it has refused a worker's step. If the verifier reports the step to the court
 on the chain, that opens a *case*, on which arbitrators rule. The *screen* is the statistical test that flags steps, and
-an *audit* computes a step again. `page/reader.py` calls `build_case_view`.
+an *audit* replays a step exactly. `page/reader.py` calls `build_case_view`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from sentinel_market.utils.amounts import show_amount
 _REWARD_DIVISOR: Final = 10
 """The reporter gets the slashed amount divided by this, as in contracts/Court.sol."""
 _CAUSE_DESCRIPTIONS: Final = {
-    "screen": "The screen compares each step with the steps before it. It flagged this one, so the step was audited.",
+    "first step": "A worker's first step is always audited, to test that its machine has the job's compute class.",
+    "screen": "The EMA check compares each step with moving averages. It flagged this one, so the step was audited.",
     "rule": "The step broke a rule that every honest step keeps. That needs no history, so it works from the start.",
-    "random audit": "The screen did not flag this step. The verifier drew it for an audit, in secret.",
-    "suspect": "The screen did not flag this step. It was audited because the worker was under suspicion.",
+    "random audit": "The EMA check did not flag this step. The verifier drew it for an audit, in secret.",
+    "suspect": "The EMA check did not flag this step. It was audited because the worker was under suspicion.",
 }
 
 
@@ -69,11 +70,12 @@ class ScreenView:
 
 @dataclass(frozen=True, kw_only=True)
 class VoteView:
-    """The ruling that one arbitrator has published."""
+    """The ruling that one arbitrator has published. `result` is the digest of the true result, if it names one."""
 
     arbitrator: str
     upheld: bool
     reason: str
+    result: str | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,7 +136,7 @@ def build_case_view(
     """Return the view of an accusation. `rulings` are those of the whole job, each with its arbitrator."""
     finding, case = accusation.finding, accusation.case
     votes = {
-        arbitrator: VoteView(arbitrator=arbitrator, upheld=ruling.upheld, reason=ruling.reason)
+        arbitrator: VoteView(arbitrator=arbitrator, upheld=ruling.upheld, reason=ruling.reason, result=ruling.result)
         for arbitrator, ruling in rulings
         if ruling.case == accusation.id
     }
@@ -196,23 +198,26 @@ def _scale_threshold(millionths: int | None) -> float | None:
 
 def _describe_audit(finding: FindingMessage | None) -> str:
     if finding is None:
-        return "The reporter has named its evidence on the chain. Arbitrators compute the step again from that."
+        return "The reporter has named its evidence on the chain. Arbitrators replay the step from that."
     if finding.evidence is not None:
-        return "The verifier computed the step again from the same weights and inputs. It found a gross error:"
+        return "The verifier replayed the step in the same compute class, and compared the result bit for bit:"
     if finding.cause == "rule" and not finding.details:
         return "The verifier refused the step without an audit:"
-    return "The verifier computed the step again. It found enough to refuse the step, but not to convict:"
+    return "The verifier replayed the step and refused it. That drops the worker, but is no ground for a slash:"
 
 
 def _describe_ruling(accusation: Accusation, deployment: Deployment) -> str:
     if accusation.case is None:
         if accusation.finding is not None and accusation.finding.evidence is not None:
             return "This verifier has not reported the worker. It may still do so, unless another case came first."
-        return "There is no ruling. Only a gross error that the worker has signed goes to the arbitrators."
+        return (
+            "There is no ruling. A false step goes to the arbitrators only if its worker has passed an audit before, "
+            "and on a GPU only if the operator has turned slashing on for its compute class."
+        )
     quorum = f"A ruling needs {deployment.arbitrator_threshold} of {len(deployment.arbitrators)} arbitrators."
     outcome = {
-        CaseStatus.OPEN: "The case is open. Arbitrators compute the step on their own machines.",
-        CaseStatus.UPHELD: "The report was upheld.",
+        CaseStatus.OPEN: "The case is open. Arbitrators replay the step on their own machines.",
+        CaseStatus.UPHELD: "The report was upheld, because the arbitrators got the same bits as the reporter.",
         CaseStatus.DISMISSED: "The report was dismissed.",
         CaseStatus.EXPIRED: "The case expired without a ruling.",
         CaseStatus.SUPERSEDED: "Another case against this worker was upheld first, and that closed this one.",

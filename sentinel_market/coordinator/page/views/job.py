@@ -16,6 +16,7 @@ from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.protocol.market import Job, RoundRecord, coordinator_fee
 from sentinel_market.protocol.messages import MICRONATS
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.verification.sampling import audited_share
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,20 +201,20 @@ def _list_empty_stages(job: Job) -> list[int]:
 def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     model = spec.model
     training = spec.training
-    verification = spec.verification
-    audits = f"About {verification.num_audits:,} per verifier" if verification.num_audits else "None"
-    if verification.audit == "all" or verification.num_audits >= training.steps:
-        audits = "Every step"
+    audits = (
+        "Every step" if spec.audits_every_step else f"About {max(1, round(100 * audited_share(spec)))} % of the steps"
+    )
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.method == "lora" else "All weights"),
         ("Objective", OBJECTIVES[training.objective].title),
         ("Batch size", f"{training.batch_size:,}"),
         ("Sequence length", f"{model.seq_len:,} tokens"),
         ("Learning rate", f"{training.learning_rate:.3g}"),
+        ("Compute class", str(spec.compute_class)),
         ("Precision", training.precision),
         ("Gradients", f"{training.bits} bits"),
         ("Steps per round", f"{spec.rounds.steps:,}"),
-        ("Random audits", audits),
+        ("Audits", audits),
     ]
 
 

@@ -27,8 +27,9 @@ class ListingView:
 
     Attributes:
         memory_bytes: The free memory of its GPU, or the free main memory if it has no GPU.
-        flops: The higher of its speeds in fp32 and in 16 bits, in FLOPs per second.
+        flops: The higher of its speeds in fp32 and in bf16, in FLOPs per second.
         uplink: Its upload speed, in bits per second.
+        classes: The compute classes whose jobs it serves, each as its name and the start of its id.
         is_recommended: Whether it is a verifier that the network recommends.
     """
 
@@ -39,6 +40,7 @@ class ListingView:
     memory_bytes: int
     flops: int
     uplink: int
+    classes: list[str]
     hourly_price: str
     is_busy: bool
     is_recommended: bool
@@ -52,10 +54,12 @@ class OpenJobView:
         slots: The number of places for workers: one for each stage of each replica.
         stake: What a worker must lock for one slot.
         step_price: The highest pay for one step among the vacant slots.
-        hourly_pay: The estimated pay for each class of machine, or None if the weights do not fit its memory.
+        hourly_pay: The estimated pay for each typical machine, or None if the weights do not fit its memory.
+            A CPU has no entry for a GPU's compute class, and a GPU has none for a CPU's.
     """
 
     summary: JobSummary
+    compute_class: str
     slots: int
     vacant_slots: int
     is_invite_only: bool
@@ -148,6 +152,7 @@ def _build_listing_view(listing: Listing, network: Network) -> ListingView:
         memory_bytes=machine.gpu_bytes or machine.host_bytes,
         flops=max(machine.fp32_flops, machine.half_flops),
         uplink=machine.uplink,
+        classes=[str(compute_class) for compute_class in machine.classes],
         hourly_price=show_amount(listing.hourly_price),
         is_busy=listing.is_busy,
         is_recommended=_is_recommended(listing, network),
@@ -158,6 +163,7 @@ def _build_open_job_view(job: Job, spec: JobSpec, fee_bps: int) -> OpenJobView:
     prices = [slot.price for slot in job.slots if slot.vacant]
     return OpenJobView(
         summary=summarize_job(job, spec, fee_bps),
+        compute_class=str(spec.compute_class),
         slots=len(job.slots),
         vacant_slots=len(prices),
         is_invite_only=bool(job.terms.allowed_workers),
@@ -166,6 +172,7 @@ def _build_open_job_view(job: Job, spec: JobSpec, fee_bps: int) -> OpenJobView:
         hourly_pay={
             name: show_amount(hourly_pay(spec, max(prices), machine)) if _holds_weights(spec, machine) else None
             for name, machine in REFERENCE_MACHINES.items()
+            if spec.compute_class.kind in ("portable", "cuda" if machine.gpu_bytes else "cpu")
         },
     )
 

@@ -1,4 +1,4 @@
-"""Checks that a torch device works, sets its matrix products to full precision, and measures its free memory."""
+"""Checks that a torch device works, and measures its free memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from sentinel_market.utils.errors import ConfigError
 
 
 def require_device(name: str) -> None:
-    """Check that a device works, and turn off reduced-precision matrix products for this process.
+    """Check that a device works.
 
     Raises:
         ConfigError: This machine has no such device.
@@ -18,12 +18,6 @@ def require_device(name: str) -> None:
     except (RuntimeError, AssertionError, TypeError, ImportError) as error:
         reason = str(error).splitlines()[0][:120]
         raise ConfigError(f"--device {name} does not work on this machine ({reason}); use --device cpu") from None
-    # TF32 keeps 10 bits of each factor. In an audit, a verifier computes a worker's step again and allows a far smaller
-    # error. So with TF32 an honest worker would fail.
-    torch.set_float32_matmul_precision("highest")
-    # By default cuBLAS may add the parts of a long sum in 16 bits.
-    torch.backends.cuda.matmul.allow_fp16_reduced_precision_reduction = False
-    torch.backends.cuda.matmul.allow_bf16_reduced_precision_reduction = False
 
 
 def free_device_memory(name: str) -> int | None:

@@ -1,14 +1,16 @@
-"""Shard a pipeline stage over the GPUs of one worker, with FSDP2 or with tensor parallelism.
+"""Shard a pipeline stage over the devices of one machine, with FSDP2 or with tensor parallelism.
 
-`worker.distributed` builds a `ShardedStage` in each rank (the process of one GPU). Only the frozen matrices of the
-layers are divided among the ranks. Every rank has all LoRA adapters, and the stage's gradient is the sum of the ranks'
-gradients. The embedding and the head are not divided. So the loss needs no communication, and the ranks may compute it
-in different numbers of chunks.
+`runtime.rank` builds a `ShardedStage` in each rank (the process of one device). Only the frozen matrices of the layers
+are divided among the ranks, and every rank has all LoRA adapters. The embedding and the head are not divided. So the
+loss needs no communication, and the ranks may compute it in different numbers of chunks.
+
+FSDP2 gives the bits of a single device. Tensor parallelism splits sums, so its degree is part of the compute class.
+Nothing is added by a collective, because NCCL chooses the order of a reduction by the machine's topology.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -21,6 +23,9 @@ from torch.nn import functional
 
 from sentinel_market.config.job import JobSpec, ModelSection, Precision
 from sentinel_market.models.architecture import get_layers, get_meta_model
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.memory import needs_activation_checkpointing, worker_device_bytes
 from sentinel_market.training.model import StageModel
 from sentinel_market.utils.errors import ConfigError
@@ -91,7 +96,8 @@ class ShardedStage(StageModel):
     ranks have the same microbatch. Building needs no communication, and only one layer is undivided at a time.
     """
 
-    def __init__(self, spec: JobSpec, stage: int, device: str, *, tensor_parallel: bool) -> None:
+    def __init__(self, spec: JobSpec, stage: int, device: str) -> None:
+        tensor_parallel = spec.compute_class.tensor_parallel > 1
         precision = spec.training.precision
         super().__init__(
             spec.model,
@@ -99,8 +105,11 @@ class ShardedStage(StageModel):
             spec.parallelism.stages,
             device=device,
             checkpoint_activations=needs_activation_checkpointing(spec, stage),
-            only_precision=precision,
+            precision=precision,
         )
+        self._tensor_parallel = tensor_parallel
+        # With FSDP2, this is the sum of the gradients of the microbatches so far.
+        self._gradient = torch.zeros(0 if tensor_parallel else self.size, device=self.device)
         names = {parameter: name for name, parameter in self.transformer.named_parameters()}
         mesh = DeviceMesh.from_group(dist.group.WORLD, self.device.type)  # type: ignore[arg-type]
         for index in self._own_layers:
@@ -116,15 +125,39 @@ class ShardedStage(StageModel):
         if not tensor_parallel:
             fully_shard(self, mesh=mesh, ignored_params=set(names))  # The root lets the layers prefetch each other.
 
-    def _load_frozen(self, name: str, only_precision: Precision) -> Tensor:
+    def _load_frozen(self, name: str, precision: Precision) -> Tensor:
         """Return an empty tensor for a matrix that is loaded later, when its layer is divided."""
         if _is_divided(name):
             return torch.empty(0, device=self.device)
-        return super()._load_frozen(name, only_precision)
+        return super()._load_frozen(name, precision)
 
-    def is_true_on_any_rank(self, condition: bool) -> bool:
-        """Return whether any rank has passed True. All ranks must call it."""
-        return bool(_sum_over_ranks(torch.tensor([float(condition)], device=self.device)))
+    def load_weights(self, weights: Tensor) -> None:
+        super().load_weights(weights)
+        self._gradient.zero_()
+
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        """Run this rank's share. The ranks' results, concatenated, are the outputs of all microbatches.
+
+        With FSDP2 there may be at most one microbatch for each rank.
+        """
+        rank = dist.get_rank()
+        if self._tensor_parallel:
+            outputs = super().run_microbatches(microbatches, config, num_targets)
+            return outputs if rank == 0 else []
+
+        # A rank without a microbatch repeats another one, because the other ranks need its shards.
+        output = self.run_microbatch(microbatches[min(rank, len(microbatches) - 1)], config, num_targets)
+        if num_targets is not None:
+            for gradient in _gather(self._flatten_gradients())[: len(microbatches)]:
+                self._gradient += gradient
+            self.zero_grad()
+        return [output] if rank < len(microbatches) else []
+
+    def accumulated_gradient(self) -> Tensor:
+        gradient = _sum_over_ranks(self._flatten_gradients()) if self._tensor_parallel else self._gradient
+        return gradient.cpu()
 
 
 def _is_divided(name: str) -> bool:
@@ -188,10 +221,19 @@ def _pad_part(part: Tensor) -> Tensor:
     return functional.pad(part, (rank * width, (dist.get_world_size() - rank - 1) * width))
 
 
+def _gather(tensor: Tensor) -> list[Tensor]:
+    """Return the tensor of each rank, in the order of the ranks."""
+    tensor = tensor.contiguous()
+    parts = [torch.empty_like(tensor) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, tensor)
+    return parts
+
+
 def _sum_over_ranks(tensor: Tensor) -> Tensor:
-    """Add in fp32, so that the rounding in 16 bits does not grow with the number of ranks."""
-    total = tensor.to(torch.float32, copy=True, memory_format=torch.contiguous_format)
-    dist.all_reduce(total)
+    """Add in the order of the ranks, and in fp32, so that the rounding in bf16 does not grow with their number."""
+    total, *others = _gather(tensor.float())
+    for part in others:
+        total += part
     return total.to(tensor.dtype)
 
 

@@ -1,0 +1,90 @@
+"""Describe what happens to the demo's workers, in one line for each event.
+
+All three verifiers refuse a false step and report it. The lines name only the first finding, and only one case.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from sentinel_market.protocol.market import CaseStatus, GenerationId
+from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
+from sentinel_market.result.history import JobHistory
+from sentinel_market.utils.amounts import show_amount
+
+_METRIC_TITLES: Final = {"l1": "L1 distance", "l2": "L2 distance"}
+
+
+class ScreenPoint(NamedTuple):
+    """A metric of the screen in one step, which counts from 1. `threshold` is the upper one, or None in the warm-up."""
+
+    step: int
+    value: float
+    threshold: float | None
+
+
+def read_screen_points(screen: ScreenHistory) -> list[ScreenPoint]:
+    """Return the points of a finding in the metric's own unit, without the logarithm."""
+
+    def decode(millionths: int) -> float:
+        return math.exp(millionths / 1e6) if screen.is_logarithm else millionths / 1e6
+
+    return [
+        ScreenPoint(cursor + 1, decode(value), None if upper is None else decode(upper))
+        for cursor, value, _, upper in screen.points
+    ]
+
+
+def get_metric_title(screen: ScreenHistory) -> str:
+    """Return the name of a finding's metric for people."""
+    return _METRIC_TITLES.get(screen.metric, screen.metric.replace("_", " "))
+
+
+def first_findings(history: JobHistory) -> dict[GenerationId, FindingMessage]:
+    """Return the first finding against each worker, in the order of the feed."""
+    findings: dict[GenerationId, FindingMessage] = {}
+    for finding in history.findings:
+        findings.setdefault(finding.accused, finding)
+    return findings
+
+
+def find_slashed(history: JobHistory) -> set[GenerationId]:
+    """Return the workers against which a case was upheld."""
+    return {case.report.accused for case in history.cases if case.status is CaseStatus.UPHELD}
+
+
+def describe_slash(history: JobHistory) -> str:
+    """Return the amount that the court takes from a worker of this job: half of the slot's stake."""
+    return show_amount(history.job.terms.stake // 2)
+
+
+def describe_events(history: JobHistory, names: Mapping[str, str]) -> list[str]:
+    """Return the lines of all events so far. `names` has the name of each account."""
+    findings = first_findings(history)
+    dropped = {worker for record in history.records for worker in record.dropped}
+    lines = []
+    for worker, generation in sorted(history.generations.items(), key=lambda item: (item[0].generation, item[0].slot)):
+        name, stake = names[generation.worker], show_amount(history.job.terms.stake)
+        lines.append(f"{name} ({generation.worker[:8]}) staked {stake} and took stage {worker.slot}.")
+        if worker in findings:
+            lines += _describe_finding(findings[worker], name)
+        if worker in dropped:
+            lines.append(f"{name} is dropped, and its round is trained again.")
+        if worker in find_slashed(history):
+            lines.append(f"The arbitrators replayed it: {name} is slashed {describe_slash(history)} and banned.")
+    return lines
+
+
+def _describe_finding(finding: FindingMessage, name: str) -> list[str]:
+    if finding.cause == "screen" and finding.screen is not None:
+        point = read_screen_points(finding.screen)[-1]
+        figures = f"{get_metric_title(finding.screen)} {point.value:.3g}, threshold {point.threshold:.3g}"
+        cause = f"the EMA check flagged {name} ({figures})"
+    elif finding.cause == "random audit":
+        cause = f"{name} was drawn for a random audit"
+    else:
+        cause = f"{name} was audited ({finding.cause})"
+    step = finding.cursor + 1
+    return [f"Step {step}: {cause}.", f"Step {step}: {name} failed: {finding.reason}."]

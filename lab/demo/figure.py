@@ -1,0 +1,172 @@
+"""Draw the figure of the README from a demo run: the loss, the screen's metric with its threshold, and the slashes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from typing import Final
+
+from lab.demo.events import (
+    ScreenPoint,
+    describe_slash,
+    find_slashed,
+    first_findings,
+    get_metric_title,
+    read_screen_points,
+)
+from sentinel_market.result.history import JobHistory
+
+_WIDTH, _HEIGHT = 880, 380
+_TOP, _BOTTOM = 70, 330
+_STYLE: Final = """
+text { font: 13px sans-serif; fill: #444 }
+.title { font-size: 16px; font-weight: bold; fill: #1c2330 }
+.halo { paint-order: stroke; stroke: #fff; stroke-width: 5px; stroke-linejoin: round }
+.cheat { font-weight: bold; fill: #c62828 }
+.grid { stroke: #e6e6e6 }
+.curve { fill: none; stroke: #4051b5; stroke-width: 2.2; stroke-linejoin: round }
+.threshold { fill: none; stroke: #a85f00; stroke-width: 1.8; stroke-dasharray: 6 4 }
+.marker { fill: none; stroke: #c62828; stroke-width: 1.5; stroke-dasharray: 3 3 }
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Slash:
+    """A cheat that was slashed. `step` counts from 1, and the texts are for people."""
+
+    step: int
+    name: str
+    cause: str
+    amount: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Figure:
+    """What the figure shows. `losses` has the training loss of each recorded step, in nats."""
+
+    model: str
+    losses: Sequence[float]
+    slashes: Sequence[Slash]
+    metric: str
+    points: Sequence[ScreenPoint]
+    flagged: str
+
+
+def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
+    """Return the figure of a finished job, or None if the screen has flagged no cheat."""
+    findings = {worker: finding for worker, finding in first_findings(history).items() if finding.screen is not None}
+    flagged = next((finding for finding in findings.values() if finding.cause == "screen"), None)
+    if flagged is None or flagged.screen is None:
+        return None
+    slashes = [
+        Slash(
+            step=finding.cursor + 1,
+            name=names[history.generations[worker].worker],
+            cause="EMA check" if finding.cause == "screen" else finding.cause,
+            amount=describe_slash(history),
+        )
+        for worker, finding in findings.items()
+        if worker in find_slashed(history)
+    ]
+    return Figure(
+        model=history.spec.model.name.rpartition("/")[2],
+        losses=[loss for _, loss in sorted(history.losses.items())],
+        slashes=slashes,
+        metric=get_metric_title(flagged.screen),
+        points=read_screen_points(flagged.screen),
+        flagged=names[history.generations[flagged.accused].worker],
+    )
+
+
+def draw_figure(figure: Figure) -> str:
+    """Return the figure as an SVG file."""
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {_HEIGHT}" width="{_WIDTH}" role="img">',
+        f"<title>A demo run with two cheats</title><style>{_STYLE}</style>",
+        f'<rect width="{_WIDTH}" height="{_HEIGHT}" rx="8" fill="#fff"/>',
+        *_draw_loss(figure),
+        *_draw_screen(figure),
+        "</svg>\n",
+    ]
+    return "\n".join(parts)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Panel:
+    """The map from steps and values to pixels."""
+
+    left: int
+    right: int
+    last_step: int
+    lowest: float
+    highest: float
+
+    def x(self, step: float) -> float:
+        return round(self.left + step / (self.last_step + 1) * (self.right - self.left), 1)
+
+    def y(self, value: float) -> float:
+        return round(_BOTTOM - (value - self.lowest) / (self.highest - self.lowest) * (_BOTTOM - _TOP), 1)
+
+    def draw_axes(self, title: str, subtitle: str, *, ticks: Mapping[float, str], stride: int) -> list[str]:
+        parts = [_text(self.left - 30, 28, title, style="title"), _text(self.left - 30, 48, subtitle)]
+        for value, label in ticks.items():
+            parts.append(f'<path class="grid" d="M{self.left} {self.y(value)}H{self.right}"/>')
+            parts.append(_text(self.left - 7, self.y(value) + 4, label, anchor="end"))
+        for step in range(stride, self.last_step + 1, stride):
+            parts.append(_text(self.x(step), _BOTTOM + 19, str(step), anchor="middle"))
+        return [*parts, _text((self.left + self.right) / 2, _BOTTOM + 38, "step", anchor="middle")]
+
+    def draw_line(self, values: Mapping[int, float], style: str) -> str:
+        corners = " ".join(f"{self.x(step)},{self.y(value)}" for step, value in values.items())
+        return f'<polyline class="{style}" points="{corners}"/>'
+
+    def draw_dot(self, step: int, value: float, *, is_cheat: bool) -> str:
+        radius, colour = (5.5, "#c62828") if is_cheat else (3, "#4051b5")
+        return f'<circle cx="{self.x(step)}" cy="{self.y(value)}" r="{radius}" fill="{colour}"/>'
+
+
+def _draw_loss(figure: Figure) -> list[str]:
+    losses = dict(enumerate(figure.losses, start=1))
+    highest = math.ceil(1.3 * max(figure.losses))  # The labels go above the curve.
+    panel = _Panel(left=50, right=490, last_step=len(losses), lowest=0, highest=highest)
+    ticks = {float(loss): str(loss) for loss in range(highest + 1)}
+    parts = panel.draw_axes(
+        "Two workers cheat, and training goes on", f"Training loss of {figure.model}", ticks=ticks, stride=4
+    )
+    parts.append(panel.draw_line(losses, "curve"))
+    for index, slash in enumerate(figure.slashes):
+        x, y = panel.x(slash.step), _TOP + 20 + 62 * index
+        parts += [
+            f'<path class="marker" d="M{x} {y - 12}V{panel.y(losses[slash.step])}"/>',
+            panel.draw_dot(slash.step, losses[slash.step], is_cheat=True),
+            _text(x + 8, y, f"{slash.name} is slashed {slash.amount}", style="cheat halo"),
+            _text(x + 8, y + 17, f"{slash.cause} in step {slash.step}", style="halo"),
+        ]
+    return parts
+
+
+def _draw_screen(figure: Figure) -> list[str]:
+    """Draw the metric on a logarithmic axis."""
+    values = {point.step: math.log10(point.value) for point in figure.points}
+    thresholds = {point.step: math.log10(point.threshold) for point in figure.points if point.threshold is not None}
+    exponents = [*values.values(), *thresholds.values()]
+    lowest, highest = math.floor(min(exponents)), math.ceil(max(exponents) + 0.2)  # This leaves room for a label.
+    last_step = max(values)
+    panel = _Panel(left=570, right=860, last_step=last_step, lowest=lowest, highest=highest)
+    ticks = {float(exponent): f"{10.0**exponent:g}" for exponent in range(lowest, highest + 1)}
+    subtitle = f"{figure.metric} of the activations from their EMA"
+    x, y = panel.x(last_step), panel.y(values[last_step])
+    return [
+        *panel.draw_axes(f"The EMA check flags {figure.flagged}", subtitle, ticks=ticks, stride=2),
+        panel.draw_line(thresholds, "threshold"),
+        _text(panel.x(min(thresholds)) - 8, panel.y(thresholds[min(thresholds)]) + 4, "threshold", anchor="end"),
+        panel.draw_line(values, "curve"),
+        *(panel.draw_dot(step, value, is_cheat=step == last_step) for step, value in values.items()),
+        _text(x + 8, y - 12, "flagged, then replayed bit for bit", style="cheat halo", anchor="end"),
+    ]
+
+
+def _text(x: float, y: float, text: str, *, style: str = "", anchor: str = "start") -> str:
+    return f'<text x="{x:g}" y="{y:g}" class="{style}" text-anchor="{anchor}">{escape(text)}</text>'

@@ -1,0 +1,6 @@
+"""What makes a training step reproducible bit for bit.
+
+- `classes` fixes the settings of a process, and identifies its compute class: the machines that give the same bits.
+- `portable` is an arithmetic that gives the same bits on every machine, at several times the cost.
+- `device` checks that a device works, and measures its free memory.
+"""

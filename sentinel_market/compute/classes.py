@@ -1,0 +1,165 @@
+"""Compute classes: everything about a machine that decides the bits of a training step.
+
+A class is the device, the versions of the libraries, and the settings of `apply_settings`. Its id hashes these fields
+with the result of a short probe. Neither is enough alone: the fields miss what we have not thought of, and a probe
+misses what shows only in some models, such as the number of threads.
+
+For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. It has never run on one.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import platform
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+import blake3
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from sentinel_market.compute.device import require_device
+from sentinel_market.compute.portable import portable_arithmetic
+from sentinel_market.config.job import ComputeClass
+from sentinel_market.utils.errors import ConfigError
+
+NUMERICS_VERSION: Final = 4
+"""Raise this whenever a change of our own code changes a bit of any step."""
+
+_LIBRARIES: Final = ("transformers", "peft", "tokenizers")
+_KERNEL_PACKAGES: Final = re.compile(r"kernels|flash.attn.*|triton|nvidia.(cublas|cudnn|cuda.runtime).*", re.IGNORECASE)
+_CPU_MODEL_KEYS: Final = ("vendor_id", "cpu family", "model", "CPU implementer", "CPU part")
+_VECTOR_EXTENSIONS: Final = re.compile(r"(avx|amx|fma|f16c|asimd|sve|bf16|i8mm).*|sme2?")
+_KERNEL_OVERRIDES: Final = ("MKL_CBWR", "MKL_ENABLE_INSTRUCTIONS", "ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA")
+
+
+def apply_settings(threads: int = 0) -> None:
+    """Make this process deterministic. Its environment must come from `config.device.with_deterministic_settings`.
+
+    Args:
+        threads: The number of intra-op threads. With 0 it stays as it is.
+    """
+    torch.set_num_threads(threads or torch.get_num_threads())
+    torch.set_deterministic_debug_mode("error")  # This is `use_deterministic_algorithms`, without importing inductor.
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+    torch.set_flush_denormal(False)
+    torch.set_float32_matmul_precision("highest")
+    torch.backends.cuda.matmul.allow_bf16_reduced_precision_reduction = False
+    torch.backends.cuda.enable_cudnn_sdp(False)  # Its backward pass is not deterministic.
+
+
+def identify_class(device: str, *, portable: bool = False, tensor_parallel: int = 1) -> ComputeClass:
+    """Return the class of this process. For a native class, call `apply_settings` first.
+
+    Raises:
+        ConfigError: The device is neither a CPU nor a CUDA device.
+    """
+    fields = class_fields(device, portable=portable)
+    if portable:
+        with portable_arithmetic():
+            probe = _run_probe(device, [torch.float32])
+    else:
+        probe = _run_probe(device, [torch.float32, torch.bfloat16])
+    class_id = blake3.blake3(json.dumps([fields, tensor_parallel, probe], sort_keys=True).encode()).hexdigest()
+    if portable:
+        return ComputeClass(id=class_id, name="portable", kind="portable")
+
+    name = fields["device"].encode("ascii", "replace").decode()[:60]
+    if tensor_parallel > 1:
+        name = f"{name}, tensor parallel {tensor_parallel}"
+    if torch.device(device).type == "cuda":
+        return ComputeClass(id=class_id, name=name, kind="cuda", tensor_parallel=tensor_parallel)
+    threads = torch.get_num_threads()
+    name = f"{name}, {threads} thread{'s' if threads > 1 else ''}"
+    return ComputeClass(id=class_id, name=name, kind="cpu", threads=threads, tensor_parallel=tensor_parallel)
+
+
+def probe_native_class(device: str, threads: int, tensor_parallel: int) -> ComputeClass:
+    """Apply the settings to this process, and return the device's native class. Raises ConfigError."""
+    apply_settings(threads)
+    require_device(device)
+    return identify_class(device, tensor_parallel=tensor_parallel)
+
+
+@cache
+def portable_class() -> ComputeClass:
+    """Return the portable class of this release. It needs no settings, so any process may call this."""
+    return identify_class("cpu", portable=True)
+
+
+def class_fields(device: str, *, portable: bool = False) -> dict[str, str]:
+    """Return the facts that a class's id hashes. They name no person and no path. Raises ConfigError."""
+    device_type = torch.device(device).type
+    if device_type not in ("cpu", "cuda"):
+        raise ConfigError(f"--device {device} has no compute class; use --device cpu or --device cuda")
+    fields = {"numerics": str(NUMERICS_VERSION), **{name: metadata.version(name) for name in _LIBRARIES}}
+    if portable:
+        return fields | {"torch": torch.__version__.partition("+")[0]}  # The builds for CPU and CUDA are one class.
+    fields["torch"] = str(torch.__version__)
+    return (_cuda_fields(device) if device_type == "cuda" else _cpu_fields()) | fields
+
+
+def _cpu_fields() -> dict[str, str]:
+    info = {}
+    with suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().partition("\n\n")[0].splitlines():
+            key, _, value = line.partition(":")
+            info[key.strip()] = value.strip()
+    flags = (info.get("flags") or info.get("Features") or "").split()
+    name = info.get("model name") or platform.processor() or platform.machine()
+    return {
+        "device": " ".join(re.sub(r"\((R|TM)\)|Processor|CPU", "", name).split()) or "CPU",
+        "cpu model": " ".join([platform.machine(), *(info[key] for key in _CPU_MODEL_KEYS if key in info)]),
+        "extensions": " ".join(sorted(filter(_VECTOR_EXTENSIONS.fullmatch, flags))),
+        "kernels": torch.backends.cpu.get_cpu_capability(),
+        "threads": str(torch.get_num_threads()),
+        "libc": " ".join(platform.libc_ver()),  # Some scalar kernels call its libm.
+        **{name: os.environ[name] for name in _KERNEL_OVERRIDES if name in os.environ},
+    }
+
+
+def _cuda_fields(device: str) -> dict[str, str]:
+    gpu = torch.cuda.get_device_properties(device)
+    driver = ctypes.c_int(0)
+    with suppress(OSError):  # ROCm has no such library.
+        ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(driver))
+    packages = {package.name: package.version for package in metadata.distributions() if package.name}
+    return {
+        "device": gpu.name,
+        "compute capability": f"{gpu.major}.{gpu.minor}",
+        "multiprocessors": str(gpu.multi_processor_count),
+        "driver branch": str(driver.value),  # The newest CUDA version that a driver supports identifies its branch.
+        **{name.lower(): version for name, version in packages.items() if _KERNEL_PACKAGES.fullmatch(name)},
+    }
+
+
+def _run_probe(device: str, dtypes: Sequence[torch.dtype]) -> str:
+    """Return the digest of a forward and a backward pass through the kernels that a transformer layer uses most."""
+    hasher = blake3.blake3()
+    for dtype in dtypes:
+        inputs = _probe_values("inputs", (1, 67, 512)).to(device, dtype).requires_grad_()
+        weight = _probe_values("weight", (512, 512)).to(device, dtype).requires_grad_()
+        with torch.enable_grad():
+            hidden = functional.silu(functional.linear(inputs, weight))
+            hidden = hidden * torch.rsqrt((hidden * hidden).mean(dim=-1, keepdim=True) + 1.0)
+            heads = hidden.view(1, 67, 8, 64).transpose(1, 2)
+            attended = functional.scaled_dot_product_attention(heads, heads, heads, is_causal=True)
+            loss = attended.logsumexp(dim=-1).sum() + attended.sum()
+            gradients = torch.autograd.grad(loss, [inputs, weight])
+        for tensor in (loss.detach(), *gradients):
+            hasher.update(tensor.float().cpu().contiguous().numpy().tobytes())
+    return hasher.hexdigest()
+
+
+def _probe_values(name: str, shape: tuple[int, ...]) -> Tensor:
+    """Return fp32 numbers between -0.25 and 0.25 that are the same on every machine."""
+    stream = blake3.blake3(name.encode()).digest(length=2 * torch.Size(shape).numel())
+    return torch.frombuffer(bytearray(stream), dtype=torch.int16).view(shape).float() * 2.0**-17

@@ -1,0 +1,203 @@
+"""The arithmetic of the portable compute class, which gives the same bits on every machine.
+
+Under `portable_arithmetic`, each aten operator on floats is handled in one of three ways. It runs as it is, if it only
+moves or compares numbers, or is one operation that IEEE 754 rounds. Or it is replaced by one of `kernels`. Or it is
+refused. So a model with an unknown operator fails, and never gives bits that depend on the machine.
+
+Only the bits of a NaN may differ between machines. They never reach a number that is not NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from sentinel_market.compute import kernels
+from sentinel_market.utils.errors import ConfigError
+
+_MAX_INTEGER_POWER: Final = 4
+
+
+class UnsupportedOperationError(ConfigError):
+    """A model needs an operation that the portable class cannot compute."""
+
+
+@contextmanager
+def portable_arithmetic() -> Iterator[None]:
+    """Compute in fp32 with the same bits on every machine. Both the forward and the backward pass must run inside.
+
+    The choice of the attention kernel holds for the whole process, so no other thread may run a model meanwhile.
+
+    Raises:
+        UnsupportedOperationError: An operation has no portable form.
+    """
+    with sdpa_kernel(SDPBackend.MATH), _PortableMode():  # type: ignore[no-untyped-call]
+        yield
+
+
+def _require(condition: bool, operation: object) -> None:
+    if not condition:
+        raise UnsupportedOperationError(
+            f"the portable class cannot compute {operation}; choose another model or another compute class"
+        )
+
+
+def _add(x: Tensor, other: Tensor | float, alpha: float = 1) -> Tensor:
+    """With `alpha`, torch's kernel fuses the product and the sum on some processors."""
+    return x + (other if alpha == 1 else other * alpha)
+
+
+def _subtract(x: Tensor, other: Tensor | float, alpha: float = 1) -> Tensor:
+    return x - (other if alpha == 1 else other * alpha)
+
+
+def _addmm(bias: Tensor, a: Tensor, b: Tensor, *, beta: float = 1, alpha: float = 1) -> Tensor:
+    _require(beta == alpha == 1, f"addmm with beta = {beta} and alpha = {alpha}")
+    return kernels.matmul(a, b).add_(bias)
+
+
+def _power(x: Tensor, exponent: float) -> Tensor:
+    _require(exponent in range(1, _MAX_INTEGER_POWER + 1), f"a power with the exponent {exponent}")
+    return x.clone() if exponent == 1 else _power(x, exponent - 1).mul_(x)
+
+
+def _scalar_power(base: float, exponents: Tensor) -> Tensor:
+    _require(base > 0, f"a power with the base {base}")
+    return kernels.scalar_power(base, exponents)
+
+
+def _softplus(x: Tensor, beta: float = 1, threshold: float = 20) -> Tensor:
+    _require((beta, threshold) == (1, 20), f"softplus with beta = {beta} and threshold = {threshold}")
+    return kernels.softplus(x)
+
+
+def _index_add(x: Tensor, dim: int, index: Tensor, source: Tensor, *, alpha: float = 1) -> Tensor:
+    return kernels.index_add(x, dim, index, source * alpha)
+
+
+def _index_copy(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
+    _require(torch.unique(index).numel() == index.numel(), "index_copy with a repeated index")
+    return x.index_copy(dim, index, source)
+
+
+def _scatter_add(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
+    """This is the backward pass of `gather`. CUDA's own kernel adds atomically, which flushes subnormal numbers."""
+    _require(index.shape[dim] == 1 and index.shape == source.shape, "scatter_add with several indices in a row")
+    return x.scatter(dim, index, x.gather(dim, index) + source)
+
+
+def _embedding_backward(gradient: Tensor, ids: Tensor, num_rows: int, padding_id: int, by_frequency: bool) -> Tensor:
+    _require(not by_frequency, "an embedding with scale_grad_by_freq")
+    ids = ids.flatten()
+    rows = gradient.reshape(len(ids), -1).masked_fill((ids == padding_id).unsqueeze(1), 0)
+    return kernels.index_add(rows.new_zeros(num_rows, rows.shape[1]), 0, ids, rows)
+
+
+# These move, compare or fill in numbers of any type. A name without a dot stands for all overloads of an operator.
+_MOVES: Final = frozenset(
+    {
+        *("clone", "_unsafe_view", "squeeze_", "unsqueeze_", "detach_", "lift_fresh", "_local_scalar_dense"),
+        *("cat", "stack", "repeat", "tril", "triu", "constant_pad_nd", "slice_backward", "select_backward"),
+        *("embedding", "index", "index_select", "gather", "scatter.value", "where", "masked_fill", "masked_fill_"),
+        *("eq", "ne", "lt", "le", "gt", "ge", "isnan", "isinf"),
+        *("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "scalar_tensor", "fill_", "zero_"),
+        *("zeros", "zeros_like", "new_zeros", "ones", "ones_like", "new_ones", "full", "full_like", "new_full"),
+    }
+)
+# In fp32, each of these is one operation of IEEE 754. Sums are that only without `alpha`.
+_PRODUCTS: Final = frozenset({"mul", "mul_", "neg", "abs", "reciprocal"})
+_SUMS: Final = frozenset({"add", "add_", "sub", "sub_", "rsub"})
+_CASTS: Final = frozenset({"_to_copy", "copy_"})
+
+# An operator that works in place, such as `clamp_`, uses the rule of `clamp`.
+_RULES: Final[dict[str, Callable[..., Any]]] = {
+    "add": _add,
+    "sub": _subtract,
+    "div.Tensor": kernels.divide,
+    "div.Scalar": kernels.divide,
+    "clamp.default": kernels.clamp,
+    "mm": kernels.matmul,
+    "bmm": kernels.matmul,
+    "addmm": _addmm,
+    "sum": kernels.total,
+    "mean": kernels.mean,
+    "index_add": _index_add,
+    "index_copy": _index_copy,
+    "scatter_add": _scatter_add,
+    "embedding_dense_backward": _embedding_backward,
+    "pow.Tensor_Scalar": _power,
+    "pow.Scalar": _scalar_power,
+    "sqrt": kernels.sqrt,
+    "rsqrt": kernels.rsqrt,
+    "exp": kernels.exp,
+    "log": kernels.log,
+    "sin": kernels.sin,
+    "cos": partial(kernels.sin, phase=0.25),
+    "relu": partial(kernels.clamp, low=0),
+    "threshold_backward": lambda gradient, x, threshold: gradient.masked_fill(x <= threshold, 0),
+    "tanh": kernels.tanh,
+    "tanh_backward": lambda gradient, output: gradient * (1 - output * output),
+    "sigmoid": kernels.sigmoid,
+    "sigmoid_backward": lambda gradient, output: gradient * (1 - output) * output,
+    "silu": kernels.silu,
+    "silu_backward": kernels.silu_backward,
+    "gelu": kernels.gelu,
+    "gelu_backward": kernels.gelu_backward,
+    "softplus": _softplus,
+    "softplus_backward": lambda gradient, x, _beta, _threshold: gradient * kernels.sigmoid(x),
+    "logsumexp": kernels.logsumexp,
+    "_softmax": lambda x, dim, _half_to_float: kernels.softmax(x, dim),
+    "_safe_softmax": lambda x, dim, _dtype=None: kernels.softmax(x, dim, is_safe=True),
+    "_softmax_backward_data": lambda gradient, output, dim, _dtype: kernels.softmax_backward(gradient, output, dim),
+    "native_layer_norm": kernels.layer_norm,
+    "native_layer_norm_backward": kernels.layer_norm_backward,
+}
+
+
+class _PortableMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        name, _, overload = func.__name__.partition(".")
+        if func.is_view or name in _MOVES or func.__name__ in _MOVES:
+            return func(*args, **kwargs)
+
+        dtypes = _float_types([*args, *kwargs.values()])
+        if name in _CASTS:
+            source, result = args[1 if name == "copy_" else 0], func(*args, **kwargs)
+            # Processors differ in how they convert NaN to an integer, and subnormal numbers to 16 bits.
+            is_defined = result.dtype in (source.dtype, torch.float32, torch.float64, torch.bool)
+            _require(is_defined or not dtypes, f"a cast from {source.dtype} to {result.dtype}")
+            return result
+        _require(dtypes <= {torch.float32}, f"{func} in another type than fp32")
+        if name in _PRODUCTS or (name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1):
+            return func(*args, **kwargs)
+        if not dtypes:
+            result = func(*args, **kwargs)
+            _require(not _float_types([result]), func)  # Such as `rand`, `linspace`, or the quotient of integers.
+            return result
+
+        base_name = name.removesuffix("_")
+        rule = _RULES.get(base_name) or _RULES.get(f"{base_name}.{overload}")
+        options = {key: value for key, value in kwargs.items() if (key, value) != ("dtype", torch.float32)}
+        _require(rule is not None and options.keys() <= {"alpha", "beta", "approximate"}, func)
+        assert rule is not None
+        result = rule(*args, **options)
+        return result if name == base_name else args[0].copy_(result)
+
+
+def _float_types(values: Any) -> set[torch.dtype]:
+    """Return the types of all tensors in nested lists that hold neither integers nor booleans."""
+    dtypes = set()
+    for value in values:
+        if isinstance(value, list | tuple):
+            dtypes |= _float_types(value)
+        elif isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
+            dtypes.add(value.dtype)
+    return dtypes

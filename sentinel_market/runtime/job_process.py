@@ -1,0 +1,254 @@
+"""A job's model in a child process that has the job's compute class, a time limit, and on a CPU a memory limit.
+
+Workers, verifiers and judges open a `JobProcess`, and pass its `stages` to the functions of `training.step`. The child
+runs the functions of `rank`. The program itself never builds a model, and never touches a GPU.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+from torch import Tensor
+
+from sentinel_market.compute.classes import portable_class, probe_native_class
+from sentinel_market.config.device import Devices, is_cpu
+from sentinel_market.config.job import ComputeClass, JobSpec
+from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
+from sentinel_market.models.base_model import require_base_model
+from sentinel_market.models.layout import ParameterSpec
+from sentinel_market.runtime import rank
+from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
+from sentinel_market.runtime.policy import ModelPolicy
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.training.stage import Stage
+from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
+
+T = TypeVar("T")
+
+_DOWNLOAD_SECONDS: Final = 12 * 3600
+_BUILD_SECONDS: Final = 3600
+_MIN_PASS_SECONDS: Final = 120
+
+
+class RemoteStage(Stage):
+    """A stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`."""
+
+    def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
+        spec = process.spec
+        super().__init__(spec.model, stage, spec.parallelism.stages, specs)
+        self.process = process
+        if spec.compute_class.tensor_parallel == 1:
+            self.parallel_microbatches = len(process.rank_devices)
+
+    def initial_weights(self, seed: int) -> Tensor:
+        weights, *_ = self.process.call(rank.initial_weights, self.stage, seed)
+        assert weights is not None
+        return weights
+
+    def load_weights(self, weights: Tensor) -> None:
+        self.process.call(rank.load_weights, self.stage, weights)
+
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        shares = self.process.call(rank.run_microbatches, self.stage, microbatches, config, num_targets)
+        return [output for share in shares for output in share]
+
+    def accumulated_gradient(self) -> Tensor:
+        gradient, *_ = self.process.call(rank.accumulated_gradient, self.stage)
+        assert gradient is not None
+        return gradient
+
+
+class JobProcess:
+    """The child processes of one job, one for each device. Use it as a context manager, from one thread.
+
+    Creating it checks the job, downloads the base model if that is missing, and builds the stages.
+
+    Args:
+        stages: The indices of the stages to build.
+        policy: The owner's limits on models, or None for no limits.
+        stopping: When this is set, a running call raises StoppedError.
+        stage_class: The type of `stages`.
+
+    Attributes:
+        compute_class: The class that the child found itself in when it started. It equals the job's.
+
+    Raises:
+        ConfigError: This machine lacks the job's class, or cannot hold its model.
+        ProcessFailedError: The job has made the child fail.
+    """
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        stages: Iterable[int],
+        devices: Devices,
+        *,
+        role: rank.Role = "verifier",
+        policy: ModelPolicy | None = None,
+        stopping: threading.Event | None = None,
+        stage_class: type[RemoteStage] = RemoteStage,
+    ) -> None:
+        self.spec = spec
+        self.rank_devices = _choose_rank_devices(spec, devices)
+        self._indices = tuple(stages)
+        self._role = role
+        self._policy = policy
+        self._stopping = stopping
+        self._children: list[ChildProcess] = []
+        self._files = ExitStack()
+        parameters = self._start()
+        self.stages = [stage_class(self, stage, specs) for stage, specs in zip(self._indices, parameters, strict=True)]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Kill the children, which frees all their memory."""
+        for child in self._children:
+            child.close()
+        self._children = []
+        self._files.close()
+
+    def call(self, function: Callable[..., T], *args: object) -> list[T]:
+        """Call a function in each rank, and return the results. After a failure, the next call starts new children.
+
+        Raises:
+            ProcessFailedError: The call has failed, or has taken longer than `max_pass_seconds`.
+            JobUnavailableError: Too little memory is free now to start new children.
+            StoppedError: The program is stopping.
+        """
+        try:
+            if not self._children:
+                self._start()
+            return self._call(self._children, function, *args, timeout=max_pass_seconds(self.spec))
+        except JobUnavailableError:
+            raise
+        except ConfigError as error:  # An example is an operation that the portable class lacks.
+            raise ProcessFailedError(str(error)) from None
+
+    def describe_mismatch(self) -> str:
+        """Return what helps to find out why a worker's first step differs from a verifier's replay."""
+        fields = "; ".join(f"{name} {value}" for name, value in self._class_fields.items())
+        return (
+            "A first step that differs is not paid, and costs no stake. Either one machine is faulty, or the two "
+            f"differ in a way that the class {self.compute_class} does not capture. Compare the output of "
+            f"`sentinel doctor --device {self.rank_devices[0]}` on both. This machine has: {fields}."
+        )
+
+    def _start(self) -> list[tuple[ParameterSpec, ...]]:
+        """Start the children, and build the stages. Return the trained parameters of each stage."""
+        spec = self.spec
+        for device in self.rank_devices:
+            try:
+                child = ChildProcess(stopping=self._stopping)
+            except BaseException:
+                self.close()
+                raise
+            self._children.append(child)
+            [(self.compute_class, self._class_fields)] = self._call(
+                [child], rank.enter_class, spec.compute_class, device
+            )
+        first = self._children[:1]
+        self._call(first, rank.admit_job, spec, self._policy, self._role, len(self._children))
+        self._call(first, require_base_model, spec.model, timeout=_DOWNLOAD_SECONDS)
+        if len(self._children) > 1:
+            # NCCL connects at its first collective, so the file must live as long as the ranks.
+            folder = self._files.enter_context(tempfile.TemporaryDirectory())
+            pids = self._call(self._children, os.getpid)
+            self._call(self._children, rank.join_ranks, str(Path(folder, "rendezvous")), pids)
+        return [
+            self._call(self._children, rank.build_stage, spec, stage, timeout=_BUILD_SECONDS)[0]
+            for stage in self._indices
+        ]
+
+    def _call(
+        self, children: list[ChildProcess], function: Callable[..., T], *args: object, timeout: float = START_SECONDS
+    ) -> list[T]:
+        try:
+            return call_all(children, function, *args, timeout=timeout, stopping=self._stopping)
+        except BaseException:
+            self.close()
+            raise
+
+
+def max_pass_seconds(spec: JobSpec) -> float:
+    """Return the time limit of one microbatch: twice the delay after which the job drops a worker, within bounds."""
+    allowed = spec.rounds.step_seconds + spec.rounds.timeout_seconds
+    return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS)
+
+
+def _choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
+    """Return the device of each rank. The class fixes the degree of tensor parallelism, and the owner that of FSDP2."""
+    count = spec.compute_class.tensor_parallel
+    if count == 1 and spec.compute_class.kind != "portable" and spec.model.method == "lora":
+        count = devices.count
+    if count == 1 or is_cpu(devices.name):
+        return [devices.name] * count
+    return [f"cuda:{index}" for index in range(count)]
+
+
+@cache
+def native_class(devices: Devices, threads: int | None = None) -> ComputeClass:
+    """Return the class of these devices' own kernels. A child process finds it, so the first call takes seconds.
+
+    Args:
+        threads: The threads of a CPU. By default they are torch's default, which follows OMP_NUM_THREADS.
+
+    Raises:
+        ConfigError: The device does not work.
+    """
+    return _probe_devices(devices, threads)
+
+
+def list_classes(devices: Devices) -> tuple[ComputeClass, ...]:
+    """Return the classes that these devices offer, with the native one first. Raises ConfigError."""
+    native = native_class(devices)
+    return (native,) if devices.count > 1 else (native, portable_class())
+
+
+def require_working_devices(devices: Devices, listed: Sequence[ComputeClass] = ()) -> None:
+    """Test the devices after a job's process has failed, so that a broken one is not blamed on job after job.
+
+    Args:
+        listed: The classes that the program advertises, if it does.
+
+    Raises:
+        DeviceError: A device fails the probe, or is no longer in its listed class.
+    """
+    try:
+        found = _probe_devices(devices, None)
+    except (ConfigError, ProcessFailedError) as error:
+        raise DeviceError(
+            f"--device {devices.name} no longer works ({error}); run `sentinel doctor --device`"
+        ) from None
+    if listed and found not in listed:
+        raise DeviceError(f"--device {devices.name} is now in the compute class {found}; start the program again")
+
+
+def _probe_devices(devices: Devices, threads: int | None) -> ComputeClass:
+    """Run the probe on each device. Raises ConfigError if one fails, or if their classes differ."""
+    names = (
+        [devices.name] if devices.count == 1 or is_cpu(devices.name) else [f"cuda:{i}" for i in range(devices.count)]
+    )
+    degree = devices.count if devices.tensor_parallel else 1
+    first, *others = (
+        run_isolated(probe_native_class, name, threads or 0, degree, timeout=START_SECONDS, builds_models=False)
+        for name in names
+    )
+    if different := [other for other in others if other != first]:
+        raise ConfigError(f"the devices are {first} and {different[0]}; select equal ones with CUDA_VISIBLE_DEVICES")
+    return first

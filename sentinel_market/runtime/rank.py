@@ -1,0 +1,175 @@
+"""The functions that run in a job's child processes. `job_process.JobProcess` calls them, in the order below.
+
+There is one child, or *rank*, for each device. Everything that a job's model can influence happens here: parsing its
+configuration, building it, and computing with it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Sequence
+from typing import Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from sentinel_market.compute.classes import apply_settings, class_fields, identify_class
+from sentinel_market.compute.device import free_device_memory, require_device
+from sentinel_market.config.device import is_cpu
+from sentinel_market.config.job import ComputeClass, JobSpec
+from sentinel_market.models.architecture import require_valid_architecture
+from sentinel_market.models.checks import require_trainable
+from sentinel_market.models.layout import ParameterSpec
+from sentinel_market.models.store import make_room_for_model, missing_disk_bytes, store_folder
+from sentinel_market.runtime.isolation import limit_memory
+from sentinel_market.runtime.policy import ModelPolicy, require_trusted_model
+from sentinel_market.training import memory
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.training.model import StageModel
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.logs import start_logging
+from sentinel_market.utils.memory import free_memory, reuse_freed_memory
+
+Role = Literal["worker", "verifier"]
+"""Whose memory estimate applies. A worker holds one stage, and a verifier all."""
+
+# The state of this child.
+_device = "cpu"
+_stages: dict[int, StageModel] = {}
+
+
+def enter_class(wanted: ComputeClass, device: str) -> tuple[ComputeClass, dict[str, str]]:
+    """Apply the settings of a class, and return the class that this process is in then, with its fields.
+
+    Raises:
+        ConfigError: The process is in another class.
+        ProcessFailedError: The device does not work.
+    """
+    global _device  # noqa: PLW0603
+    _device = device
+    start_logging()
+    reuse_freed_memory()
+    apply_settings(wanted.threads)
+    try:
+        require_device(device)
+    except ConfigError as error:
+        raise ProcessFailedError(str(error)) from None  # The program then tests its device.
+    if is_cpu(device):
+        limit_memory()
+    else:
+        torch.cuda.set_device(torch.ones(1, device=device).device)
+    portable = wanted.kind == "portable"
+    own = identify_class(device, portable=portable, tensor_parallel=wanted.tensor_parallel)
+    if own != wanted:
+        raise ConfigError(
+            f"it needs the compute class {wanted}, and --device {device} is {own}; use a machine of that class, "
+            "with the same release of this program"
+        )
+    return own, class_fields(device, portable=portable)
+
+
+def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: int) -> None:
+    """Check that this machine may and can hold the job's model, and make room for its base within the disk limit.
+
+    Raises:
+        ConfigError: The model is not trusted, or cannot be trained. The subclass JobUnavailableError means that too
+            little memory or disk is free now.
+    """
+    require_valid_architecture(spec.model)
+    if policy is not None:
+        require_trusted_model(spec.model, policy.publishers)
+        make_room_for_model(spec.model, policy.max_disk_bytes)
+    require_resources(spec, _device, role=role, num_ranks=num_ranks)
+    require_trainable(spec.model, spec.parallelism.stages)
+
+
+def require_resources(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1) -> None:
+    """Check that this machine has the main memory, the GPU memory and the disk for a role in a job.
+
+    Raises:
+        JobUnavailableError: Too little is free.
+        ConfigError: The ranks cannot share the job's model.
+    """
+    on_cpu = is_cpu(device)
+    if role == "worker":
+        host_bytes = memory.worker_bytes(spec) if on_cpu else memory.worker_host_bytes(spec)
+        device_bytes = memory.worker_device_bytes(spec)
+    else:
+        host_bytes = memory.verifier_bytes(spec) if on_cpu else memory.verifier_host_bytes(spec)
+        device_bytes = memory.verifier_device_bytes(spec)
+    if num_ranks > 1:
+        from sentinel_market.training.sharding import rank_device_bytes, require_shardable
+
+        require_shardable(spec.model, num_ranks, tensor_parallel=spec.compute_class.tensor_parallel > 1)
+        device_bytes = rank_device_bytes(spec, num_ranks) * (1 if role == "worker" else spec.parallelism.stages)
+        host_bytes += (num_ranks - 1) * (device_bytes if on_cpu else memory.PROGRAM_BYTES)
+
+    # The estimates include the libraries and the CUDA context, which this process has loaded already.
+    if (needed := host_bytes - memory.PROGRAM_BYTES) > (free := free_memory()):
+        raise JobUnavailableError(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")
+    free_on_gpu = free_device_memory(device)
+    if free_on_gpu is not None and device_bytes > free_on_gpu + memory.GPU_RUNTIME_BYTES:
+        raise JobUnavailableError(
+            f"it needs {device_bytes / 1e9:.1f} GB on {device}, and {free_on_gpu / 1e9:.1f} GB are free"
+        )
+    if needed := missing_disk_bytes(spec.model):
+        store_folder().mkdir(parents=True, exist_ok=True)
+        if needed > (free := shutil.disk_usage(store_folder()).free):
+            raise JobUnavailableError(f"its base needs {needed / 1e9:.1f} GB of disk, and {free / 1e9:.1f} GB are free")
+
+
+def join_ranks(rendezvous_file: str, pids: Sequence[int]) -> None:
+    """Connect the ranks, which have these process ids."""
+    # The ranks trust what they receive, so no other machine may reach them.
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
+    backend = "gloo" if is_cpu(_device) else "nccl"
+    dist.init_process_group(backend, f"file://{rendezvous_file}", rank=pids.index(os.getpid()), world_size=len(pids))
+
+
+def build_stage(spec: JobSpec, stage: int) -> tuple[ParameterSpec, ...]:
+    """Put this rank's part of a stage on its device, and return the stage's trained parameters."""
+    if dist.is_initialized():
+        from sentinel_market.training.sharding import ShardedStage
+
+        _stages[stage] = ShardedStage(spec, stage, _device)
+    else:
+        _stages[stage] = StageModel(
+            spec.model,
+            stage,
+            spec.parallelism.stages,
+            device=_device,
+            checkpoint_activations=memory.needs_activation_checkpointing(spec, stage),
+            precision=spec.training.precision,
+            portable=spec.compute_class.kind == "portable",
+        )
+    return _stages[stage].specs
+
+
+# The remaining functions are the methods of `training.stage.Stage`. Only the first rank returns a flat vector.
+
+
+def initial_weights(stage: int, seed: int) -> Tensor | None:
+    return _stages[stage].initial_weights(seed) if _is_first_rank() else None
+
+
+def load_weights(stage: int, weights: Tensor) -> None:
+    _stages[stage].load_weights(weights)
+
+
+def run_microbatches(
+    stage: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+) -> list[MicrobatchOutput]:
+    return _stages[stage].run_microbatches(microbatches, config, num_targets)
+
+
+def accumulated_gradient(stage: int) -> Tensor | None:
+    gradient = _stages[stage].accumulated_gradient()  # All ranks take part.
+    return gradient if _is_first_rank() else None
+
+
+def _is_first_rank() -> bool:
+    return not dist.is_initialized() or dist.get_rank() == 0

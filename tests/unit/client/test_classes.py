@@ -1,0 +1,187 @@
+"""A quote names a compute class that its verifiers and workers have."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from lab.bench.price_table import RULES
+from sentinel_market.client import Client, Options, Quote
+from sentinel_market.client.local_run import SavedCheckpoint, name_run, resume_if_interrupted
+from sentinel_market.client.quoting.bids import OnlineListings
+from sentinel_market.client.quoting.quote import EarlierJob, make_quote, quote_continuation
+from sentinel_market.client.tiny_model import tiny_model
+from sentinel_market.compute.classes import portable_class
+from sentinel_market.config.job import ComputeClass, StartSection
+from sentinel_market.costs import estimates, rates
+from sentinel_market.protocol.listing import Listing
+from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError
+from tests.support.models import cpu_class
+from tests.unit.client.support import CLASSES, PORTABLE, chat_rows, listing, quote, summary_text
+
+CPU, GPU = CLASSES["cpu"], CLASSES["24gb"]
+OTHER_CPU = ComputeClass(id="d" * 64, name="Other CPU", kind="cpu", threads=4)
+VERIFIER = listing(99, role="verifier")
+GPU_VERIFIER = listing(98, role="verifier", kind="24gb")
+OTHER_VERIFIER = listing(97, role="verifier", classes=(OTHER_CPU, PORTABLE))
+OFFLINE = listing(96).account
+WORKER = listing(1)
+OTHER_WORKER = listing(2, 1, classes=(OTHER_CPU, PORTABLE))
+GPU_WORKER = listing(3, 75, kind="24gb")
+
+
+def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), **options: Any) -> Quote:
+    """Return the quote on a network that recommends all of these verifiers."""
+    recommended = [item.account for item in listings if item.role == "verifier"]
+    rules = replace(RULES, online=OnlineListings.from_listings(listings, recommended), slashing_classes=slashing)
+    return make_quote(str(tiny_model()), chat_rows(40), Options(**options), rules=rules)
+
+
+@pytest.mark.parametrize(
+    ("listings", "options", "expected"),
+    [
+        ([VERIFIER, WORKER, OTHER_WORKER], {}, CPU),
+        ([GPU_VERIFIER, WORKER, GPU_WORKER], {}, GPU),
+        ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
+        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2}, PORTABLE),
+        ([VERIFIER, OTHER_VERIFIER, WORKER], {}, PORTABLE),
+        ([VERIFIER, listing(1, 10**6), OTHER_WORKER], {}, PORTABLE),
+        ([VERIFIER, WORKER], {"compute_class": "portable"}, PORTABLE),
+        ([VERIFIER, WORKER], {"compute_class": "native"}, CPU),
+        ([VERIFIER, WORKER], {"compute_class": CPU.id[:6]}, CPU),
+        ([VERIFIER, WORKER], {"compute_class": CPU.name}, CPU),
+        ([VERIFIER, WORKER], {"verifiers": [VERIFIER.account, OFFLINE]}, PORTABLE),
+        ([WORKER], {"verifiers": [OFFLINE], "compute_class": "native"}, CPU),
+        ([GPU_VERIFIER], {"hardware": "24gb"}, GPU),
+        ([GPU_VERIFIER], {"hardware": "80gb"}, PORTABLE),
+        ([VERIFIER], {"hardware": "24gb"}, PORTABLE),
+        ([VERIFIER], {"hardware": "cpu"}, PORTABLE),
+        ([VERIFIER, WORKER], {"hardware": "cpu"}, CPU),
+    ],
+)
+def test_a_native_class_is_chosen_if_it_can_be_served(
+    listings: list[Listing], options: dict[str, Any], expected: ComputeClass
+) -> None:
+    quoted = quote_online(*listings, **options)
+    assert quoted.spec.compute_class == expected and str(expected) in summary_text(quoted)
+    assert quoted.spec.training.precision == ("bf16" if expected == GPU else "fp32")
+
+
+def test_a_worker_of_another_class_makes_no_bid() -> None:
+    bids = quote_online(VERIFIER, WORKER, OTHER_WORKER).bids
+    assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
+    assert bids.rejections == {f"not of the compute class {CPU}": 1}
+
+
+@pytest.mark.parametrize("lie", [{"name": "A faster one"}, {"kind": "portable"}, {"threads": 64}])
+def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> None:
+    liar = listing(5, 9, classes=(replace(CPU, **lie),))
+    bids = quote_online(VERIFIER, liar, WORKER).bids
+    assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
+    unknown_verifier = quote_online(liar, WORKER, listing(6), verifiers=[OFFLINE], compute_class=CPU.id[:8])
+    assert unknown_verifier.spec.compute_class == CPU
+
+
+@pytest.mark.parametrize(
+    ("listings", "options", "sentence"),
+    [
+        ([VERIFIER, OTHER_WORKER], {"compute_class": "dddd"}, f"{VERIFIER.account} lacks .*'dddd'.*--compute-class"),
+        (
+            [VERIFIER, OTHER_VERIFIER, WORKER],
+            {"compute_class": "native"},
+            f"{OTHER_VERIFIER.account} lacks .*--verifier",
+        ),
+        ([listing(99, role="verifier", classes=()), WORKER], {}, "has none; .*--verifier"),
+        ([VERIFIER, OTHER_WORKER], {"compute_class": "native"}, "not of the compute class.*--compute-class portable"),
+        ([VERIFIER, OTHER_WORKER], {"precision": "bf16"}, "not of the compute class.*--precision fp32"),
+        ([VERIFIER, WORKER], {"compute_class": "portable", "precision": "bf16"}, "--precision fp32"),
+        ([WORKER], {"verifiers": [OFFLINE], "compute_class": "ffff"}, "'ffff'; use --compute-class portable"),
+        ([VERIFIER], {"compute_class": "native", "hardware": "24gb"}, "--hardware 24gb contradicts"),
+    ],
+)
+def test_a_class_that_cannot_be_served_is_refused_with_the_way_out(
+    listings: list[Listing], options: dict[str, Any], sentence: str
+) -> None:
+    with pytest.raises(ConfigError, match=sentence):
+        quote_online(*listings, **options)
+
+
+def test_a_verifier_whose_machine_is_unknown_gets_the_portable_class_and_a_warning() -> None:
+    quoted = quote_online(listing(1, classes=(CPU, portable_class())), verifiers=[OFFLINE])
+    assert quoted.spec.compute_class == portable_class()
+    assert any(OFFLINE in warning and str(portable_class()) in warning for warning in quoted.warnings)
+
+
+def test_a_submitter_that_verifies_needs_the_class_itself() -> None:
+    assert quote_online(listing(1, classes=(cpu_class(), portable_class()))).spec.compute_class == cpu_class()
+    assert quote_online(listing(1, classes=(CPU, portable_class()))).spec.compute_class == portable_class()
+
+
+@pytest.mark.parametrize(("worker", "verifier", "slowdown"), [(WORKER, VERIFIER, 4), (GPU_WORKER, GPU_VERIFIER, 10)])
+def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(
+    worker: Listing, verifier: Listing, slowdown: int
+) -> None:
+    settings = {"precision": "fp32", "batch_size": 512, "steps": 100}
+    native = quote_online(worker, verifier, **settings)
+    portable = quote_online(worker, verifier, compute_class="portable", **settings)
+    assert portable.workload.compute_seconds(512) == pytest.approx(slowdown * native.workload.compute_seconds(512))
+    assert f"about {slowdown} times slower" in summary_text(portable)
+    terms, spec = portable.terms, portable.spec
+    assert terms.opening_price > native.terms.opening_price
+    assert terms.verifier_price > native.terms.verifier_price
+    assert terms.opening_price == rates.step_price(worker.hourly_price, estimates.worker_seconds(spec, worker.machine))
+    verifier_seconds = estimates.verifier_seconds(spec, verifier.machine)
+    assert terms.verifier_price == rates.step_price(verifier.hourly_price, verifier_seconds)
+
+
+def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> None:
+    sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in (None, "all"))
+    assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
+    assert every.cost > sample.cost
+    assert "About 11 % of the steps are audited" in summary_text(sample)
+    assert f"for {show_amount(every.cost - sample.cost)} more" in summary_text(sample)
+    assert "backdoor" not in summary_text(every)
+
+
+def test_the_quote_says_when_a_cheat_is_not_slashed() -> None:
+    assert "not slashed" in summary_text(quote_online(GPU_WORKER, GPU_VERIFIER))
+    assert "not slashed" not in summary_text(quote_online(GPU_WORKER, GPU_VERIFIER, slashing=(GPU.id,)))
+    assert "not slashed" not in summary_text(quote_online(WORKER, VERIFIER))
+
+
+def test_a_preview_is_native_for_equal_machines_and_is_never_posted() -> None:
+    preview = quote(hardware="24gb")
+    assert (preview.spec.compute_class.kind, preview.workload.machines.verifier.name) == ("cuda", "24gb")
+    assert quote(hardware="24gb", verifier_hardware="cpu").spec.compute_class.kind == "portable"
+    with pytest.raises(ConfigError, match="without a network"):
+        Client().tune(preview)
+
+
+def test_the_slots_of_a_local_job_share_the_threads() -> None:
+    assert quote(local=True).spec.compute_class == cpu_class()
+    assert quote(local=True, compute_class="portable").spec.compute_class == portable_class()
+    torch.set_num_threads(2)
+    assert [quote(local=True, replicas=count).spec.compute_class.threads for count in (1, 2, 3)] == [2, 1, 1]
+    with pytest.raises(ConfigError, match="not 'Other CPU'"):
+        quote(local=True, compute_class="Other CPU")
+    with pytest.raises(ConfigError, match="--hardware 24gb contradicts --device cpu"):
+        quote(local=True, hardware="24gb")
+
+
+def test_a_job_goes_on_in_the_class_of_today(tmp_path: Path) -> None:
+    today = quote(local=True, steps=40)
+    manifest = CheckpointManifest(stages=(digest_blob(b"stage"),)).to_bytes()
+    start = StartSection(checkpoint=digest_blob(manifest), steps=2, sequences=6)
+    before = replace(today.spec, compute_class=OTHER_CPU)
+    SavedCheckpoint(tmp_path / name_run(before) / "checkpoint").save(replace(before, start=start), [b"stage", manifest])
+    resumed = resume_if_interrupted(today, tmp_path).spec
+    assert (resumed.start, resumed.compute_class) == (start, cpu_class())
+
+    earlier = EarlierJob(spec=before, source=today.source, data=today.data, start=start, blobs=())
+    assert quote_continuation(earlier, Options(), rules=today.request.rules).spec.compute_class == cpu_class()

@@ -1,0 +1,71 @@
+"""Every attack of the laboratory fails its audit, and skipping work earns less than doing it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from lab.attacks.cheat import Cheat
+from lab.attacks.lazy import SHORTCUTS
+from lab.attacks.updates import ADAPTIVE_ATTACK, ATTACKS
+from lab.bench.caught import PRECISIONS, AttackedJob, Scenario, audit_scenarios, list_scenarios
+from lab.bench.skipping import STRATEGIES, measure_earnings
+from lab.harness.workloads import Workload, sampling_spec, tiny_workload
+from sentinel_market.config.job import JobSpec, ModelSection, Precision
+from sentinel_market.training.gradient import present_tensors
+from sentinel_market.verification.screen import screen_step
+from tests.unit.support import corpus, make_config
+
+LONG_JOB = sampling_spec(steps=100_000, replicas=1, round_steps=10, num_audits=20)
+MANY_REPLICAS = sampling_spec(steps=1024, replicas=16, round_steps=8, num_audits=20)
+
+
+def small_workload(precision: Precision = "fp32") -> Workload:
+    workload = tiny_workload(20, num_layers=3)
+    return replace(workload, config=replace(workload.config, batch_size=2, microbatch_size=1, precision=precision))
+
+
+@pytest.mark.parametrize("precision", PRECISIONS)
+def test_every_attack_fails_the_audit_of_the_stage_that_lied_first(precision: Precision) -> None:
+    scenarios = list_scenarios()
+    assert {scenario.attack for scenario in scenarios} == {*ATTACKS, *SHORTCUTS}
+
+    outcomes = audit_scenarios(small_workload(precision), scenarios, steps=[1])
+
+    assert {str(scenario): counts for scenario, counts in outcomes.items() if counts != {"caught": 1}} == {}
+
+
+def test_a_base_model_in_int8_fails_its_audit(lora: ModelSection) -> None:
+    scenario = Scenario("int8 weights", "all")
+    outcomes = audit_scenarios(Workload(lora, corpus(), make_config()), [scenario], steps=[0, 1])
+    assert outcomes[scenario] == {"caught": 2}
+
+
+@pytest.mark.parametrize("precision", PRECISIONS)
+def test_the_smallest_attack_changes_one_bit_that_is_sent(precision: Precision) -> None:
+    job = AttackedJob(small_workload(precision), 2, [Cheat(1, "input_gradient")])
+    honest, false = (job.preview_step(attack, job.cheats)[1].update.outputs[0] for attack in (None, "one bit flipped"))
+    first, second = (present_tensors(output)["input_gradient"].numpy().tobytes() for output in (honest, false))
+    assert (int.from_bytes(first) ^ int.from_bytes(second)).bit_count() == 1
+
+
+def test_a_cheat_that_reads_the_screen_is_not_flagged_but_fails_an_audit() -> None:
+    job = AttackedJob(tiny_workload(100, num_layers=2), 2, [Cheat(0, "activation")])
+    for _ in range(12):
+        job.train_step()
+    for attack, is_flagged in (("sign flip", True), (ADAPTIVE_ATTACK, False)):
+        first_stage = job.preview_step(attack, job.cheats)[0].update
+        assert bool(screen_step(job.baselines, [replace(first_stage, gradient=None)]).flags) == is_flagged
+    assert job.audit_attack(ADAPTIVE_ATTACK, job.preview_step(None)) == "caught"
+
+
+@pytest.mark.parametrize("spec", [LONG_JOB, MANY_REPLICAS], ids=["long job", "16 replicas"])
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_skipping_work_earns_less_than_honest_work_without_any_slash(spec: JobSpec, strategy: str) -> None:
+    assert measure_earnings(spec, STRATEGIES[strategy], num_trials=100).relative_profit < 0.8
+
+
+def test_skipping_the_last_step_of_each_round_would_pay_if_the_earlier_steps_were_paid() -> None:
+    earnings = measure_earnings(MANY_REPLICAS, STRATEGIES["last of each round"], num_trials=200)
+    assert earnings.paid < earnings.computed < earnings.paid + earnings.before_false
