@@ -17,7 +17,7 @@ from sentinel_market.protocol.listing import Machine
 
 CPU_SLOWDOWN_IN_16_BITS: Final = 10
 _PORTABLE_SLOWDOWN_ON_CPU: Final = 4
-_PORTABLE_SLOWDOWN_ON_GPU: Final = 10
+_PORTABLE_SLOWDOWN_ON_GPU: Final = 64
 """This is calculated, and was not measured on a GPU."""
 HOME_UPLINK: Final = 20e6
 """The upload speed of a home connection, in bits a second."""

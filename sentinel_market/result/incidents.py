@@ -48,7 +48,7 @@ def describe_incidents(history: JobHistory) -> list[str]:
                 notes.append(f"Record {number}: {steps} discarded with the refused one, and not paid.")
     for case in history.cases:
         name = _name_worker(history, case.report.accused)
-        notes.append(f"Case {case.id[:8]}: {name} was reported to the arbitrators.")
+        notes.append(f"Case {case.id}: {name} was reported.")  # `sentinel case pull` needs the whole id.
         if case.status in _CASE_ENDINGS:
             notes.append(f"Case {case.id[:8]}: {_CASE_ENDINGS[case.status].format(worker=name)}.")
     if history.diverged:

@@ -89,7 +89,7 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         assert [point.step for point in curves.Scalars("train/loss")] == list(range(1, 21))
         assert curves.Scalars("eval/loss")[-1].step == 20
 
-        (case_id,) = set(re.findall(r"Case ([0-9a-f]{8})", submitter.log.read_text()))
+        (case_id,) = re.findall(r"Case\s+([0-9a-f]{64})", submitter.log.read_text())
         assert "not empty" in member("case", "pull", "submitter", case_id, tmp_path, code=2).output
         member("case", "pull", "submitter", case_id, tmp_path / "evidence")
         assert json.loads(member("case", "replay", tmp_path / "evidence", "--json").stdout)["outcome"] == "upheld"

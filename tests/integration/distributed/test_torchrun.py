@@ -108,7 +108,8 @@ def test_fsdp2_passes_the_audits_of_one_process_and_survives_a_killed_rank(
 ) -> None:
     network.start_verifiers()
     with torchrun(network) as launcher:
-        refused = post(network, load_test_model(model.name, method="full"), steps=4)
+        unsharded = post(network, load_test_model(model.name, method="full"), steps=4)
+        wait_until(network, lambda: unsharded().has_ended)
         long_job = post(network, model, steps=10_000)
         wait_until(network, lambda: long_job().recorded_steps >= 4)
         _, second_rank = find_ranks(launcher)
@@ -124,8 +125,7 @@ def test_fsdp2_passes_the_audits_of_one_process_and_survives_a_killed_rank(
     assert all(process.status() == psutil.STATUS_ZOMBIE for process in alive)
     assert paid_steps(network, next_job()) == 4
     assert not dropped(network, long_job()) + dropped(network, next_job())
-    assert not refused().claimed
-    assert "several devices train only adapters" in network.get_log_file(NAME).read_text()
+    assert paid_steps(network, unsharded()) == 4  # Full training runs on one of the devices.
 
 
 @pytest.mark.soak
