@@ -31,7 +31,7 @@ from sentinel_market.compute.portable import portable_arithmetic
 from sentinel_market.config.job import ComputeClass
 from sentinel_market.utils.errors import ConfigError
 
-NUMERICS_VERSION: Final = 4
+NUMERICS_VERSION: Final = 5
 """Raise this whenever a change of our own code changes a bit of any step."""
 
 _LIBRARIES: Final = ("transformers", "peft", "tokenizers")

@@ -125,9 +125,11 @@ class StageModel(nn.Module, Stage):
         # So one hook feeds `activation` into the skipped layer before the stage, and another captures the input of the
         # skipped layer after it.
         with ExitStack() as hooks:
-            if not self.is_first:
+            if activation is not None:
                 layer_before = layers[self._own_layers.start - 1]
-                hooks.enter_context(layer_before.register_forward_pre_hook(lambda *_: (activation,)))
+                # Autocast shares one cast among the uses of a leaf tensor, which changes how its gradient is rounded.
+                # FSDP2 never passes a leaf to a layer, so a single device must not either.
+                hooks.enter_context(layer_before.register_forward_pre_hook(lambda *_: (activation.clone(),)))
             if not self.is_last:
                 layer_after = layers[self._own_layers.stop]
                 hooks.enter_context(layer_after.register_forward_pre_hook(lambda _, args: outputs.append(args[0])))

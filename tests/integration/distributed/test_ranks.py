@@ -88,6 +88,12 @@ def test_two_ranks_compute_the_step_of_one_process(models: Models, devices: Devi
         assert_like_one_process(process, limit=0.08 if "precision" in settings else 1e-5)
 
 
+def test_fsdp_is_exact_where_a_stage_begins_with_a_linear_layer(models: Models) -> None:
+    """OLMo-2 normalizes after attention, so autocast sees the received activation itself."""
+    with JobProcess(make_spec(models("olmo-2"), precision="bf16", stages=2), [1], FSDP) as process:
+        assert_like_one_process(process)
+
+
 def rebuild_with_activation_checkpointing(spec: JobSpec) -> None:
     memory._MAX_KEPT_BYTES = 0
     assert memory.needs_activation_checkpointing(spec, 0)

@@ -123,7 +123,7 @@ def test_a_submitter_that_verifies_needs_the_class_itself() -> None:
     assert quote_online(listing(1, classes=(CPU, portable_class()))).spec.compute_class == portable_class()
 
 
-@pytest.mark.parametrize(("worker", "verifier", "slowdown"), [(WORKER, VERIFIER, 4), (GPU_WORKER, GPU_VERIFIER, 10)])
+@pytest.mark.parametrize(("worker", "verifier", "slowdown"), [(WORKER, VERIFIER, 4), (GPU_WORKER, GPU_VERIFIER, 64)])
 def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(
     worker: Listing, verifier: Listing, slowdown: int
 ) -> None:
