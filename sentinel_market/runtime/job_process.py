@@ -230,13 +230,15 @@ def require_working_devices(devices: Devices, listed: Sequence[ComputeClass] = (
         DeviceError: A device fails the probe, or is no longer in its listed class.
     """
     try:
-        found = _probe_devices(devices, None)
+        current_class = _probe_devices(devices, None)
     except (ConfigError, ProcessFailedError) as error:
         raise DeviceError(
             f"--device {devices.name} no longer works ({error}); run `sentinel doctor --device`"
         ) from None
-    if listed and found not in listed:
-        raise DeviceError(f"--device {devices.name} is now in the compute class {found}; start the program again")
+    if listed and current_class not in listed:
+        raise DeviceError(
+            f"--device {devices.name} is now in the compute class {current_class}; start the program again"
+        )
 
 
 def _probe_devices(devices: Devices, threads: int | None) -> ComputeClass:

@@ -69,14 +69,14 @@ def local_machines(options: Options, num_workers: int) -> JobMachines:
                 f"{flag} {given} contradicts --device {options.device}, on which the workers and the verifier of a "
                 "local job compute; leave it out, or name another --device"
             )
-    whole = cpu if name == "cpu" else HARDWARE[name]
+    undivided = cpu if name == "cpu" else HARDWARE[name]
     share = replace(
-        whole,
-        gpu_bytes=given_or(gpu_bytes, whole.gpu_bytes),
+        undivided,
+        gpu_bytes=given_or(gpu_bytes, undivided.gpu_bytes),
         host_bytes=free_memory(),
-        fp32_flops=whole.fp32_flops / num_workers,
-        half_flops=whole.half_flops / num_workers,
-        hourly_price=whole.hourly_price / num_workers,
+        fp32_flops=undivided.fp32_flops / num_workers,
+        half_flops=undivided.half_flops / num_workers,
+        hourly_price=undivided.hourly_price / num_workers,
         uplink=1e6 * (options.uplink_mbps or math.inf),
     )
     return JobMachines(local=True, worker=share, verifier=share, ruling_period=math.inf)
