@@ -18,7 +18,6 @@ from typing import Final
 
 import uvicorn
 
-from sentinel_market import PROTOCOL_VERSION
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.coordinator.app import RESPONSE_HEADERS, create_app
 from sentinel_market.coordinator.gateway.connections import MAX_HEADER_BYTES, GuardedHttpProtocol, Listener
@@ -29,7 +28,7 @@ from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.transport.api import KEEP_ALIVE_SECONDS
-from sentinel_market.transport.release import PROTOCOL_HEADER, RELEASE_HEADER
+from sentinel_market.transport.release import RELEASE_HEADER
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import describe_os_error
 
@@ -91,7 +90,7 @@ class CoordinatorServer(uvicorn.Server):
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            headers=[*RESPONSE_HEADERS, (PROTOCOL_HEADER, str(PROTOCOL_VERSION)), (RELEASE_HEADER, release.header)],
+            headers=[*RESPONSE_HEADERS, (RELEASE_HEADER, release.header)],
             timeout_keep_alive=KEEP_ALIVE_SECONDS,
             timeout_graceful_shutdown=2,
         )

@@ -102,7 +102,7 @@ class DailyEarnings:
 
 @dataclass(frozen=True, kw_only=True)
 class Leader:
-    """An account's paid work in one role."""
+    """The paid work of a worker's account."""
 
     account: str
     earned: int

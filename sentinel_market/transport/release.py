@@ -18,8 +18,6 @@ from sentinel_market.utils.errors import ProtocolMismatchError
 
 RELEASE_HEADER: Final = "Sentinel-Release"
 """Every answer of the coordinator has this header. Its value is `VERSION+BUILD SHA256`."""
-PROTOCOL_HEADER: Final = "Sentinel-Protocol"
-"""It names PROTOCOL_VERSION. Programs from before version 0.11 know only this header."""
 _HEADER_VALUE: Final = re.compile(rb"([0-9]{1,6}\.[0-9]{1,6}\.[0-9]{1,6})\+([0-9a-z]{1,32}) ([0-9a-f]{64})")
 
 
@@ -78,8 +76,6 @@ def require_same_version(url: str, headers: list[tuple[bytes, bytes]]) -> None:
     """
     values = {key.lower(): value for key, value in headers}
     release = parse_release(values.get(RELEASE_HEADER.lower().encode(), b""))
-    if release is None and PROTOCOL_HEADER.lower().encode() in values:
-        raise ProtocolMismatchError(f"the network at {url} is older than {__version__}; ask its operator to upgrade")
     if release is None or release.version == __version__:  # A proxy's own error page names no release.
         return
     mismatch = f"the network at {url} runs version {release.version}, and this program is {__version__}"

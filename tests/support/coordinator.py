@@ -9,8 +9,15 @@ from typing import Any, Self
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.network import Network
+from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
+
+
+def catch_up(indexer: Indexer) -> None:
+    """Index all blocks that exist now."""
+    while not indexer.step():
+        pass
 
 
 class RunningCoordinator:

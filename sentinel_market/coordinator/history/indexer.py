@@ -79,11 +79,6 @@ class Indexer:
         """Begin no further step."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def update(self) -> None:
-        """Block until the index has all blocks. Raises ChainUnavailableError."""
-        while not self.step():
-            pass
-
     def step(self) -> bool:
         """Do a bounded part of the work, and return whether none is left. Raises ChainUnavailableError."""
         newest = self._chain.block_number()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, get_args
 
 from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Row, func, select
@@ -72,11 +72,6 @@ class History:
         """Return the number of the newest job."""
         return self._fetch(select(func.max(INDEX_JOBS.c.number)))[0][0] or 0
 
-    def get_job(self, number: int) -> Job | None:
-        """Return the job with this number, or None if it is not indexed."""
-        jobs = self._list_jobs(INDEX_JOBS.c.number == number, limit=1) if number < 2**63 else []
-        return jobs[0] if jobs else None
-
     def list_jobs(self, *, before: int | None = None, limit: int = 20, account: str | None = None) -> list[Job]:
         """Return the jobs with a number below `before`. With `account`, only those in which it has a role."""
         conditions = [] if before is None else [INDEX_JOBS.c.number < before]
@@ -90,13 +85,11 @@ class History:
         file = self._database.jobs.get_file(job_id)
         return None if file is None else JobSpec.from_archive(file)
 
-    def list_events(self, job_id: str, *, before: int | None = None, limit: int = 50) -> list[Event]:
-        """Return a job's events with an id below `before`, without the single payments."""
+    def list_events(self, job_id: str, *, limit: int = 50) -> list[Event]:
+        """Return a job's newest events, without the single payments."""
         query = select(INDEX_EVENTS).where(
             INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(get_args(JobEventKind))
         )
-        if before is not None:
-            query = query.where(INDEX_EVENTS.c.id < before)
         return [decode_event(row) for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(limit))]
 
     def list_rounds(self, job_id: str, *, limit: int = 50) -> list[Round]:
@@ -132,9 +125,9 @@ class History:
             slashes_countersigned=get_total("countersigner", "events"),
         )
 
-    def list_account_jobs(self, account: str, *, before: int | None = None, limit: int = 20) -> list[AccountJob]:
-        """Return the account's part in the jobs of `list_jobs`."""
-        jobs = self.list_jobs(before=before, limit=limit, account=account)
+    def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
+        """Return the account's part in its newest jobs."""
+        jobs = self.list_jobs(limit=limit, account=account)
         query = select(INDEX_TOTALS).where(_OVER_ALL_DAYS, INDEX_TOTALS.c.job.in_([job.id for job in jobs]))
         totals = self._fetch(query.filter_by(account=account))
         account_jobs = []
@@ -153,17 +146,17 @@ class History:
         totals = self._fetch(select(INDEX_TOTALS).where(INDEX_TOTALS.c.day >= midnights[0]).filter_by(account=account))
         return [DailyEarnings(day=day, **_sum_pay([row for row in totals if row.day == day])) for day in midnights]
 
-    def list_leaders(self, role: Literal["worker", "verifier"] = "worker", *, limit: int = 20) -> list[Leader]:
-        """Return the accounts that were paid the most in a role. Banned accounts are left out."""
+    def list_leaders(self, *, limit: int = 20) -> list[Leader]:
+        """Return the workers that were paid the most. Banned accounts are left out."""
         other = INDEX_TOTALS.alias()
         same_account = (other.c.account == INDEX_TOTALS.c.account, other.c.day == ALL_DAYS)
         is_banned = select(other).where(*same_account, other.c.job == ALL_JOBS, other.c.kind == "slashed").exists()
-        # `|| ''` makes SQLite look up the account, instead of scanning all accounts of this role.
-        is_paid_job = (other.c.job != ALL_JOBS, other.c.kind + "" == role, other.c.steps > 0)
+        # `|| ''` makes SQLite look up the account, instead of scanning all workers.
+        is_paid_job = (other.c.job != ALL_JOBS, other.c.kind + "" == "worker", other.c.steps > 0)
         jobs = select(func.count()).where(*same_account, *is_paid_job).scalar_subquery()
         query = (
             select(INDEX_TOTALS, jobs.label("jobs"))
-            .where(INDEX_TOTALS.c.kind == role, _OVER_ALL_DAYS, INDEX_TOTALS.c.job == ALL_JOBS)
+            .where(INDEX_TOTALS.c.kind == "worker", _OVER_ALL_DAYS, INDEX_TOTALS.c.job == ALL_JOBS)
             .where(INDEX_TOTALS.c.steps > 0, ~is_banned)
             .order_by(INDEX_TOTALS.c.amount.desc(), INDEX_TOTALS.c.account)
         )

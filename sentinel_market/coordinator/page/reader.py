@@ -29,11 +29,11 @@ from sentinel_market.coordinator.page.views.job import (
     summarize_job,
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_market_view
+from sentinel_market.protocol.history import JOBS_PER_PAGE
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import FindingMessage
 
-JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
 _LEADERS: Final = 10
 _MAX_POINTS: Final = 500
@@ -57,16 +57,16 @@ class ViewReader:
         chain, history = self._chain, self._history
         admitted = chain.registry.list_verifiers()
         leaders = history.list_leaders(limit=_LEADERS)
-        newest_open = reversed(open_jobs[-JOBS_PER_PAGE:])
+        newest_open = [(job, history.get_spec(job.id)) for job in reversed(open_jobs[-JOBS_PER_PAGE:])]
         return build_market_view(
             chain.network,
             chain.deployment,
             listings,
             owner=chain.registry.owner(),
             admitted=admitted,
-            open_jobs=[(job, history.get_spec(job.id), self._summarize(job)) for job in newest_open],
+            open_jobs=[(job, spec, self._summarize(job, spec)) for job, spec in newest_open],
             num_open_jobs=len(open_jobs),
-            recent_jobs=[self._summarize(job) for job in history.list_jobs(limit=_RECENT_JOBS)],
+            recent_jobs=self._summarize_all(history.list_jobs(limit=_RECENT_JOBS)),
             leaders=leaders,
             names=self._find_names([*admitted, *(leader.account for leader in leaders)]),
         )
@@ -78,7 +78,7 @@ class ViewReader:
         if page > num_pages:
             raise HTTPException(404, f"there is no such page; the last one is {num_pages}")
         jobs = self._history.list_jobs(before=num_jobs + 1 - (page - 1) * JOBS_PER_PAGE, limit=JOBS_PER_PAGE)
-        return JobListView(jobs=list(map(self._summarize, jobs)), page=page, num_pages=num_pages, num_jobs=num_jobs)
+        return JobListView(jobs=self._summarize_all(jobs), page=page, num_pages=num_pages, num_jobs=num_jobs)
 
     def read_job(self, number: int) -> JobDetailView:
         """Return the view of a job."""
@@ -135,11 +135,12 @@ class ViewReader:
 
     def read_case(self, case_id: str) -> CaseView:
         """Return the view of a case, with its finding if the coordinator has one."""
-        if (job_case := self._history.find_case(case_id)) is not None:
-            for accusation in self._list_accusations(job_case.job):
-                if accusation.id == case_id:
-                    return self._build_case_view(accusation, job_case.job)
-        raise HTTPException(404, "there is no case with this id")
+        row = self._history.find_case(case_id)
+        if row is None:
+            raise HTTPException(404, "there is no case with this id")
+        findings = self._list_findings(row.job)
+        matches = (finding for verifier, finding in findings if case_matches_finding(row.case, finding, verifier))
+        return self._build_case_view(_accusation_from_case(row, next(matches, None)), row.job)
 
     def read_finding(self, job_number: int, number: int) -> CaseView:
         """Return the view of a job's finding, with its case if it has one. Findings count from 1."""
@@ -168,8 +169,10 @@ class ViewReader:
             raise HTTPException(404, "there is no job with this number")
         return self._chain.market.get_job(job_id)
 
-    def _summarize(self, job: Job) -> JobSummary:
-        spec = self._history.get_spec(job.id)
+    def _summarize_all(self, jobs: Iterable[Job]) -> list[JobSummary]:
+        return [self._summarize(job, self._history.get_spec(job.id)) for job in jobs]
+
+    def _summarize(self, job: Job, spec: JobSpec | None) -> JobSummary:
         return summarize_job(job, spec, self._explain_wait(job, spec), fee_bps=self._fee_bps)
 
     def _explain_wait(self, job: Job, spec: JobSpec | None) -> str:

@@ -18,7 +18,7 @@ from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.coordinator.history.store import DAY
 from sentinel_market.membership import status
-from tests.support.coordinator import RunningCoordinator
+from tests.support.coordinator import RunningCoordinator, catch_up
 from tests.support.faulty_node import always, faulty_node, result, short_ranges
 from tests.support.jobs_on_chain import close_round, make_report, post_job, slash
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
@@ -108,14 +108,14 @@ def assert_matches_chain(past: Past, history: History) -> None:
 
 def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index: OpenIndex) -> None:
     index = open_index()
-    index.indexer.update()
+    catch_up(index.indexer)
     history, (first, second) = index.history, past.jobs
     assert_matches_chain(past, history)
 
     events = history.list_events(first)
     assert [event.kind for event in events] == ["refunded", "round", "round", "claimed", "accepted", "posted"]
-    assert events[-1].time == history.get_job(1).posted_at
-    assert history.list_events(first, before=events[1].id, limit=2) == events[2:4]
+    assert events[-1].time == history.list_jobs()[-1].posted_at
+    assert history.list_events(first, limit=2) == events[:2]
     assert [(entry.number, entry.steps) for entry in history.list_rounds(first)] == [(2, 7), (1, 3), (0, 0)]
     assert [job.id for job in history.list_jobs(before=3, limit=1)] == [second]
     assert [job.id for job in history.list_jobs(account=past.honest.account)] == [first]
@@ -151,7 +151,7 @@ def test_restarts_and_a_node_with_short_ranges_lose_nothing(
         node.fault = short_ranges
         index = open_index(rpc=(node.url,))
         assert not index.history.get_head().is_complete
-        index.indexer.update()
+        catch_up(index.indexer)
     assert index.history.get_head().is_complete
     assert_matches_chain(past, index.history)
 
@@ -159,8 +159,8 @@ def test_restarts_and_a_node_with_short_ranges_lose_nothing(
 def test_of_two_coordinators_that_read_the_same_blocks_only_one_writes(past: Past, open_index: OpenIndex) -> None:
     with faulty_node(past.net.network.rpc[0]) as node:
         slow, fast = open_index(rpc=(node.url,)), open_index()
-        node.fault = lambda request: fast.indexer.update() if request["method"] == "eth_getLogs" else None
-        slow.indexer.update()
+        node.fault = lambda request: catch_up(fast.indexer) if request["method"] == "eth_getLogs" else None
+        catch_up(slow.indexer)
     assert_matches_chain(past, slow.history)
 
 
@@ -170,11 +170,11 @@ def test_logs_that_a_lagging_node_left_out_are_added_before_they_are_confirmed(
     with faulty_node(past.net.network.rpc[0]) as node:
         index = open_index(rpc=(node.url,), confirmations=1000)
         node.fault = always(result([]), "eth_getLogs")
-        index.indexer.update()
+        catch_up(index.indexer)
         assert index.history.count_jobs() == 0
         node.fault = None
         past.net.chain.rpc("evm_mine")
-        index.indexer.update()
+        catch_up(index.indexer)
     assert_matches_chain(past, index.history)
 
 
@@ -184,15 +184,15 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
     post_job(net, past.submitter, [past.verifier], accept=False)
     close_round(job_id, [past.verifier], past.honest.chain.market.claim_slot(job_id, 0, past.honest.account), 1)
     net.advance_time(2 * DAY)
-    index.indexer.update()
+    catch_up(index.indexer)
     assert_matches_chain(past, index.history)
-    assert index.history.get_job(2).has_ended and index.history.get_account(past.honest.account).jobs_worked == 2
+    assert index.history.list_jobs()[1].has_ended and index.history.get_account(past.honest.account).jobs_worked == 2
 
     depth = net.reader.block_number() - fork
     assert net.chain.rpc("evm_revert", snapshot)
     for _ in range(depth + 3):
         net.chain.rpc("evm_mine")
-    index.indexer.update()
+    catch_up(index.indexer)
     assert_matches_chain(past, index.history)
     assert [job.number for job in index.history.list_jobs(account=past.honest.account)] == [1]
 

@@ -63,12 +63,7 @@ def test_a_program_of_another_version_gets_the_line_for_the_networks(version: st
 
 def test_another_build_of_the_same_version_is_accepted() -> None:
     release = Release(version=__version__, build="h1", sha256="a" * 64)
-    require_same_version(URL, [(b"Sentinel-Release", release.header.encode()), (b"Sentinel-Protocol", b"11")])
-
-
-def test_a_coordinator_that_serves_no_wheel_is_too_old() -> None:
-    with pytest.raises(ProtocolMismatchError):
-        require_same_version(URL, [(b"Sentinel-Protocol", b"10")])
+    require_same_version(URL, [(b"Sentinel-Release", release.header.encode())])
 
 
 @pytest.mark.parametrize("header", ["9.9.9+h1';id;' {}", "9.9.9+h1 {}\n", "9.9.9+../x {}", "9.9.9+h1 {} --index-url=x"])
