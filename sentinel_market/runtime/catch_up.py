@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import takewhile, tee
 from pathlib import Path
 
 from sentinel_market.config.job import JobSpec
@@ -69,7 +69,17 @@ class CheckpointSource:
         self, model: StageLayout, records: Iterable[RoundRecord], *, after_step: Callable[[], None] = lambda: None
     ) -> Checkpoint:
         """Return the state of a stage. `after_step` is called after each update, and may raise to give up."""
-        route = self.find_route(model.stage, records)
+        records, same_records = tee(records)
+        try:
+            return self._follow_route(model, self.find_route(model.stage, records), after_step)
+        except BlobMissingError:
+            # A later checkpoint may have arrived meanwhile, upon which the coordinator deletes what precedes it.
+            route = self.find_route(model.stage, same_records)
+            if not self.is_complete(route):
+                raise
+        return self._follow_route(model, route, after_step)
+
+    def _follow_route(self, model: StageLayout, route: Route, after_step: Callable[[], None]) -> Checkpoint:
         if route.base is None:
             state = Checkpoint.initial(model, self.spec.seed)
         else:

@@ -65,6 +65,30 @@ def test_a_replacement_catches_up_from_updates(market: Market, model: ModelSecti
     assert (records[number - 1].cursors, records[number - 1].checkpoint) == ((4,), digest_blob(manifest))
 
 
+def test_a_rebuild_switches_to_a_checkpoint_that_replaces_its_updates(
+    market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verifier = market.start_verifier()
+    market.start_worker()
+    job_id = market.post(make_spec(model, steps=2, eval_steps=100), [verifier.party])
+    number = len(market.wait_for_end(job_id))
+    history = read_history(market, job_id)
+    blobs = list(download_checkpoint(history, number))
+    updates = {signed.message.blob for signed in market.messages(job_id, UpdateMessage)}
+    delete_blob(market, job_id, digest_blob(blobs[0]))
+    get_blob = market.client.get_blob
+
+    def prune_before_the_first_update(job_id: str, digest: str, **options: Any) -> bytes | None:
+        if digest in updates:
+            market.client.put_blob(job_id, blobs[0])
+            delete_blob(market, job_id, digest)
+        return get_blob(job_id, digest, **options)
+
+    monkeypatch.setattr(market.client, "get_blob", prune_before_the_first_update)
+    assert list(download_checkpoint(history, number)) == blobs
+    assert not all(market.client.has_blob(job_id, digest) for digest in updates)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("loss", ["the disk", "one update"])
 def test_a_replacement_gets_the_verifiers_checkpoint_after_a_loss(
