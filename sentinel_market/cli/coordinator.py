@@ -6,7 +6,6 @@ are files such as training data and checkpoints. The *gateway* settings are its 
 
 from __future__ import annotations
 
-import gc
 import ipaddress
 from functools import partial
 from pathlib import Path
@@ -16,6 +15,7 @@ import click
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.coordinator.settings import MESSAGES_PER_GB, GatewaySettings, IpNetwork
 from sentinel_market.utils.logs import start_logging
+from sentinel_market.utils.startup import end_startup
 
 _GB = 10**9
 
@@ -150,5 +150,5 @@ def coordinator(
     server = server_class(context.reader, settings, host=host, port=port, gateway=gateway)
     place = blobs or settings.directory
     click.echo(f"The coordinator listens on port {server.port} of {host}, and keeps its blobs in {place}.")
-    gc.freeze()  # Otherwise each full collection walks through all that the imports have built.
+    end_startup()
     server.serve_until_stopped()

@@ -6,6 +6,7 @@ metrics. When one of them ends, all do, so that a service manager restarts the w
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 import multiprocessing.connection
 import signal
@@ -20,6 +21,8 @@ from sentinel_market.coordinator.gateway.rate_limiter import allocate_buckets
 from sentinel_market.coordinator.server import CoordinatorServer, open_port
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.utils.errors import ConfigError, SentinelError
+
+log = logging.getLogger(__name__)
 
 _STOP_SECONDS: Final = 10
 
@@ -86,7 +89,13 @@ class CoordinatorProcesses:
 
     def _serve(self, metrics_directory: str) -> None:
         share_metrics(metrics_directory)
-        server = self._create_server(ChainClient.connect(self._network))  # The parent's connections cannot be shared.
+        try:
+            server = self._create_server(ChainClient.connect(self._network))  # It cannot use the parent's connections.
+        except SentinelError as error:
+            log.error("A process cannot start: %s", error)
+            return
+        except KeyboardInterrupt:
+            return
         self._socket.close()
 
         def stop_with_parent() -> None:

@@ -38,6 +38,11 @@ log = logging.getLogger(__name__)
 _SPARE_FILES: Final = 256
 _BACKLOG: Final = 2048
 
+# At shutdown, uvicorn cancels the requests that still wait for the chain, and would log a traceback for each.
+logging.getLogger("uvicorn.error").addFilter(
+    lambda record: not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
+)
+
 
 class CoordinatorServer(uvicorn.Server):
     """The HTTP server of a coordinator. The constructor binds the port, and port 0 chooses a free one.

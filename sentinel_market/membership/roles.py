@@ -15,6 +15,7 @@ from sentinel_market.protocol.listing import MAX_AMOUNT, MAX_PRIVATE_SUBMITTERS,
 from sentinel_market.protocol.waits import describe_admission_wait, describe_removal
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError, FatalError
+from sentinel_market.utils.startup import end_startup
 
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.chain.client import ChainClient
@@ -162,11 +163,13 @@ def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy
         from verifier.service import serve as serve_as_verifier
         from verifier.service import wait_for_admission
 
+        end_startup()
         # The coordinator lets a verifier measure its link only when it is admitted.
         if wait_for_admission(participant):
             serve_as_verifier(participant, policy or measure_job_policy(participant, options))
     else:
         from worker.service import WorkerOptions, serve
 
+        end_startup()
         policy = policy or measure_job_policy(participant, options)
         serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy))

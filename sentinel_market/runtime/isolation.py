@@ -35,7 +35,7 @@ from sentinel_market.compute.device import with_deterministic_settings
 from sentinel_market.config.settings import environment_without_settings
 from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
 from sentinel_market.utils.memory import free_memory
-from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.utils.startup import end_startup, speed_up_imports
 from sentinel_market.utils.text import escape_controls
 
 T = TypeVar("T")
@@ -232,6 +232,7 @@ def _run_child(connection: socket.socket) -> NoReturn:
     """Call functions until the program closes the connection. A reply is an error class or None, and a value."""
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        end_startup()
         connection.settimeout(None)
         while True:
             _send(connection, _call(*_receive(connection)))

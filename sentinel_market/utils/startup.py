@@ -8,10 +8,11 @@ import sys
 from typing import Any, Final
 
 _COLLECTIONS_PER_FULL_COLLECTION: Final = 100
+_DEFAULT_THRESHOLDS: Final = gc.get_threshold()
 
 
 def speed_up_imports() -> None:
-    """Call this before peft is imported."""
+    """Call this before peft is imported. A process that runs for long must later call `end_startup`."""
     # If bitsandbytes is installed, peft imports it with the first adapter, and with it torch's compiler.
     # We decode 4-bit weights ourselves. None in `sys.modules` makes a package look absent.
     modules: dict[str, Any] = sys.modules
@@ -19,3 +20,9 @@ def speed_up_imports() -> None:
     # torch and transformers create a million objects that live until the exit. Each full collection visits them all.
     gc.set_threshold(*gc.get_threshold()[:2], _COLLECTIONS_PER_FULL_COLLECTION)
     atexit.register(gc.freeze)
+
+
+def end_startup() -> None:
+    """Collect garbage at the normal rate again, without visiting the objects that exist now."""
+    gc.freeze()
+    gc.set_threshold(*_DEFAULT_THRESHOLDS)

@@ -63,11 +63,11 @@ async def post_faucet(*, gateway: GatewayDep, context: ContextDep, body: BodyDep
 @router.head("/healthz", name="check_health")
 @router.get("/healthz")
 async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep) -> Health:
-    """Answer with status 200 while the chain, the database and the blob store can be read."""
+    """Answer with status 200 while the chain and the blob store can be read, and the database can be written."""
     gateway.charge_address(context, _HEALTH_COST)
     # The results do not matter. Each call raises an error if its service is down.
     await coordinator.chain.count_jobs(FRESH)
-    await asyncio.to_thread(coordinator.database.jobs.get_file, _ABSENT_DIGEST)
+    await asyncio.to_thread(coordinator.database.check_health)
     await coordinator.blobs.get_size(_ABSENT_DIGEST, _ABSENT_DIGEST)
     return Health(ok=True)
 

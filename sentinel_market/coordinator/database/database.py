@@ -9,6 +9,7 @@ from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.database.jobs import JobRepository
 from sentinel_market.coordinator.database.listings import ListingRepository
 from sentinel_market.coordinator.database.messages import MessageRepository
+from sentinel_market.coordinator.database.migrations.upgrade import require_writable
 from sentinel_market.coordinator.database.progress import ProgressRepository
 from sentinel_market.coordinator.database.statuses import StatusRepository
 
@@ -31,6 +32,11 @@ class Database:
         self.listings = ListingRepository(self.engine)
         self.statuses = StatusRepository(self.engine)
         self.progress = ProgressRepository(self.engine)
+
+    def check_health(self) -> None:
+        """Raise DatabaseError unless the database answers and takes writes."""
+        with self.engine.begin() as connection:
+            require_writable(connection)
 
     def close(self) -> None:
         """Close the file or the connections."""

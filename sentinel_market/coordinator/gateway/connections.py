@@ -27,6 +27,8 @@ from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 
 MAX_HEADER_BYTES: Final = 16 * 1024
+WRITE_BYTES: Final = 64 * 1024
+"""A response is written in pieces of this size, and waits while as much is buffered for a slow client."""
 _HEADER_SLICE_BYTES: Final = 1024
 _LINGER_SECONDS: Final = 2
 """A client whose upload is no longer read has this long to receive the answer."""
@@ -82,6 +84,7 @@ class GuardedHttpProtocol(H11Protocol):
                 transport.close()
 
         super().connection_made(transport)
+        transport.set_write_buffer_limits(high=WRITE_BYTES)
         self.transport = cast("asyncio.Transport", _TransportWithClose(transport, close))
 
     def data_received(self, data: bytes) -> None:
@@ -140,6 +143,8 @@ class GuardedHttpProtocol(H11Protocol):
         self.ended.set()
         super().connection_lost(exc)
         self._unset_keepalive_if_required()
+        # The wrapper's `close` refers to this object. That cycle would keep the TLS buffers until a full collection.
+        del self.transport.close
 
     def _is_serving(self) -> bool:
         return self.cycle is not None and not self.cycle.response_complete

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import Final
 
 from starlette.datastructures import Headers
@@ -16,6 +17,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer, resolve_forwarded_for
+from sentinel_market.coordinator.gateway.connections import WRITE_BYTES
 from sentinel_market.coordinator.gateway.gateway import Gateway, RequestContext
 
 # A response with a 4xx status counts as this many further requests.
@@ -57,7 +59,8 @@ class GatewayMiddleware:
                     message = {**message, "headers": [*message["headers"], (b"connection", b"close")]}
             if scope["method"] != "HEAD":
                 context.sent_bytes += len(message.get("body", b""))
-            await send(message)
+            for piece in _split_body(message):
+                await send(piece)
 
         if exceeded_limit := self._check_limits(client):
             self._gateway.metrics.refusals.labels(exceeded_limit).inc()
@@ -106,6 +109,17 @@ class GatewayMiddleware:
             received_bytes=context.received_bytes,
             sent_bytes=context.sent_bytes,
         )
+
+
+def _split_body(message: Message) -> Iterator[Message]:
+    """Yield a large body in pieces. Written at once, all of it would be copied into the connection's buffers."""
+    body = message.get("body", b"")
+    if len(body) <= WRITE_BYTES:
+        yield message
+        return
+    for start in range(0, len(body), WRITE_BYTES):
+        has_more = start + WRITE_BYTES < len(body) or message.get("more_body", False)
+        yield {**message, "body": body[start : start + WRITE_BYTES], "more_body": has_more}
 
 
 def _has_unread_body(scope: Scope, received_bytes: int) -> bool:

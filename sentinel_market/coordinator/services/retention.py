@@ -87,7 +87,7 @@ async def run_retention(coordinator: Coordinator) -> None:
             await coordinator.blobs.delete_expired_uploads()
         except Exception as error:  # noqa: BLE001
             # No failure of the chain or the disk may end this task.
-            log.warning("Old blobs cannot be deleted now: %s", error)
+            log.warning("Old blobs cannot be deleted now: %s", getattr(error, "orig", error))
             await asyncio.sleep(_ERROR_PAUSE_SECONDS)
         await asyncio.sleep(coordinator.chain.block_seconds)
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import ipaddress
 import logging
 import socket
 import ssl
+import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -19,7 +21,7 @@ import pytest
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.network import digest_manifest
 from sentinel_market.config.tls import client_context
-from sentinel_market.coordinator.database.jobs import JobRepository
+from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.gateway import connections
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
@@ -157,6 +159,30 @@ def test_a_client_that_reads_nothing_is_cut_off(
     assert len(read_to_end(sock)) < 3 * (16 << 20)
 
 
+def test_abandoned_downloads_hold_little_memory_and_free_it_without_the_garbage_collector(
+    start_server: StartServer, tls: GatewaySettings, connect: Callable[..., socket.socket]
+) -> None:
+    server = start_server(gateway=tls)
+    server.running.app.state.gateway.manifest = bytes(16 << 20)
+
+    def measure_mebibytes() -> float:
+        snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/asyncio/*")])
+        return sum(trace.size for trace in snapshot.traces) / 2**20
+
+    with contextlib.ExitStack() as stack:
+        gc.disable()
+        stack.callback(gc.enable)
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+        readers = [connect(server, REQUEST, secure=True) for _ in range(8)]
+        for reader in readers:
+            reader.recv(1)
+        assert measure_mebibytes() < 8
+        for reader in readers:
+            reader.close()
+        wait_until(lambda: measure_mebibytes() < 1)
+
+
 @pytest.mark.parametrize(
     ("start", "status"),
     [
@@ -255,5 +281,5 @@ def test_health_needs_the_storage(server: Server, monkeypatch: pytest.MonkeyPatc
     def fail(*_: object) -> None:
         raise OSError("the disk is gone")
 
-    monkeypatch.setattr(JobRepository, "get_file", fail)
+    monkeypatch.setattr(Database, "check_health", fail)
     assert httpx.get(f"{server.url}/healthz", trust_env=False).status_code == 507

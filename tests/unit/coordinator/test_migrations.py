@@ -15,7 +15,7 @@ from sqlalchemy import Connection, NullPool, create_engine, inspect
 from sqlalchemy.exc import DatabaseError
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.database.migrations.upgrade import make_config
+from sentinel_market.coordinator.database.migrations.upgrade import make_config, upgrade_schema
 from sentinel_market.coordinator.database.tables import METADATA
 from sentinel_market.utils.errors import ConfigError
 
@@ -74,6 +74,15 @@ def test_a_migration_that_fails_changes_nothing(location: Path | str) -> None:
         Database(location)
     with connect(location) as connection:
         assert inspect(connection).get_table_names() == tables
+
+
+def test_a_read_only_database_is_noticed_at_the_start(location: Path | str) -> None:
+    Database(location).close()
+    with connect(location) as connection:
+        is_file = isinstance(location, Path)
+        connection.exec_driver_sql("PRAGMA query_only=ON" if is_file else "SET TRANSACTION READ ONLY")
+        with pytest.raises(DatabaseError, match=r"read-?only"):
+            upgrade_schema(connection)
 
 
 def test_a_database_of_a_newer_program_is_refused(location: Path | str) -> None:

@@ -11,7 +11,7 @@ from alembic import command
 from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
-from sqlalchemy import Connection, inspect, select
+from sqlalchemy import Connection, delete, false, inspect, select
 
 from sentinel_market.coordinator.database.tables import JOBS, METADATA
 from sentinel_market.utils.errors import ConfigError
@@ -59,3 +59,9 @@ def upgrade_schema(connection: Connection) -> None:
             command.upgrade(make_config(connection), "head")
     for table in METADATA.tables.values():
         connection.execute(select(table).limit(0))  # A table with other columns fails here, and not in a request.
+    require_writable(connection)
+
+
+def require_writable(connection: Connection) -> None:
+    """Raise DatabaseError if the database is read-only, as a standby is. This changes nothing."""
+    connection.execute(delete(JOBS).where(false()))
