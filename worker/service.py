@@ -116,7 +116,7 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
     reuse_freed_memory()
     options = replace(options, policy=options.policy.for_network(participant.chain.network))
     warnings = WarningLog(log)
-    next_maintenance = 0.0
+    next_maintenance, interval = 0.0, participant.maintenance_seconds
     participant.coordinator.limit_bandwidth(options.policy.max_bandwidth)
     log.info("Waiting for a job as %s.", short_address(participant.account))
     heartbeat = ListingHeartbeat(participant, "worker", options.policy)
@@ -135,9 +135,12 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
                 if time.monotonic() >= next_maintenance:
                     worker.resume_slots()
                     _run_maintenance(participant)
-                    next_maintenance = time.monotonic() + participant.maintenance_seconds
+                    interval = min(2 * interval, participant.maintenance_seconds)
+                    next_maintenance = time.monotonic() + interval
                 if worker.serve_best_job():
                     _run_maintenance(participant)
+                    interval = participant.idle_seconds  # Late pay or a slash may follow, so look again soon.
+                    next_maintenance = time.monotonic() + interval
                 participant.stopping.wait(_WAKE_SECONDS)
             except (RecoverableError, TransactionRejectedError) as error:
                 warnings.warn(error)

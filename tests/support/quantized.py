@@ -27,15 +27,20 @@ def write_wide_model(
     """Write a model whose rows are whole blocks of NF4."""
     config = ALL_CONFIGS[family]
     wide = config | {name: size for name, size in _WIDE_SIZES.items() if config.get(name)} | settings
+    if family == "exaone-4":  # Its heads must add up to the hidden size.
+        wide["head_dim"] = wide["hidden_size"] // wide["num_attention_heads"]
     with patch.dict(ALL_CONFIGS, {family: wide}):
         return write_model(folder, family, dtype=dtype)
 
 
 def load_with_bitsandbytes(folder: Path, *, double: bool = False) -> Any:
-    from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, BitsAndBytesConfig
 
+    # transformers loads the text model alone from every multimodal checkpoint but Mistral's.
+    is_mistral_3 = AutoConfig.from_pretrained(folder).model_type == "mistral3"
+    auto_class: Any = AutoModelForImageTextToText if is_mistral_3 else AutoModelForCausalLM
     config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=double)
-    return AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, dtype=torch.float32)
+    return auto_class.from_pretrained(folder, quantization_config=config, dtype=torch.float32)
 
 
 def write_mxfp4_model(folder: Path) -> Path:
