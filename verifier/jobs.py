@@ -138,10 +138,9 @@ class JobTable:
             entry.stopping.set()
         wait([entry.outcome for entry in self._entries.values() if entry.outcome is not None])
 
-    def refresh(self) -> None:
-        """Read the jobs from the chain. Raises RecoverableError."""
+    def refresh(self, block: int) -> None:
+        """Read the jobs at a confirmed block. Raises RecoverableError."""
         chain = self._participant.chain
-        block = chain.confirmed_block()
         job_ids = set(chain.market.list_jobs(block=block))
         self._ignored &= job_ids
         for job_id in (job_ids - self._ignored) | self._entries.keys():

@@ -54,8 +54,9 @@ def serve(participant: Participant, policy: JobPolicy | None = None) -> None:
         try:
             while not participant.stopping.is_set():
                 try:
-                    _require_not_removed(participant)
-                    jobs.refresh()
+                    block = participant.chain.confirmed_block()
+                    _require_not_removed(participant, block)
+                    jobs.refresh(block)
                     if time.monotonic() >= next_maintenance:
                         collect_money(participant)
                         remove_old_files(participant, keep=jobs.job_ids)
@@ -78,9 +79,10 @@ def wait_for_admission(participant: Participant) -> bool:
     has_said_so = False
     while True:
         try:
-            if chain.registry.is_admitted(account, block=chain.confirmed_block()):
+            block = chain.confirmed_block()
+            if chain.registry.is_admitted(account, block=block):
                 return True
-            _require_not_removed(participant)
+            _require_not_removed(participant, block)
             if not has_said_so:
                 log.info("%s", describe_admission_wait(account))
                 has_said_so = True
@@ -92,9 +94,8 @@ def wait_for_admission(participant: Participant) -> bool:
             return False
 
 
-def _require_not_removed(participant: Participant) -> None:
-    chain = participant.chain
-    if chain.registry.was_removed(participant.account, block=chain.confirmed_block()):
+def _require_not_removed(participant: Participant, block: int) -> None:
+    if participant.chain.registry.was_removed(participant.account, block=block):
         with suppress(RecoverableError, TransactionRejectedError):
             collect_money(participant)
         raise FatalError(describe_removal(participant.account))

@@ -134,11 +134,11 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
             try:
                 if time.monotonic() >= next_maintenance:
                     worker.resume_slots()
-                    _run_maintenance(participant)
+                    _run_maintenance(participant, heartbeat)
                     interval = min(2 * interval, participant.maintenance_seconds)
                     next_maintenance = time.monotonic() + interval
                 if worker.serve_best_job():
-                    _run_maintenance(participant)
+                    _run_maintenance(participant, heartbeat)
                     interval = participant.idle_seconds  # Late pay or a slash may follow, so look again soon.
                     next_maintenance = time.monotonic() + interval
                 participant.stopping.wait(_WAKE_SECONDS)
@@ -149,9 +149,10 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
                 participant.stopping.wait(participant.idle_seconds)
 
 
-def _run_maintenance(participant: Participant) -> None:
-    """Collect pay, and delete old files. Raises FatalError if the account is banned."""
+def _run_maintenance(participant: Participant, heartbeat: ListingHeartbeat) -> None:
+    """Collect pay, update the listed stake, and delete old files. Raises FatalError if the account is banned."""
     account = collect_money(participant)
+    heartbeat.note_account(account)
     remove_old_files(participant)
     if account.banned:
         raise FatalError(

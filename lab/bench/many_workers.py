@@ -133,7 +133,7 @@ def replicas(simulation: Simulation, counts: tuple[int, ...], seconds: float) ->
 @main.command()
 @click.option("--workers", default=980, help="The idle workers.")
 @click.option("--verifiers", default=20, help="The idle verifiers.")
-@click.option("--seconds", default=240.0, help="The time to measure. The stakes are read once in 240 s.")
+@click.option("--seconds", default=240.0, help="The time to measure. The coordinator reads each account once in 240 s.")
 @click.pass_obj
 def idle(simulation: Simulation, *, workers: int, verifiers: int, seconds: float) -> None:
     """Measure parties that are online and have no job."""

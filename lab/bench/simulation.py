@@ -291,19 +291,19 @@ def stay_online(participant: Participant, role: ListedRole) -> None:
     chain, account = participant.chain, participant.account
     next_maintenance = time.monotonic() + random.uniform(0, participant.maintenance_seconds)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(ListingHeartbeat(participant, role, _POLICY))
+        heartbeat = stack.enter_context(ListingHeartbeat(participant, role, _POLICY))
         if role == "worker":
             stack.enter_context(OpenJobsPoller(participant))
         while not participant.stopping.wait(participant.idle_seconds):
             if role == "verifier":
                 block = chain.confirmed_block()
                 chain.registry.was_removed(account, block=block)
-                chain.market.list_jobs(block=chain.confirmed_block())
+                chain.market.list_jobs(block=block)
                 participant.coordinator.get_reported_jobs()
             if time.monotonic() >= next_maintenance:
                 if role == "worker":
                     chain.market.list_held_generations(account, block=chain.confirmed_block())
-                collect_money(participant)
+                heartbeat.note_account(collect_money(participant))
                 next_maintenance += participant.maintenance_seconds
 
 

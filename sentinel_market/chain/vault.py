@@ -48,6 +48,11 @@ class Account:
         """The stake that can be reserved or unbonded."""
         return max(0, self.stake - self.reserved_stake)
 
+    @property
+    def reservable_stake(self) -> int:
+        """The free stake, up to what is left of the limit that the owner has set for the hot key."""
+        return 0 if self.banned else max(0, min(self.free_stake, self.hot_key_limit - self.reserved_stake))
+
     def withdrawable(self, time: int) -> int:
         """Return what a withdrawal pays out at this time of the chain's clock."""
         return self.balance + (self.unbonding if time >= self.unbonding_ends_at else 0)

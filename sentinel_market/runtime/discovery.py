@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from typing import Final, Self
 
+from sentinel_market.chain.vault import Account
 from sentinel_market.models.store import list_downloaded_models
 from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, MAX_LISTED_BASES, ListedRole, Listing, Machine
 from sentinel_market.runtime.participant import Participant
@@ -19,8 +20,6 @@ from sentinel_market.utils.errors import ProtocolMismatchError, RecoverableError
 log = logging.getLogger(__name__)
 
 _RENEWAL_SECONDS: Final = LISTING_SECONDS * 0.4
-_STAKE_SECONDS: Final = 3.5 * _RENEWAL_SECONDS
-"""The stake in a listing is read from the chain with every fourth renewal."""
 _RETRY_SECONDS: Final = 10.0
 _CLOSE_SECONDS: Final = 3.0
 
@@ -38,8 +37,7 @@ class ListingHeartbeat:
         self._is_busy = False
         self._is_listed = True
         self._is_closed = False
-        self._stake = 0
-        self._stake_expires_at = 0.0
+        self._stake: int | None = None
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._renew_until_closed, daemon=True)
 
@@ -63,6 +61,10 @@ class ListingHeartbeat:
         self._is_listed = is_listed
         self._wake.set()
 
+    def note_account(self, account: Account) -> None:
+        """List the stake of this newly read account from the next renewal on."""
+        self._stake = account.reservable_stake
+
     def _renew_until_closed(self) -> None:
         """Publish this machine's listing at regular intervals, and delete it at the end."""
         if (machine := self._policy.machine) is None:
@@ -82,7 +84,7 @@ class ListingHeartbeat:
                 warnings.warn(error)
                 pause = _RETRY_SECONDS
             if self._wake.wait(pause):
-                self._stake_expires_at = 0.0  # A claim or a departure changes the free stake.
+                self._stake = None  # A claim or a departure changes the free stake.
             self._wake.clear()
         with suppress(RecoverableError, ProtocolMismatchError):  # The listing also expires by itself.
             participant.coordinator.delete_listing(self._role)
@@ -104,12 +106,10 @@ class ListingHeartbeat:
         """Return the most stake that this program would reserve for a job, in base units. Only workers list any."""
         if self._role != "worker":
             return 0
-        if (now := time.monotonic()) >= self._stake_expires_at:
-            self._stake = min(self._participant.reservable_stake(), MAX_AMOUNT - 1)
-            self._stake_expires_at = now + _STAKE_SECONDS
-        if self._policy.max_stake is None:
-            return self._stake
-        return min(self._stake, self._policy.max_stake)
+        if (stake := self._stake) is None:
+            stake = self._stake = self._participant.reservable_stake()
+        stake = min(stake, MAX_AMOUNT - 1)
+        return stake if self._policy.max_stake is None else min(stake, self._policy.max_stake)
 
 
 class OpenJobsPoller:

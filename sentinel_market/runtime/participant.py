@@ -62,14 +62,8 @@ class Participant:
         return _BLOCKS_PER_MAINTENANCE * self.chain.network.poll_seconds
 
     def reservable_stake(self) -> int:
-        """Return the stake that the hot key can reserve now, in base units. Raises ChainUnavailableError.
-
-        That is the account's free stake, up to what is left of the limit that the owner has set for the hot key.
-        """
-        account = self.chain.vault.get_account(self.account)
-        if account.banned:
-            return 0
-        return max(0, min(account.free_stake, account.hot_key_limit - account.reserved_stake))
+        """Return the stake that the hot key can reserve now, in base units. Raises ChainUnavailableError."""
+        return self.chain.vault.get_account(self.account).reservable_stake
 
 
 def connect_coordinator(

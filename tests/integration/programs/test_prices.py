@@ -146,3 +146,15 @@ def test_a_verifier_keeps_its_measured_speed_after_a_restart(market: Market) -> 
     assert first.gpu_bytes == 0 and 1e8 < first.fp32_flops < 1e14 and first.uplink > 1e5
     assert measure_machine(participant, reuse=True).fp32_flops == first.fp32_flops
     assert measure_machine(participant).fp32_flops != first.fp32_flops
+
+
+def test_a_listing_follows_the_stake_of_its_account(market: Market, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.runtime.discovery._RENEWAL_SECONDS", 1.0)
+    monkeypatch.setattr("sentinel_market.runtime.participant._BLOCKS_PER_MAINTENANCE", 4)
+    party = market.start_worker(policy=make_policy(UNIT)).party
+    market.wait_until(market.client.get_listings)
+    (before,) = market.client.get_listings()
+
+    party.cold_chain.vault.unbond(party.account, STAKE)
+
+    market.wait_until(lambda: [entry.max_stake for entry in market.client.get_listings()] == [before.max_stake - STAKE])
