@@ -116,6 +116,7 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
     reuse_freed_memory()
     options = replace(options, policy=options.policy.for_network(participant.chain.network))
     warnings = WarningLog(log)
+    # Late pay or a slash may follow a job, so the interval then starts short and doubles.
     next_maintenance, interval = 0.0, participant.maintenance_seconds
     participant.coordinator.limit_bandwidth(options.policy.max_bandwidth)
     log.info("Waiting for a job as %s.", short_address(participant.account))
@@ -133,13 +134,14 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
         while not participant.stopping.is_set():
             try:
                 if time.monotonic() >= next_maintenance:
-                    worker.resume_slots()
+                    if worker.resume_slots():
+                        interval = participant.idle_seconds
                     _run_maintenance(participant, heartbeat)
-                    interval = min(2 * interval, participant.maintenance_seconds)
                     next_maintenance = time.monotonic() + interval
+                    interval = min(2 * interval, participant.maintenance_seconds)
                 if worker.serve_best_job():
+                    interval = participant.idle_seconds
                     _run_maintenance(participant, heartbeat)
-                    interval = participant.idle_seconds  # Late pay or a slash may follow, so look again soon.
                     next_maintenance = time.monotonic() + interval
                 participant.stopping.wait(_WAKE_SECONDS)
             except (RecoverableError, TransactionRejectedError) as error:
@@ -214,8 +216,11 @@ class _Worker:
         self._trainer_job_id = None
         release_free_memory()
 
-    def resume_slots(self) -> None:
-        """Resume work in the slots that this key still holds, as after a crash. Delete the files of all other jobs."""
+    def resume_slots(self) -> bool:
+        """Resume work in the slots that this key still holds, as after a crash, and return whether there were any.
+
+        The files of all other jobs are deleted.
+        """
         participant = self._participant
         block = participant.chain.confirmed_block()
         generations = participant.chain.market.list_held_generations(participant.account, block=block)
@@ -228,6 +233,7 @@ class _Worker:
                 job = participant.chain.market.get_job(generation.job, block=block)
                 with self._skipping_on_error(job):
                     self._hold_slot(job, generation)
+        return bool(generations)
 
     def rest_if_unavailable(self) -> None:
         """Free the device and confirm a pause, unless a slot may still be held. This needs no network."""

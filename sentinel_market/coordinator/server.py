@@ -38,11 +38,6 @@ log = logging.getLogger(__name__)
 _SPARE_FILES: Final = 256
 _BACKLOG: Final = 2048
 
-# At shutdown, uvicorn cancels the requests that still wait for the chain, and would log a traceback for each.
-logging.getLogger("uvicorn.error").addFilter(
-    lambda record: not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
-)
-
 
 class CoordinatorServer(uvicorn.Server):
     """The HTTP server of a coordinator. The constructor binds the port, and port 0 chooses a free one.
@@ -130,7 +125,13 @@ class CoordinatorServer(uvicorn.Server):
         await asyncio.wait([self._accepting])
         self._socket.close()
         self._coordinator.end_long_polls()
+        # uvicorn cancels the requests that still wait for the chain, and would log a traceback for each.
+        logging.getLogger("uvicorn.error").addFilter(_is_no_cancellation)
         await super().shutdown(sockets)
+
+
+def _is_no_cancellation(record: logging.LogRecord) -> bool:
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
 def _fit_open_file_limit(settings: GatewaySettings) -> GatewaySettings:

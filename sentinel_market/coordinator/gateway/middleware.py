@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from starlette.datastructures import Headers
@@ -19,6 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer, resolve_forwarded_for
 from sentinel_market.coordinator.gateway.connections import WRITE_BYTES
 from sentinel_market.coordinator.gateway.gateway import Gateway, RequestContext
+from sentinel_market.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 
 # A response with a 4xx status counts as this many further requests.
 _REFUSAL_COST: Final = 10
@@ -26,6 +27,10 @@ _REFUSAL_COST: Final = 10
 _BYTES_PER_COST: Final = 16 * 1024
 _REFUSAL_DELAY_SECONDS: Final = 1.0
 """A client above its limit waits this long for the refusal. So it cannot keep the server busy with refusals."""
+
+
+class _SlowReaderError(Exception):
+    """The client reads a response below the minimum speed."""
 
 
 class GatewayMiddleware:
@@ -59,8 +64,7 @@ class GatewayMiddleware:
                     message = {**message, "headers": [*message["headers"], (b"connection", b"close")]}
             if scope["method"] != "HEAD":
                 context.sent_bytes += len(message.get("body", b""))
-            for piece in _split_body(message):
-                await send(piece)
+            await _send_in_pieces(send, message)
 
         if exceeded_limit := self._check_limits(client):
             self._gateway.metrics.refusals.labels(exceeded_limit).inc()
@@ -71,7 +75,8 @@ class GatewayMiddleware:
         started_at = time.monotonic()
         self._active_requests[client.ip] += 1
         try:
-            await self._app(scope, counting_receive, counting_send)
+            with suppress(_SlowReaderError):  # uvicorn closes the connection of an unfinished response.
+                await self._app(scope, counting_receive, counting_send)
         finally:
             self._active_requests[client.ip] -= 1
             if not self._active_requests[client.ip]:
@@ -111,15 +116,19 @@ class GatewayMiddleware:
         )
 
 
-def _split_body(message: Message) -> Iterator[Message]:
-    """Yield a large body in pieces. Written at once, all of it would be copied into the connection's buffers."""
+async def _send_in_pieces(send: Send, message: Message) -> None:
+    """Send a large body in pieces, because all that is sent at once is copied into the connection's buffers."""
     body = message.get("body", b"")
     if len(body) <= WRITE_BYTES:
-        yield message
+        await send(message)
         return
+    started_at = time.monotonic()
     for start in range(0, len(body), WRITE_BYTES):
+        await asyncio.sleep(0)  # This lets uvicorn learn that the client has hung up.
+        if time.monotonic() - started_at > KEEP_ALIVE_SECONDS + start / MIN_BYTES_PER_SECOND:
+            raise _SlowReaderError
         has_more = start + WRITE_BYTES < len(body) or message.get("more_body", False)
-        yield {**message, "body": body[start : start + WRITE_BYTES], "more_body": has_more}
+        await send({**message, "body": body[start : start + WRITE_BYTES], "more_body": has_more})
 
 
 def _has_unread_body(scope: Scope, received_bytes: int) -> bool:

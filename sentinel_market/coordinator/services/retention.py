@@ -86,7 +86,7 @@ async def run_retention(coordinator: Coordinator) -> None:
             await _sweep_unaccepted_jobs(coordinator)
             await coordinator.blobs.delete_expired_uploads()
         except Exception as error:  # noqa: BLE001
-            # No failure of the chain or the disk may end this task.
+            # No failure of the chain or the disk may end this task. SQLAlchemy's `orig` omits the statement.
             log.warning("Old blobs cannot be deleted now: %s", getattr(error, "orig", error))
             await asyncio.sleep(_ERROR_PAUSE_SECONDS)
         await asyncio.sleep(coordinator.chain.block_seconds)

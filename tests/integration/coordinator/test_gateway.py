@@ -8,6 +8,7 @@ import ipaddress
 import logging
 import socket
 import ssl
+import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,8 +22,7 @@ import pytest
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.network import digest_manifest
 from sentinel_market.config.tls import client_context
-from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.gateway import connections
+from sentinel_market.coordinator.gateway import connections, middleware
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.local.certificate import leaf_certificate, make_certificate
@@ -159,6 +159,24 @@ def test_a_client_that_reads_nothing_is_cut_off(
     assert len(read_to_end(sock)) < 3 * (16 << 20)
 
 
+def test_a_client_that_reads_too_slowly_is_cut_off(
+    server: Server,
+    connect: Callable[..., socket.socket],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(middleware, "KEEP_ALIVE_SECONDS", 1)
+    monkeypatch.setattr(middleware, "MIN_BYTES_PER_SECOND", 10**9)
+    caplog.set_level(logging.CRITICAL, "uvicorn.error")  # It logs the unfinished response.
+    server.running.app.state.gateway.manifest = bytes(64 << 20)
+    sock = connect(server, REQUEST)
+    received = 0
+    while chunk := sock.recv(65536):
+        received += len(chunk)
+        time.sleep(0.005)
+    assert 0 < received < 64 << 20
+
+
 def test_abandoned_downloads_hold_little_memory_and_free_it_without_the_garbage_collector(
     start_server: StartServer, tls: GatewaySettings, connect: Callable[..., socket.socket]
 ) -> None:
@@ -277,9 +295,8 @@ def test_metrics_name_routes_and_nothing_private(parties: Parties, server: Serve
     assert not any(text in metrics.lower() for text in (job.id, digest, "0x", "127.0.0.1", "invented"))
 
 
-def test_health_needs_the_storage(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: object) -> None:
-        raise OSError("the disk is gone")
-
-    monkeypatch.setattr(Database, "check_health", fail)
+def test_health_needs_a_database_that_takes_writes(server: Server) -> None:
+    assert httpx.get(f"{server.url}/healthz", trust_env=False).status_code == 200
+    with server.running.app.state.coordinator.database.engine.begin() as connection:
+        connection.exec_driver_sql("PRAGMA query_only=ON")
     assert httpx.get(f"{server.url}/healthz", trust_env=False).status_code == 507
