@@ -12,7 +12,7 @@ ifndef IN_SETUP
 endif
 
 # More than cores: the tests of the chain mostly wait for its clock.
-TEST_PROCESSES ?= 3
+TEST_PROCESSES ?= 4
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -28,7 +28,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo bench bench-programs test test-unit test-contracts test-python test-services wheel
-.PHONY: docs test-docs hooks reference
+.PHONY: docs test-docs test-slow hooks reference
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
@@ -143,7 +143,7 @@ bench-programs: setup ## the real programs: pace on a home link, cost of replica
 
 # ---- test
 
-test: setup-dev ## the contracts' tests, then the Python ones; the long runs are in make soak
+test: setup-dev ## the contracts' tests, then the Python ones; the longest are in make test-slow and make soak
 	@$(MAKE) --no-print-directory test-contracts
 	@$(MAKE) --no-print-directory test-python
 
@@ -154,6 +154,9 @@ test-contracts: setup
 test-python: setup-dev
 	@echo "Python: pytest $(PYTEST_ARGS)"
 	@$(BIN)/python -m pytest -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder $(PYTEST_ARGS)
+
+test-slow: setup-dev ## the live tests of a minute or more, which CI runs too
+	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'slow and not soak' $(PYTEST_ARGS)"
 
 test-unit: setup-dev ## the tests that need no chain and no server; a few minutes
 	@$(BIN)/python -m pytest -rfE -n 2 --dist loadgroup tests/unit $(PYTEST_ARGS)

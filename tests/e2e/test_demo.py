@@ -187,6 +187,7 @@ def test_logs_hold_no_key_and_no_traceback(demo: FinishedDemo) -> None:
         assert keystore._decrypt_file(keystore.path(name, "hot"), name, PASSWORD).hex() not in logs
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
     with running_demo(tmp_path) as process:
         wait_for_first_step(process)

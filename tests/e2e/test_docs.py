@@ -1,7 +1,7 @@
 """Every command in the documentation runs. `tests/support/pages.py` explains how, and which comments a page can use.
 
 The commands keep their model names: a private cache of the hub holds a tiny model under each name. The data files are
-small, so a job has few steps. `make test` runs the README and the Quickstart, and `make test-docs` runs all pages.
+small, so a job has few steps. `make test-docs` runs all pages, and CI only the README and the Quickstart.
 """
 
 from __future__ import annotations
@@ -31,18 +31,19 @@ from tests.support.pages import Step, Terminal, read_steps
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[2]
-FIRST_PAGES = ["README.md", "docs/quickstart.md"]
+FIRST_PAGES = {"README.md": [pytest.mark.slow], "docs/quickstart.md": []}
 MODELS = ["HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-135M"]
 REVISION = "1" * 40
 ADDRESS = "0x" + "12" * 20
 
 
 def list_pages() -> list[Any]:
-    """Return all pages that have commands. Those that `make test` leaves out have the mark `docs`."""
+    """Return all pages that have commands. Those that CI leaves out have the mark `docs`."""
     paths = sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
     with_commands = [path for path in paths if re.search(r"^```(sh|python)$", path.read_text(), re.MULTILINE)]
     names = [path.relative_to(ROOT).as_posix() for path in with_commands]
-    return [*FIRST_PAGES, *(pytest.param(name, marks=pytest.mark.docs) for name in names if name not in FIRST_PAGES)]
+    pages = FIRST_PAGES | {name: [pytest.mark.docs] for name in names if name not in FIRST_PAGES}
+    return [pytest.param(name, marks=marks) for name, marks in pages.items()]
 
 
 def write_hub_cache(folder: Path) -> None:

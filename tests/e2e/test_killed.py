@@ -32,6 +32,7 @@ SOAK = [(seed, 1 + seed % 2, 1 + seed // 2 % 2) for seed in range(1, 9)]
 @pytest.mark.parametrize(
     ("seed", "stages", "replicas"), [(0, 2, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in SOAK)]
 )
+@pytest.mark.slow
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

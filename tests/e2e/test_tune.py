@@ -138,6 +138,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         assert second["held_out"][0]["loss"] == pytest.approx(first["held_out"][-1]["loss"], abs=1e-4)
 
 
+@pytest.mark.slow
 def test_a_public_model_learns() -> None:
     """This test needs the model hub, or the hub's cache, and fails without."""
     data = DATA / "train.jsonl"

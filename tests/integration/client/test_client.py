@@ -188,6 +188,7 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
 
 
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
+@pytest.mark.slow
 def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)
     number = sam.client.tune(sam.quote(Options(steps=20, num_audits=0)))

@@ -103,6 +103,7 @@ def dropped(network: LocalNetwork, job: Job) -> list[GenerationId]:
     return [worker for record in network.reader.market.list_records(job) for worker in record.dropped]
 
 
+@pytest.mark.slow
 def test_fsdp2_passes_the_audits_of_one_process_and_survives_a_killed_rank(
     network: LocalNetwork, model: ModelSection
 ) -> None:

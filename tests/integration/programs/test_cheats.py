@@ -203,6 +203,7 @@ def test_a_stage_that_sends_junk_is_dropped_and_not_the_one_that_cannot_read_it(
 
 
 @pytest.mark.parametrize(("stages", "slot", "verifiers"), [(1, 0, 3), pytest.param(3, 1, 1, marks=pytest.mark.soak)])
+@pytest.mark.slow
 def test_silence_drops_the_stage_that_has_its_inputs_and_costs_only_the_deposit(
     quick_market: Market, model: ModelSection, stages: int, slot: int, verifiers: int
 ) -> None:

@@ -114,6 +114,7 @@ def test_a_report_is_upheld_only_if_a_qualified_worker_has_signed_a_step_that_tw
         judge_folder(folder, Devices())
 
 
+@pytest.mark.slow
 def test_junk_missing_evidence_and_endless_replays_do_not_jam_the_judge(
     market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -79,6 +79,7 @@ def test_one_verifier_of_three_lies(market: Market, model: ModelSection) -> None
 
 
 @pytest.mark.parametrize("stages", [pytest.param(1, marks=pytest.mark.soak), 2])
+@pytest.mark.slow
 def test_the_coordinator_loses_its_storage(market: Market, model: ModelSection, stages: int) -> None:
     verifiers = [market.start_verifier().party for _ in range(2)]
     for slot in range(stages):
@@ -136,6 +137,7 @@ def test_an_outage_of_the_coordinator_does_not_count_against_the_worker(
     assert not dropped_accounts(market, records)
 
 
+@pytest.mark.slow
 def test_the_coordinator_hides_an_update_from_one_verifier(market: Market, model: ModelSection) -> None:
     class Hiding(CoordinatorClient):
         def read_feed(self, job_id: str, **options: Any) -> FeedPage:

@@ -99,6 +99,7 @@ def gas_cost(market: Market, party: Party, *, after_block: int) -> int:
         (do_one_step_and_stall, PRICE, 2),
     ],
 )
+@pytest.mark.slow
 def test_stalling_costs_the_attacker_at_least_a_tenth_of_the_loss(
     localnet: LocalNet,
     model: ModelSection,

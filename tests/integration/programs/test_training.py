@@ -44,7 +44,9 @@ def test_the_default_job_is_exact_and_everybody_gets_the_money(market: Market, m
     market.wait_until(lambda: market.chain.token.balance_of(verifier.party.account) == wallets[1] + 10 * VERIFIER_PRICE)
 
 
-@pytest.mark.parametrize(("stages", "replicas", "num_verifiers"), [(3, 1, 1), (1, 3, 3)])
+@pytest.mark.parametrize(
+    ("stages", "replicas", "num_verifiers"), [(3, 1, 1), pytest.param(1, 3, 3, marks=pytest.mark.slow)]
+)
 def test_pipelines_and_replicas_are_exact(
     market: Market, model: ModelSection, stages: int, replicas: int, num_verifiers: int
 ) -> None:
