@@ -116,7 +116,7 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
     reuse_freed_memory()
     options = replace(options, policy=options.policy.for_network(participant.chain.network))
     warnings = WarningLog(log)
-    # Late pay or a slash may follow a job, so the interval then starts short and doubles.
+    # Late pay or a slash may follow a job, so the maintenance interval then starts short and doubles.
     next_maintenance, interval = 0.0, participant.maintenance_seconds
     participant.coordinator.limit_bandwidth(options.policy.max_bandwidth)
     log.info("Waiting for a job as %s.", short_address(participant.account))
@@ -154,7 +154,7 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
 def _run_maintenance(participant: Participant, heartbeat: ListingHeartbeat) -> None:
     """Collect pay, update the listed stake, and delete old files. Raises FatalError if the account is banned."""
     account = collect_money(participant)
-    heartbeat.note_account(account)
+    heartbeat.update_stake(account)
     remove_old_files(participant)
     if account.banned:
         raise FatalError(

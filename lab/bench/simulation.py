@@ -303,7 +303,7 @@ def stay_online(participant: Participant, role: ListedRole) -> None:
             if time.monotonic() >= next_maintenance:
                 if role == "worker":
                     chain.market.list_held_generations(account, block=chain.confirmed_block())
-                heartbeat.note_account(collect_money(participant))
+                heartbeat.update_stake(collect_money(participant))
                 next_maintenance += participant.maintenance_seconds
 
 

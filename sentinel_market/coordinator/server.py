@@ -126,11 +126,11 @@ class CoordinatorServer(uvicorn.Server):
         self._socket.close()
         self._coordinator.end_long_polls()
         # uvicorn cancels the requests that still wait for the chain, and would log a traceback for each.
-        logging.getLogger("uvicorn.error").addFilter(_is_no_cancellation)
+        logging.getLogger("uvicorn.error").addFilter(_hide_cancelled_requests)
         await super().shutdown(sockets)
 
 
-def _is_no_cancellation(record: logging.LogRecord) -> bool:
+def _hide_cancelled_requests(record: logging.LogRecord) -> bool:
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 

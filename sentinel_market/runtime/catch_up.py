@@ -73,7 +73,7 @@ class CheckpointSource:
         try:
             return self._follow_route(model, self.find_route(model.stage, records), after_step)
         except BlobMissingError:
-            # A later checkpoint may have arrived meanwhile, upon which the coordinator deletes what precedes it.
+            # When a newer checkpoint arrives, the coordinator deletes the blobs before it, even during our download.
             route = self.find_route(model.stage, same_records)
             if not self.is_complete(route):
                 raise

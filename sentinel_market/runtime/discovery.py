@@ -61,8 +61,8 @@ class ListingHeartbeat:
         self._is_listed = is_listed
         self._wake.set()
 
-    def note_account(self, account: Account) -> None:
-        """List the stake of this newly read account from the next renewal on."""
+    def update_stake(self, account: Account) -> None:
+        """Advertise this account's reservable stake from the next renewal on, without reading the chain again."""
         self._stake = account.reservable_stake
 
     def _renew_until_closed(self) -> None:

@@ -14,7 +14,7 @@ from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 
 
-def catch_up(indexer: Indexer) -> None:
+def index_all_blocks(indexer: Indexer) -> None:
     """Index all blocks that exist now."""
     while not indexer.step():
         pass

@@ -25,6 +25,7 @@ from sentinel_market.config.tls import client_context
 from sentinel_market.coordinator.gateway import connections, middleware
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
+from sentinel_market.coordinator.storage.files import FileBlobStore
 from sentinel_market.local.certificate import leaf_certificate, make_certificate
 from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.utils.errors import ConfigError
@@ -293,6 +294,14 @@ def test_metrics_name_routes_and_nothing_private(parties: Parties, server: Serve
     assert f"sentinel_sent_bytes_total{{{route}}} 7.0" in metrics
     assert 'sentinel_requests_total{method="other",route="other",status="404"} 1.0' in metrics
     assert not any(text in metrics.lower() for text in (job.id, digest, "0x", "127.0.0.1", "invented"))
+
+
+def test_health_needs_the_storage(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise OSError("the disk is gone")
+
+    monkeypatch.setattr(FileBlobStore, "get_size", fail)
+    assert httpx.get(f"{server.url}/healthz", trust_env=False).status_code == 507
 
 
 def test_health_needs_a_database_that_takes_writes(server: Server) -> None:

@@ -18,7 +18,7 @@ from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.coordinator.history.store import DAY
 from sentinel_market.membership import status
-from tests.support.coordinator import RunningCoordinator, catch_up
+from tests.support.coordinator import RunningCoordinator, index_all_blocks
 from tests.support.faulty_node import always, faulty_node, result, short_ranges
 from tests.support.jobs_on_chain import close_round, make_report, post_job, slash
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
@@ -108,7 +108,7 @@ def assert_matches_chain(past: Past, history: History) -> None:
 
 def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index: OpenIndex) -> None:
     index = open_index()
-    catch_up(index.indexer)
+    index_all_blocks(index.indexer)
     history, (first, second) = index.history, past.jobs
     assert_matches_chain(past, history)
 
@@ -151,7 +151,7 @@ def test_restarts_and_a_node_with_short_ranges_lose_nothing(
         node.fault = short_ranges
         index = open_index(rpc=(node.url,))
         assert not index.history.get_head().is_complete
-        catch_up(index.indexer)
+        index_all_blocks(index.indexer)
     assert index.history.get_head().is_complete
     assert_matches_chain(past, index.history)
 
@@ -159,8 +159,8 @@ def test_restarts_and_a_node_with_short_ranges_lose_nothing(
 def test_of_two_coordinators_that_read_the_same_blocks_only_one_writes(past: Past, open_index: OpenIndex) -> None:
     with faulty_node(past.net.network.rpc[0]) as node:
         slow, fast = open_index(rpc=(node.url,)), open_index()
-        node.fault = lambda request: catch_up(fast.indexer) if request["method"] == "eth_getLogs" else None
-        catch_up(slow.indexer)
+        node.fault = lambda request: index_all_blocks(fast.indexer) if request["method"] == "eth_getLogs" else None
+        index_all_blocks(slow.indexer)
     assert_matches_chain(past, slow.history)
 
 
@@ -170,11 +170,11 @@ def test_logs_that_a_lagging_node_left_out_are_added_before_they_are_confirmed(
     with faulty_node(past.net.network.rpc[0]) as node:
         index = open_index(rpc=(node.url,), confirmations=1000)
         node.fault = always(result([]), "eth_getLogs")
-        catch_up(index.indexer)
+        index_all_blocks(index.indexer)
         assert index.history.count_jobs() == 0
         node.fault = None
         past.net.chain.rpc("evm_mine")
-        catch_up(index.indexer)
+        index_all_blocks(index.indexer)
     assert_matches_chain(past, index.history)
 
 
@@ -184,7 +184,7 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
     post_job(net, past.submitter, [past.verifier], accept=False)
     close_round(job_id, [past.verifier], past.honest.chain.market.claim_slot(job_id, 0, past.honest.account), 1)
     net.advance_time(2 * DAY)
-    catch_up(index.indexer)
+    index_all_blocks(index.indexer)
     assert_matches_chain(past, index.history)
     assert index.history.list_jobs()[1].has_ended and index.history.get_account(past.honest.account).jobs_worked == 2
 
@@ -192,7 +192,7 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
     assert net.chain.rpc("evm_revert", snapshot)
     for _ in range(depth + 3):
         net.chain.rpc("evm_mine")
-    catch_up(index.indexer)
+    index_all_blocks(index.indexer)
     assert_matches_chain(past, index.history)
     assert [job.number for job in index.history.list_jobs(account=past.honest.account)] == [1]
 

@@ -21,7 +21,7 @@ from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.text import short_address
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
-from tests.support.coordinator import RunningCoordinator, catch_up
+from tests.support.coordinator import RunningCoordinator, index_all_blocks
 from tests.support.jobs_on_chain import slash
 from tests.support.localnet import Party
 from tests.unit.coordinator.support import COMPUTE_CLASS, DATA, PRICE, make_listing
@@ -46,7 +46,7 @@ class SlashedJob:
 
 
 def fetch(server: Server, path: str) -> httpx.Response:
-    catch_up(server.running.app.state.coordinator.indexer)
+    index_all_blocks(server.running.app.state.coordinator.indexer)
     return httpx.get(f"{server.url}/api/{path}", trust_env=False, timeout=60, verify=False)
 
 
