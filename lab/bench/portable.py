@@ -14,7 +14,6 @@ from collections.abc import Sequence
 import torch
 from torch.nn import functional
 
-from lab.harness.vectors import VECTORS_FILE, compute_digests, load_vectors
 from sentinel_market.training.batches import load_batch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.training.codecs.gradients import quantize_gradient
@@ -22,6 +21,7 @@ from sentinel_market.training.model import StageModel
 from sentinel_market.training.step import compute_gradient
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.verification.vectors import VECTORS_FILE, compute_digests, load_vectors
 
 
 def compare_with_fp32(steps: int) -> None:

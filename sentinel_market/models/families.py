@@ -27,7 +27,7 @@ class Family:
         expert_names: The names of the gate, up and down matrices in files that have a tensor for each expert.
         expert_block: The name of the module `mlp` in those files.
         is_recurrent: Whether some layers carry a state along the row, which would leak between packed documents.
-        is_portable: Whether the portable class knows all of its operators. `tests/vectors` then needs a case for it.
+        is_portable: Whether the portable class knows all of its operators. `vectors.json` then needs a case for it.
         needs_eager_attention: Whether it always computes attention in a way that sdpa cannot.
         has_layer_overrides: Whether its layers may differ in their heads, through `per_layer_config`.
         reads_head_dim: Whether its modules follow `head_dim`, although its configuration class does not declare it.

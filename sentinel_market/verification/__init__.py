@@ -10,5 +10,7 @@ A step passes through these modules in this order. `verifier.checker` calls them
 6. `evidence` packs a step into a file, which other verifiers replay again.
 7. `judge` rules on a report from its `evidence_folder`, and `cases` tells what has become of each report.
 
+`vectors` has the computations whose known digests a machine must reproduce before it offers the portable class.
+
 The letters in tensor shapes are those of `sentinel_market.training`.
 """

@@ -7,10 +7,10 @@ import math
 import pytest
 import torch
 
-from lab.harness.vectors import normals
 from sentinel_market.compute.kernels import scalar_log, scalar_power
 from sentinel_market.training.gradient import clip_gradient, gradient_norm
 from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.verification.vectors import normals
 
 
 @pytest.mark.parametrize("num_blocks", [1, 513, 2000])

@@ -14,7 +14,7 @@ import torch
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lab.harness.vectors import StepCase, load_vectors
+from sentinel_market.verification.vectors import StepCase, load_vectors
 from tests.unit.support import make_config
 
 MODELS = {name: case["model"] for name, case in load_vectors()["steps"].items() if case.keys() == {"model"}}

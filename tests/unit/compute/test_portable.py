@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from lab.harness.vectors import OPERATIONS, StepCase, load_vectors, normals, run_operation
 from sentinel_market.compute import kernels
 from sentinel_market.compute.portable import UnsupportedOperationError, portable_arithmetic
 from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.verification.vectors import OPERATIONS, StepCase, load_vectors, normals, run_operation
 
 STEPS = load_vectors()["steps"]
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from lab.harness.vectors import OPERATIONS, compute_digests, load_vectors
 from sentinel_market.compute import portable
 from sentinel_market.compute.device import with_deterministic_settings
 from sentinel_market.models.families import FAMILIES
+from sentinel_market.verification.vectors import OPERATIONS, compute_digests, load_vectors
 
 ROOT = Path(__file__).parents[3]
 VECTORS = load_vectors()

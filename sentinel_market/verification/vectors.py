@@ -1,6 +1,6 @@
 """Test vectors: computations whose digests must be the same on every machine.
 
-`tests/vectors/portable.json` holds the known digests in three groups. `operations` are single operators in the portable
+`vectors.json` holds the known digests in three groups. `operations` are single operators in the portable
 arithmetic, `steps` are whole training steps in it, and `host` is what every compute class computes on the CPU. All
 inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
 """
@@ -23,10 +23,12 @@ from torch.nn import functional
 
 from sentinel_market.compute.portable import portable_arithmetic
 from sentinel_market.config.boundaries import Direction
-from sentinel_market.config.job import ModelSection
+from sentinel_market.config.graders import Grader
+from sentinel_market.config.job import ModelSection, Precision, SamplingSection
 from sentinel_market.config.objectives import ObjectiveName
 from sentinel_market.data.corpus import IGNORED
 from sentinel_market.models.architecture import get_meta_model, stored_name, with_architecture
+from sentinel_market.models.base_model import require_base_model
 from sentinel_market.models.initialization import make_initial_weights, seeded_normals
 from sentinel_market.models.store import add_base_model
 from sentinel_market.training.batches import Batch, Microbatch, count_targets
@@ -38,14 +40,17 @@ from sentinel_market.training.gradient import clip_gradient, gradient_norm, pres
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.optimizer import adamw_step_
 from sentinel_market.training.step import compute_gradient, forward_stage, with_activations, with_output_gradients
+from sentinel_market.training.streaming import StreamedStage
 from sentinel_market.training.tensors import digest_tensors
 
-VECTORS_FILE: Final = Path(__file__).parents[2] / "tests" / "vectors" / "portable.json"
+VECTORS_FILE: Final = Path(__file__).with_suffix(".json")
 
 # torch gives a tensor of this shape to several threads, and no width of a vector divides its rows.
 _OPERAND_SHAPE: Final = (263, 263)
 _EDGE_VALUES: Final = (0.0, -0.0, 1e-45, -1e-45, 1e-39, 88.5, -87.5, 1e20, 3e38, -3e38, math.inf, -math.inf, math.nan)
 _CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
+_SAMPLING: Final = SamplingSection(group_size=2, max_tokens=3, stop_tokens=(2,), graders=(Grader(kind="length"),))
+_PROMPTS: Final = ((5, 9, 31, 7, 4), (17, 3))
 
 
 def normals(name: str, *shape: int) -> Tensor:
@@ -53,9 +58,9 @@ def normals(name: str, *shape: int) -> Tensor:
     return torch.from_numpy(seeded_normals(0, name, math.prod(shape))).float().view(shape)
 
 
-def _indices(count: int, limit: int) -> Tensor:
-    """Return indices below `limit`, of which many repeat."""
-    return torch.arange(count) ** 2 % limit
+def _indices(count: int, x: Tensor) -> Tensor:
+    """Return indices of rows of `x`, of which many repeat."""
+    return (torch.arange(count) ** 2 % len(x)).to(x.device)
 
 
 OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
@@ -68,10 +73,10 @@ OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "sum": lambda x: x.sum(dim=1),
     "sum of all": lambda x: x.sum(),
     "mean": lambda x: x.mean(dim=0),
-    "index_select": lambda x: x.index_select(0, _indices(999, len(x))),
-    "embedding": lambda x: functional.embedding(_indices(999, len(x)), x, padding_idx=1),
-    "gather": lambda x: x.gather(1, _indices(len(x), len(x)).unsqueeze(1)),
-    "index_copy": lambda x: x.detach().index_copy(0, torch.arange(9) * 2, x[-9:]),
+    "index_select": lambda x: x.index_select(0, _indices(999, x)),
+    "embedding": lambda x: functional.embedding(_indices(999, x), x, padding_idx=1),
+    "gather": lambda x: x.gather(1, _indices(len(x), x).unsqueeze(1)),
+    "index_copy": lambda x: x.detach().index_copy(0, torch.arange(9, device=x.device) * 2, x[-9:]),
     "pow": lambda x: x**3 * 7.0 ** x[0].detach(),
     "sqrt": torch.sqrt,
     "rsqrt": torch.rsqrt,
@@ -102,7 +107,7 @@ def run_operation(name: str, x: Tensor) -> tuple[Tensor, Tensor]:
     return output.detach(), gradient
 
 
-def _operation_results(name: str) -> Iterator[Tensor]:
+def _operation_results(name: str, device: str) -> Iterator[Tensor]:
     ordinary = normals("operand", *_OPERAND_SHAPE) * 3
     # Each of these rows has one edge value in a few places. The last is made of zeros of both signs.
     extreme = ordinary.clone()
@@ -111,13 +116,19 @@ def _operation_results(name: str) -> Iterator[Tensor]:
     extreme[len(_EDGE_VALUES)] *= 0
     for x in (ordinary, ordinary * 2.0**-70, extreme):
         with portable_arithmetic():
-            results = run_operation(name, x)
-        yield from (result.masked_fill(result.isnan(), math.nan) for result in results)  # The bits of a NaN may differ.
+            results = run_operation(name, x.to(device))
+        # The bits of a NaN may differ.
+        yield from (result.masked_fill(result.isnan(), math.nan).cpu() for result in results)
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepCase:
-    """A training step of a tiny model, whose `config.json` is `model`. Each microbatch has two sequences."""
+    """A training step of a tiny model, whose `config.json` is `model`. Each microbatch has two sequences.
+
+    Attributes:
+        streams: Whether the stages stream their layers.
+        samples: Whether the model also samples completions. That needs a single stage.
+    """
 
     model: Mapping[str, Any]
     method: Literal["lora", "full"] = "full"
@@ -127,10 +138,21 @@ class StepCase:
     microbatches: int = 1
     seq_len: int = 13
     checkpoint_activations: bool = False
+    quantization: Literal["none", "nf4"] = "none"
+    trainable_tokens: Sequence[int] = ()
+    streams: bool = False
+    samples: bool = False
 
-    def build_stages(self, *, portable: bool) -> list[StageModel]:
+    def build_stages(self, *, portable: bool, device: str = "cpu", precision: Precision = "fp32") -> list[StageModel]:
         """Add the base model to this machine's store, and return its stages."""
-        section = ModelSection(name="vector", method=self.method, lora_rank=4, seq_len=self.seq_len)
+        section = ModelSection(
+            name="vector",
+            method=self.method,
+            lora_rank=4,
+            trainable_tokens=tuple(self.trainable_tokens),
+            seq_len=self.seq_len,
+            quantization=self.quantization,
+        )
         section = with_architecture(section, self.model)
         weights = {}
         for name, parameter in get_meta_model(section).named_parameters():
@@ -140,7 +162,12 @@ class StepCase:
         with tempfile.TemporaryDirectory() as folder:
             safetensors.torch.save_file(weights, Path(folder, "model.safetensors"))
             section = replace(section, digest=add_base_model(Path(folder), ""))
-        build = partial(StageModel, checkpoint_activations=self.checkpoint_activations, portable=portable)
+        if self.quantization != "none":
+            require_base_model(replace(section, base_bits=32))  # This quantizes the stored matrices.
+        build: Callable[..., StageModel] = partial(StageModel, checkpoint_activations=self.checkpoint_activations)
+        if self.streams:
+            build = partial(StreamedStage, group_size=self.microbatches)
+        build = partial(build, device=device, precision=precision, portable=portable)
         return [build(section, stage, self.stages) for stage in range(self.stages)]
 
     def make_batch(self) -> Batch:
@@ -153,7 +180,7 @@ class StepCase:
         return Batch(microbatches, sum(count_targets(part, self.objective) for part in targets))
 
     def run(self, stages: Sequence[StageModel], config: TrainingConfig | None = None) -> list[Tensor]:
-        """Return the outputs and the gradient of each stage, from the last to the first."""
+        """Return the outputs and the gradient of each stage, from the last to the first, and then any samples."""
         config = config or replace(_CONFIG, objective=self.objective)
         # The noise moves the adapters away from zero, where half of their gradients vanish.
         weights = [model.initial_weights(0) + normals("noise", model.size) * 0.03125 for model in stages]
@@ -167,12 +194,17 @@ class StepCase:
             results += [*(tensor for output in outputs for tensor in present_tensors(output).values()), gradient]
             if batches:
                 batches[-1] = with_output_gradients(batches[-1], outputs)
+        if self.samples:
+            results += stages[0].sample(_PROMPTS, replace(config, sampling=_SAMPLING), 0)
         return results
 
 
-def _step_results(settings: Mapping[str, Any]) -> list[Tensor]:
+def _step_results(
+    settings: Mapping[str, Any], device: str, *, portable: bool = True, precision: Precision = "fp32"
+) -> list[Tensor]:
     case = StepCase(**settings)
-    return case.run(case.build_stages(portable=True))
+    stages = case.build_stages(portable=portable, device=device, precision=precision)
+    return case.run(stages, replace(_CONFIG, objective=case.objective, precision=precision))
 
 
 def _gradient(name: str = "gradient") -> Tensor:
@@ -263,13 +295,27 @@ def load_vectors() -> dict[str, Any]:
     return vectors
 
 
-def compute_digests(prefixes: Sequence[str] = ()) -> Iterator[tuple[str, str]]:
-    """Yield the name and this machine's digest of each vector, or of those whose names have one of the prefixes."""
+def compute_digests(prefixes: Sequence[str] = (), device: str = "cpu") -> Iterator[tuple[str, str]]:
+    """Yield the name and this machine's digest of each vector, or of those whose names have one of the prefixes.
+
+    The steps add their tiny base models to this machine's store.
+    """
+    steps = load_vectors()["steps"]
     computations: dict[str, Callable[[], Iterable[Tensor]]] = {
         **{f"host/{name}": function for name, function in _HOST.items()},
-        **{f"operations/{name}": partial(_operation_results, name) for name in OPERATIONS},
-        **{f"steps/{name}": partial(_step_results, settings) for name, settings in load_vectors()["steps"].items()},
+        **{f"operations/{name}": partial(_operation_results, name, device) for name in OPERATIONS},
+        **{f"steps/{name}": partial(_step_results, settings, device) for name, settings in steps.items()},
     }
     for name, compute in computations.items():
         if not prefixes or name.startswith(tuple(prefixes)):
-            yield name, digest_tensors({str(index): tensor for index, tensor in enumerate(compute())})
+            yield name, _digest(compute())
+
+
+def compute_native_digest(name: str, device: str, precision: Precision) -> str:
+    """Return the digest of a vector of `steps` with the device's own kernels. It holds within one native class."""
+    settings = load_vectors()["steps"][name.removeprefix("steps/")]
+    return _digest(_step_results(settings, device, portable=False, precision=precision))
+
+
+def _digest(tensors: Iterable[Tensor]) -> str:
+    return digest_tensors({str(index): tensor for index, tensor in enumerate(tensors)})
