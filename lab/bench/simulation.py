@@ -58,7 +58,7 @@ BLOB_BYTES = 64 * 1024
 BLOCK_SECONDS = 2
 _DIGEST = "ab" * 32
 _CLAIM = messages.ClaimDigests(**{field.name: _DIGEST for field in fields(messages.ClaimDigests)})
-_RATES: dict[str, Any] = dict.fromkeys(("fp32_flops", "half_flops", "uplink", "disk_speed"), 10**9)
+_RATES: dict[str, Any] = dict.fromkeys(("fp32_flops", "half_flops", "portable_flops", "uplink", "disk_speed"), 10**9)
 _POLICY = JobPolicy(machine=Machine(device="cpu", gpu_bytes=0, host_bytes=10**10, disk_bytes=10**11, **_RATES))
 
 

@@ -9,8 +9,14 @@ from typing import Final
 
 from sentinel_market.protocol.listing import Machine
 
+PORTABLE_SLOWDOWN_ON_GPU: Final = 2.2
+"""The time of a step in the portable class over its time with the GPU's own kernels in bf16."""
+PORTABLE_SLOWDOWN_ON_CPU: Final = 2.0
+"""The same over the CPU's own kernels in fp32."""
+
 
 def _machine(device: str, *, gpu_gib: int, host_gb: int, fp32_flops: float, half_flops: float) -> Machine:
+    portable_flops = half_flops / PORTABLE_SLOWDOWN_ON_GPU if gpu_gib else fp32_flops / PORTABLE_SLOWDOWN_ON_CPU
     return Machine(
         device=device,
         gpu_bytes=gpu_gib << 30,
@@ -18,6 +24,7 @@ def _machine(device: str, *, gpu_gib: int, host_gb: int, fp32_flops: float, half
         disk_bytes=200 * 10**9,
         fp32_flops=int(fp32_flops),
         half_flops=int(half_flops),
+        portable_flops=int(portable_flops),
         uplink=20 * 10**6,
         round_trip_ms=100,
         disk_speed=2 * 10**9,

@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection
 from typing import Annotated, Final, Literal
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
 from sentinel_market.config.job import ComputeClass, Digest, Precision
 from sentinel_market.protocol.market import Address
@@ -27,6 +27,7 @@ MAX_PRIVATE_SUBMITTERS: Final = 32
 MAX_LISTED_BASES: Final = 32
 MAX_OPEN_JOBS: Final = 4096
 MAX_BYTES: Final = 10**15
+MIN_RATE: Final = 1000
 MAX_RATE: Final = 10**17
 MAX_ROUND_TRIP_MS: Final = 60_000
 _NAME_PATTERN: Final = r"^([A-Za-z0-9]([A-Za-z0-9 ._-]{0,30}[A-Za-z0-9])?)?$"
@@ -47,7 +48,7 @@ _Submitter = Annotated[str, Field(pattern=r"^(\*|0x[0-9a-fA-F]{40})$")]
 _Revision = Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
 _Amount = Annotated[int, Field(ge=0, lt=MAX_AMOUNT)]
 _Bytes = Annotated[int, Field(ge=0, le=MAX_BYTES)]
-_Rate = Annotated[int, Field(ge=1000, le=MAX_RATE)]
+_Rate = Annotated[int, Field(ge=MIN_RATE, le=MAX_RATE)]
 
 
 class Machine(JsonModel):
@@ -60,6 +61,7 @@ class Machine(JsonModel):
         disk_bytes: The room that it has for a base model.
         fp32_flops: The FLOPs a second that it sustains while it trains.
         half_flops: The same in bf16.
+        portable_flops: The same in the portable class, or 0 if it does not offer that class.
         uplink: Its upload speed to the coordinator, in bits a second.
         max_downlink: The owner's limit on its download speed in bits a second, if there is one.
         round_trip_ms: The time of an empty request to the coordinator.
@@ -73,11 +75,21 @@ class Machine(JsonModel):
     disk_bytes: _Bytes
     fp32_flops: _Rate
     half_flops: _Rate
+    portable_flops: Annotated[int, Field(ge=0, le=MAX_RATE)] = 0
     uplink: _Rate
     max_downlink: _Rate | None = None
     round_trip_ms: Annotated[int, Field(ge=0, le=MAX_ROUND_TRIP_MS)] = 0
     disk_speed: _Rate
     classes: Annotated[tuple[ComputeClass, ...], Field(max_length=4)] = ()
+
+    @field_validator("classes")
+    @classmethod
+    def _drop_class_without_speed(
+        cls, classes: tuple[ComputeClass, ...], info: ValidationInfo
+    ) -> tuple[ComputeClass, ...]:
+        """Ignore a portable class that has no speed, because every estimate divides by that."""
+        has_speed = info.data.get("portable_flops", 0) >= MIN_RATE
+        return tuple(item for item in classes if has_speed or item.kind != "portable")
 
     @property
     def has_gpu(self) -> bool:

@@ -94,6 +94,7 @@ def measure_machine(
         disk_bytes=min(disk_bytes, max_disk_bytes),
         fp32_flops=fp32_flops,
         half_flops=half_flops,
+        portable_flops=fp32_flops // 2 if any(item.kind == "portable" for item in classes) else 0,
         uplink=_measure_uplink(participant.coordinator),
         round_trip_ms=min(MAX_ROUND_TRIP_MS, round(1000 * round_trip)),
         disk_speed=measure_disk_speed() if earlier is None else earlier.disk_speed,

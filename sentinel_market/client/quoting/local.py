@@ -63,6 +63,7 @@ def local_machines(device: str, num_slots: int, *, disk_speed: int = MAX_RATE) -
         disk_bytes=MAX_BYTES,
         fp32_flops=fp32_flops // num_slots,
         half_flops=half_flops // num_slots,
+        portable_flops=fp32_flops // 2 // num_slots,
         uplink=MAX_RATE,
         disk_speed=disk_speed,
     )

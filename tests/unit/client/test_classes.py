@@ -148,3 +148,11 @@ def test_a_job_goes_on_in_the_class_of_today() -> None:
     before = replace(today.spec, compute_class=OTHER_CPU)
     earlier = EarlierJob(spec=before, source=today.source, data=today.data, start=start, blobs=())
     assert quote_continuation(earlier, Options(), rules=today.request.rules).spec.compute_class == cpu_class()
+
+
+@pytest.mark.parametrize("speed", [0, 1])
+def test_a_listing_without_a_portable_speed_does_not_offer_that_class(speed: int) -> None:
+    hostile = Listing.from_bytes(listing(5, 1, classes=(OTHER_CPU, PORTABLE), portable_flops=speed).to_bytes())
+    assert hostile.machine.classes == (OTHER_CPU,)
+    bids = quote_online(VERIFIER, OTHER_WORKER, hostile).plan.workers
+    assert bids is not None and [bid.listing for bid in bids.bids] == [OTHER_WORKER]

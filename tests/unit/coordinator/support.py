@@ -92,6 +92,7 @@ def make_listing(account: str, role: ListedRole = "worker") -> Listing:
         host_bytes=10**9,
         fp32_flops=10**9,
         half_flops=10**9,
+        portable_flops=10**9,
         uplink=10**7,
         classes=(COMPUTE_CLASS,),
     )
