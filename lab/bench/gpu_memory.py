@@ -92,7 +92,7 @@ def count_peak(spec: JobSpec, group: int) -> int:
         (model.StageModel, "to", lambda self, _: self),
         (model, "release_free_memory", lambda: None),
         (losses, "target_indices", lambda _: torch.arange(seq_len)),
-        (layers, "MAX_CAST_ELEMENTS", _CHUNK_ELEMENTS),
+        (layers, "_CPU_DECODED_ELEMENTS", _CHUNK_ELEMENTS),
         (quantization, "CPU_SLICE_ELEMENTS", _CHUNK_ELEMENTS),
         (streaming, "_prefetch", lambda _: None),
         (streaming.ThreadPoolExecutor, "submit", _call_now),  # type: ignore[attr-defined]

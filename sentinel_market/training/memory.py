@@ -24,7 +24,7 @@ from sentinel_market.models.architecture import (
 from sentinel_market.models.layout import embedding_and_head_names, flat_size, get_stage_parameters, stage_layers
 from sentinel_market.models.quantization import quantized_bytes
 from sentinel_market.models.quantized_files import get_quantized_parameters
-from sentinel_market.training.base_weights.layers import MAX_CAST_ELEMENTS
+from sentinel_market.training.base_weights.layers import max_decoded_elements
 from sentinel_market.training.objectives.losses import MAX_LOGITS
 
 PROGRAM_BYTES: Final = 500 << 20
@@ -41,6 +41,8 @@ _GROUP_STATE_COPIES: Final = 6
 _FLOAT_BYTES: Final = 4
 # Under autocast the residual stream and the norms stay fp32, and all else has 16 bits.
 _MIXED_BYTES: Final = 3
+# A GPU decodes a chunk of 4-bit weights at once, through an index, a value in fp32, and the result.
+_GPU_DECODING_BYTES: Final = 10
 # A stage that would keep more activations than this computes each layer again in its backward pass.
 _MAX_KEPT_BYTES: Final = 1 << 30
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
@@ -119,7 +121,7 @@ def worker_device_bytes(spec: JobSpec, group: int = RESIDENT) -> int:
     return GPU_RUNTIME_BYTES + max(
         _base_bytes(spec, stage, stages, precision=precision, group=group)
         + _DEVICE_VECTORS * _vector_bytes(spec, stage)
-        + _pass_bytes(spec, stage, precision, group=group)
+        + _pass_bytes(spec, stage, "cuda", group=group)
         for stage in range(stages)
     )
 
@@ -135,14 +137,14 @@ def verifier_bytes(spec: JobSpec, group: int = RESIDENT) -> int:
     # An audit holds only two of its vectors during a pass. The later ones reuse the memory of the freed activations.
     later_vectors = (_AUDIT_VECTORS - 2) * max(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
     base = _base_bytes(spec, 0, 1, group=group)
-    return _verifier_state_bytes(spec, group) + base + max(0, _audit_pass_bytes(spec, group) - later_vectors)
+    return _verifier_state_bytes(spec, group) + base + max(0, _audit_pass_bytes(spec, "cpu", group) - later_vectors)
 
 
 def verifier_device_bytes(spec: JobSpec, group: int = RESIDENT) -> int:
     """Return the memory of a verifier's GPU during its most expensive audit."""
     vectors = _DEVICE_VECTORS * sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
     base = _base_bytes(spec, 0, 1, precision=spec.training.precision, group=group)
-    return GPU_RUNTIME_BYTES + base + vectors + _audit_pass_bytes(spec, group)
+    return GPU_RUNTIME_BYTES + base + vectors + _audit_pass_bytes(spec, "cuda", group)
 
 
 def verifier_host_bytes(spec: JobSpec, group: int = RESIDENT) -> int:
@@ -157,7 +159,7 @@ def local_bytes(spec: JobSpec, group: int = RESIDENT) -> int:
 
 
 def _private_worker_bytes(spec: JobSpec, stage: int, group: int) -> int:
-    return _worker_state_bytes(spec, stage, group) + _pass_bytes(spec, stage, spec.training.precision, group=group)
+    return _worker_state_bytes(spec, stage, group) + _pass_bytes(spec, stage, "cpu", group=group)
 
 
 def _worker_state_bytes(spec: JobSpec, stage: int, group: int) -> int:
@@ -187,14 +189,14 @@ def _pinned_bytes(spec: JobSpec, group: int) -> int:
     )
 
 
-def _audit_pass_bytes(spec: JobSpec, group: int) -> int:
+def _audit_pass_bytes(spec: JobSpec, device_type: str, group: int) -> int:
     stages = range(spec.parallelism.stages)
-    return max(_pass_bytes(spec, stage, spec.training.precision, group=group) for stage in stages)
+    return max(_pass_bytes(spec, stage, device_type, group=group) for stage in stages)
 
 
-def _pass_bytes(spec: JobSpec, stage: int, precision: Precision, *, group: int = RESIDENT) -> int:
+def _pass_bytes(spec: JobSpec, stage: int, device_type: str, *, group: int = RESIDENT) -> int:
     """Return the peak of a forward and a backward pass on the device. One microbatch computes at a time."""
-    model = spec.model
+    model, precision = spec.model, spec.training.precision
     tokens = _microbatch_tokens(spec)
     layers = _num_layers(spec, stage)
     activations = layers * _layer_bytes(spec, precision)
@@ -205,13 +207,23 @@ def _pass_bytes(spec: JobSpec, stage: int, precision: Precision, *, group: int =
     elif needs_activation_checkpointing(spec, stage):
         # Only the input of each layer is kept. Two layers are counted in full for the recomputation.
         activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
-    cast_weights = _FLOAT_BYTES * min(MAX_CAST_ELEMENTS, model.layer_weights)
+    cast_weights = _decoding_bytes(spec, device_type)
     if OBJECTIVES[spec.training.objective].uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
         return activations + cast_weights
     logits = _FLOAT_BYTES * _LOGIT_COPIES * min(tokens * model.vocab_size, MAX_LOGITS)
     return cast_weights + max(activations + logits, _sampling_bytes(spec, precision))
+
+
+def _decoding_bytes(spec: JobSpec, device_type: str) -> int:
+    """Return the peak of decoding one chunk of a frozen matrix."""
+    model = spec.model
+    largest_matrix = (
+        model.layer_weights if device_type == "cpu" else max(model.layer_weights, model.vocab_size * model.dim)
+    )
+    num_weights = min(max_decoded_elements(device_type), largest_matrix)
+    return num_weights * (_FLOAT_BYTES if device_type == "cpu" else _GPU_DECODING_BYTES)
 
 
 def _sampling_bytes(spec: JobSpec, precision: Precision) -> int:

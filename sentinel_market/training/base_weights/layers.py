@@ -20,8 +20,16 @@ from sentinel_market.models.quantized_files import is_transposed
 
 MATRIX_LAYERS: Final = (nn.Linear, Conv1D, nn.Embedding)
 SCALES_SUFFIX: Final = "_scales"
-MAX_CAST_ELEMENTS: Final = 1 << 22
-"""At most this many weights are decoded at once. For a larger copy, glibc would map fresh pages each time."""
+
+# For a larger copy, glibc would map fresh pages each time.
+_CPU_DECODED_ELEMENTS: Final = 1 << 22
+# Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.
+_GPU_DECODED_ELEMENTS: Final = 1 << 26
+
+
+def max_decoded_elements(device_type: str) -> int:
+    """Return the number of weights that a device of this type, such as `cpu` or `cuda`, decodes at once."""
+    return _CPU_DECODED_ELEMENTS if device_type == "cpu" else _GPU_DECODED_ELEMENTS
 
 
 def decode_on_use(model: nn.Module) -> None:
@@ -73,7 +81,7 @@ class _DecodingLinear(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, inputs: Tensor, weight: Tensor, scales: Tensor | None) -> Tensor:
         context.save_for_backward(weight, scales)
-        chunks = _chunks(len(weight), inputs.shape[-1])
+        chunks = _chunks(weight, inputs.shape[-1])
         if len(chunks) == 1:
             return functional.linear(inputs, _decode(weight, scales, chunks[0], inputs.dtype))
         # Parts that were kept until a concatenation would lie between the decoded chunks, and fragment the heap.
@@ -86,15 +94,18 @@ class _DecodingLinear(torch.autograd.Function):
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
         weight, scales = context.saved_tensors
         width = weight.shape[1] if scales is None else 2 * weight.shape[1]
+        chunks = _chunks(weight, width)
+        if len(chunks) == 1:
+            return gradient @ _decode(weight, scales, chunks[0], gradient.dtype), None, None
         total = gradient.new_zeros((*gradient.shape[:-1], width), dtype=torch.float32)
-        for rows in _chunks(len(weight), width):
+        for rows in chunks:
             total += gradient[..., rows] @ _decode(weight, scales, rows, gradient.dtype)
         return total.to(gradient.dtype), None, None
 
 
-def _chunks(num_rows: int, width: int) -> list[slice]:
-    size = max(1, MAX_CAST_ELEMENTS // width)
-    return [slice(first, first + size) for first in range(0, num_rows, size)]
+def _chunks(weight: Tensor, width: int) -> list[slice]:
+    size = max(1, max_decoded_elements(weight.device.type) // width)
+    return [slice(first, first + size) for first in range(0, len(weight), size)]
 
 
 def _decode(weight: Tensor, scales: Tensor | None, rows: slice, dtype: torch.dtype) -> Tensor:

@@ -58,7 +58,7 @@ def nf4(tmp_path_factory: pytest.TempPathFactory) -> ModelSection:
 
 @pytest.mark.parametrize("family", ["qwen2.5", "gpt-2", "qwen3-moe", "gpt-oss"])
 def test_the_gradient_is_that_of_the_decoded_twin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str) -> None:
-    monkeypatch.setattr(layers, "MAX_CAST_ELEMENTS", 5000)
+    monkeypatch.setattr(layers, "max_decoded_elements", lambda _: 5000)
     models = make_quantized_model(tmp_path / "nf4", family, "nf4"), write_decoded_twin(tmp_path / "twin", family)
     gradient, expected = (run_step(model).gradient.dequantize() for model in models)
     assert distance(gradient, expected) < 1e-4

@@ -37,7 +37,7 @@ def test_a_base_of_16_bits_is_not_copied_and_computes_as_its_fp32_copy(
 ) -> None:
     from transformers import AutoModelForCausalLM
 
-    monkeypatch.setattr(layers, "MAX_CAST_ELEMENTS", 500)
+    monkeypatch.setattr(layers, "max_decoded_elements", lambda _: 500)
     network = AutoModelForCausalLM.from_pretrained(folders[family], dtype=torch.bfloat16)
     network.save_pretrained(tmp_path / "narrow")
     network.float().save_pretrained(tmp_path / "wide")
