@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ from hypothesis import HealthCheck, settings
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before a test imports eth-account.
 from sentinel_market.compute.device import with_deterministic_settings
+from tests.support.simulated_cuda.build import SKIP_PREFIX
 
 # Properties are held to what they compute, not to how fast: a busy machine stands still for seconds. And they are tried
 # with the same examples each time, so that a run fails only for what changed.
@@ -64,6 +66,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         group = "e2e" if item.get_closest_marker("e2e") else item.nodeid.partition("::")[0]
         item.add_marker(pytest.mark.xdist_group(group))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say why the tests on the simulated CUDA device were skipped, if they were."""
+    reasons = Counter(report.longrepr[-1] for report in terminalreporter.stats.get("skipped", []))
+    for reason, count in reasons.items():
+        if SKIP_PREFIX in reason:
+            terminalreporter.write_line(f"{reason} ({count} tests)", yellow=True)
 
 
 @pytest.fixture(scope="session", autouse=True)

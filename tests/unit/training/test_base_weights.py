@@ -19,8 +19,8 @@ from sentinel_market.training.step import compute_update
 from sentinel_market.verification.claims import digest_update
 from tests.support.models import ALL_CONFIGS, is_mapped_from_store, load_test_model, make_job_spec
 from tests.support.quantized import load_with_bitsandbytes, make_quantized_model, write_wide_model
+from tests.support.simulated_cuda import on_gpu
 from tests.unit.support import make_config
-from tests.unit.training.test_devices import MetaAsGpu
 from tests.unit.training.test_precision import distance
 from tests.unit.training.test_streaming import assert_same_bits, make_batch
 
@@ -96,11 +96,15 @@ def test_the_matrices_stay_in_their_files_and_take_the_estimated_bytes(nf4: Mode
     assert kept and all(map(is_mapped_from_store, kept))
 
 
-def test_no_table_is_on_the_wrong_device(nf4: ModelSection) -> None:
-    with MetaAsGpu() as gpu:
-        projection = get_layers(StageModel(nf4, device="meta").transformer)[0].mlp.up_proj
-        projection(torch.zeros(1, nf4.dim, device="meta", requires_grad=True)).sum().backward()
-    assert gpu.num_products > 0
+@on_gpu()
+def test_a_gpu_decodes_the_weights_that_a_cpu_does(nf4: ModelSection) -> None:
+    results = []
+    for device in ("cpu", "cuda"):
+        projection = get_layers(StageModel(nf4, device=device).transformer)[0].mlp.up_proj.base_layer
+        inputs = torch.eye(nf4.dim, device=device, requires_grad=True)
+        outputs = projection(inputs)
+        results.append([outputs.cpu(), torch.autograd.grad(outputs.sum(), inputs)[0].cpu()])
+    torch.testing.assert_close(*results)
 
 
 @pytest.mark.soak

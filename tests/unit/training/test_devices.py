@@ -1,4 +1,4 @@
-"""What can be checked of a GPU without one: where tensors lie, and how much memory a large model takes."""
+"""Steps on the simulated GPU: where tensors lie, and how much memory a large model takes."""
 
 from __future__ import annotations
 
@@ -6,96 +6,62 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
-from lab.bench.gpu_memory import count_peak
 from lab.harness.shapes import llama_spec
 from sentinel_market.config.job import ModelSection
 from sentinel_market.training import gradient, memory
-from sentinel_market.training import model as model_module
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.job import training_config
 from sentinel_market.training.model import StageModel
-from sentinel_market.training.precision import autocast
 from sentinel_market.training.step import compute_gradient
 from sentinel_market.training.streaming import StreamedStage
+from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
+from tests.support.simulated_cuda.state import CONTEXT_BYTES
 from tests.unit.support import HonestReplica
-
-aten = torch.ops.aten
-
-
-class MetaAsGpu(TorchDispatchMode):
-    """The meta device as strict as CUDA: no operation may mix it with the CPU. What is copied back holds ones."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.num_products = 0
-
-    def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        if func is aten._to_copy.default and args[0].is_meta and kwargs.get("device") == torch.device("cpu"):
-            return torch.ones(args[0].shape, dtype=args[0].dtype)
-        if func is aten.copy_.default:
-            return args[0].fill_(1) if args[1].is_meta else func(*args, **kwargs)
-        if func is aten._local_scalar_dense.default and args[0].is_meta:
-            return False if args[0].dtype == torch.bool else 1
-        devices = {tensor.device.type for tensor in tensors if tensor.is_meta or tensor.ndim}
-        assert len(devices) <= 1, f"{func} mixes devices"
-        if func.overloadpacket in (aten.mm, aten.addmm, aten.bmm):
-            assert devices == {"meta"}, f"{func} runs on the CPU"
-            self.num_products += 1
-        return func(*args, **kwargs)
 
 
 @pytest.mark.parametrize(
-    ("method", "num_stages", "settings"),
+    ("method", "num_stages", "is_streamed", "settings"),
     [
-        ("lora", 3, {"batch_size": 2}),
-        ("full", 1, {"batch_size": 2}),
-        ("lora", 3, {"batch_size": 4, "precision": "bf16"}),
-        ("lora", 1, {"batch_size": 2, "objective": "dpo"}),
+        ("lora", 3, False, {"batch_size": 2}),
+        ("full", 1, False, {"batch_size": 2}),
+        ("lora", 3, False, {"precision": "bf16"}),
+        ("lora", 1, False, {"batch_size": 2, "objective": "dpo"}),
+        ("lora", 2, True, {}),
     ],
 )
-def test_no_tensor_is_on_the_wrong_device(
-    request: pytest.FixtureRequest,
-    monkeypatch: pytest.MonkeyPatch,
-    method: str,
-    num_stages: int,
-    settings: dict[str, Any],
+@on_gpu()
+def test_a_gpu_computes_the_gradient_of_the_cpu(
+    lora: ModelSection, full: ModelSection, method: str, num_stages: int, is_streamed: bool, settings: dict[str, Any]
 ) -> None:
-    # The meta device has no autocast. The casts of the base run all the same.
-    monkeypatch.setattr(model_module, "autocast", lambda device, _: autocast(device, "fp32"))
-    section: ModelSection = request.getfixturevalue(method)
+    section = lora if method == "lora" else full
     job = HonestReplica(section, num_stages, steps=0, **settings)
     for stage, claim in enumerate(job.claims()):
-        with MetaAsGpu() as gpu:
-            model = StageModel(
-                section,
-                stage,
-                num_stages,
-                device="meta",
-                checkpoint_activations=True,
-                precision=job.config.precision,
-            )
-            outputs, result = compute_gradient(model, claim.weights, claim.batch, config=job.config)
-        assert gpu.num_products > 0
-        assert all(tensor.is_meta for tensor in (*model.parameters(), *model.buffers()))
-        assert all(tensor.is_cpu for tensor in (result, *gradient.present_tensors(outputs[0]).values()))
-
-
-def test_a_streamed_stage_keeps_its_tensors_on_the_device(lora: ModelSection) -> None:
-    job = HonestReplica(lora, 2, steps=0)
-    for stage, claim in enumerate(job.claims()):
-        with MetaAsGpu() as gpu:
-            model = StreamedStage(lora, stage, 2, group_size=2, device="meta")
-            _, result = compute_gradient(model, claim.weights, claim.batch, config=job.config)
-        assert gpu.num_products > 0
-        assert result.is_cpu
+        options: dict[str, Any] = {"device": "cuda", "precision": job.config.precision}
+        if is_streamed:
+            model: StageModel = StreamedStage(section, stage, num_stages, group_size=2, **options)
+        else:
+            model = StageModel(section, stage, num_stages, checkpoint_activations=True, **options)
+        with trace_kernels() as launches:
+            outputs, found = compute_gradient(model, claim.weights, claim.batch, config=job.config)
+        assert any(launch.name == "mm" for launch in launches)
+        assert all(tensor.is_cpu for tensor in (found, *gradient.present_tensors(outputs[0]).values()))
+        _, expected = compute_gradient(job.stages[stage], claim.weights, claim.batch, config=job.config)
+        tolerance = 0.05 if job.config.precision == "bf16" else 1e-5
+        assert (found - expected).norm() < tolerance * expected.norm()
 
 
 @pytest.mark.parametrize(("num_layers", "group"), [(3, 1), pytest.param(None, memory.RESIDENT, marks=pytest.mark.soak)])
-def test_the_estimate_of_a_gpu_is_above_the_count_of_fake_tensors(num_layers: int | None, group: int) -> None:
+@on_gpu(Gpu(has_values=False))
+def test_the_estimate_of_a_gpu_is_above_its_peak(num_layers: int | None, group: int) -> None:
     spec = llama_spec("8B", quantization="none", seq_len=2048, num_layers=num_layers)
-    estimated = memory.worker_device_bytes(spec, group)
-    assert 0.6 * estimated < count_peak(spec, group) <= estimated < 24e9
+    if group == memory.RESIDENT:
+        checkpoints = memory.needs_activation_checkpointing(spec, 0)
+        stage = StageModel(spec.model, device="cuda", precision="bf16", checkpoint_activations=checkpoints)
+    else:
+        stage = StreamedStage(spec.model, device="cuda", precision="bf16", group_size=group)
+    tokens = torch.zeros(1, 2048, dtype=torch.int64)
+    stage.run_microbatches([Microbatch(tokens, tokens)], training_config(spec), tokens.numel())
+    stage.accumulated_gradient()
+    peak, estimate = torch.cuda.max_memory_allocated() + CONTEXT_BYTES, memory.worker_device_bytes(spec, group)
+    assert 0.6 * estimate < peak <= estimate
