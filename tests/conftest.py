@@ -24,6 +24,8 @@ settings.load_profile("steady")
 
 # The tests share the cores. torch's threads would spin while they wait for each other.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+# The commands would otherwise choose a real GPU, if the machine has one.
+os.environ["CUDA_VISIBLE_DEVICES"] = ""
 # This process and all that it starts are in one compute class, so a test can compute what a job must give.
 os.environ.update(with_deterministic_settings(os.environ), OMP_NUM_THREADS="1")
 

@@ -87,7 +87,9 @@ def _format_seconds(seconds: dict[str, float]) -> str:
 
 def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> None:
     """Print the CPU seconds of each program, and the ratios."""
-    options = Options(steps=steps, audit="all", precision=precision, held_out=str(DATA / "held_out.jsonl"))
+    options = Options(
+        device="cpu", steps=steps, audit="all", precision=precision, held_out=str(DATA / "held_out.jsonl")
+    )
     with (
         LocalNetwork(folder) as network,
         Client(settings=network.submitter_settings) as client,

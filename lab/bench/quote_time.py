@@ -117,7 +117,7 @@ def main() -> None:
         return
     for stages, link in product(arguments.stages, arguments.links):
         with tempfile.TemporaryDirectory() as folder:
-            options = Options(steps=STEPS, stages=stages, microbatch_size=arguments.microbatch_size)
+            options = Options(device="cpu", steps=STEPS, stages=stages, microbatch_size=arguments.microbatch_size)
             print(f"stages: {stages}, {link} link: {measure(Path(folder), LINKS[link], options)}", flush=True)
 
 

@@ -70,6 +70,7 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
     steps = 32
     return Options(
+        device="cpu",
         seed=seed,
         held_out=str(DATA / "held_out.jsonl"),
         stages=NUM_STAGES,

@@ -28,11 +28,12 @@ from lab.demo.report import write_report
 from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names, read_summary
 from lab.harness.network import LocalNetwork
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_result
+from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_answers, show_result
 from sentinel_market.cli.output import format_table
 from sentinel_market.cli.tuning import quote_or_advise
 from sentinel_market.client import Client, JobProgress
-from sentinel_market.client.comparison import SAMPLES_SHOWN, AnswerComparison, compare_answers
+from sentinel_market.client.comparison import AnswerComparison, compare_answers
+from sentinel_market.client.quoting.metrics import SAMPLES_SHOWN
 from sentinel_market.local.manifest_options import ManifestOptions
 from sentinel_market.result.history import JobHistory
 from sentinel_market.runtime.evidence import pull_evidence
@@ -102,7 +103,8 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         summary = read_summary(network, history, plan, task=task, killed=killed, result=str(model_folder.absolute()))
     write_atomically(folder / "summary.json", summary.model_dump_json(indent=2) + "\n")
 
-    show_result(context, model_folder, receipt, comparisons=comparisons[:SAMPLES_SHOWN])
+    show_answers(context, comparisons[:SAMPLES_SHOWN])
+    show_result(context, model_folder, receipt)
     print_line(
         context, f"\n{describe_summary(summary)}\nThe report, the summary, the evidence and the logs are in {folder}"
     )

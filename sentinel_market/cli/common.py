@@ -25,6 +25,7 @@ if TYPE_CHECKING:  # These are slow to import, so a command imports them only wh
     from sentinel_market.chain.plan import PlannedTransaction, TransactionPlan
 
 DEVICE_HELP: Final = "PyTorch device: cpu, cuda or cuda:1 (NVIDIA, AMD), or mps (Apple). GPUs are untested."
+DEFAULT_DEVICE_HELP: Final = f"{DEVICE_HELP} Default: a GPU, if the machine has one."
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 

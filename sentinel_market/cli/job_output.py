@@ -27,7 +27,7 @@ from sentinel_market.client import JobProgress, Quote
 from sentinel_market.client.comparison import AnswerComparison
 from sentinel_market.client.progress import describe_changes
 from sentinel_market.client.rewards import SampledGroup
-from sentinel_market.result.receipt import BEST_FOLDER, ResultReceipt
+from sentinel_market.result.receipt import BEST_FOLDER, ResultReceipt, TaskMetric
 from sentinel_market.utils.text import escape_controls
 
 _PROGRESS_LINES: Final = 10
@@ -107,18 +107,25 @@ class ProgressPrinter:
             self._bar.console.print(Text(text), soft_wrap=True)
 
 
-def show_result(
-    context: CommandContext, folder: Path, receipt: ResultReceipt, *, comparisons: Sequence[AnswerComparison] = ()
+def show_answers(
+    context: CommandContext, comparisons: Sequence[AnswerComparison], metrics: Sequence[TaskMetric] = ()
 ) -> None:
-    """Print answers before and after training, the losses, the warnings, and how to use the folder."""
-    lines = [""]
+    """Print answers before and after training, and the task metrics."""
+    paragraphs = []
     for comparison in comparisons:
         answers = {"reference": comparison.expected} if comparison.expected else {}
         answers |= {"before": comparison.before, "after": comparison.after}
         answers |= {label: f"{answers[label]} [token limit]" for label in comparison.cut_off}
-        lines += [_format_sample("Prompt", comparison.prompt, answers), ""]
-    lines += _describe_losses(receipt)
-    lines += [f"Metric {escape_controls(metric.grader)}: {metric}." for metric in receipt.metrics]
+        paragraphs.append(_format_sample("Prompt", comparison.prompt, answers))
+    if metrics:
+        paragraphs.append("\n".join(f"Metric {escape_controls(metric.grader)}: {metric}." for metric in metrics))
+    for paragraph in paragraphs:
+        print_line(context, f"\n{paragraph}")
+
+
+def show_result(context: CommandContext, folder: Path, receipt: ResultReceipt) -> None:
+    """Print the losses, the warnings, and how to use the folder."""
+    lines = ["", *_describe_losses(receipt)]
     lines += map(format_paragraph, receipt.warnings())
     steps_before = receipt.spec.start.steps  # These are the steps of the earlier jobs that this one continues.
     total_steps = steps_before + receipt.spec.training.steps

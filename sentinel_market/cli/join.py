@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, CommandContext, command
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.cli.roles import parse_role_options, running_participant, shared_options, worker_options
@@ -58,7 +58,7 @@ sentinel join https://market.example:8700#DIGEST --service
 )
 @click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 @click.option("--key", metavar="NAME", help="Identity to use, which is created if needed. Default: the role's name.")
-@click.option("--device", help=f"By default a GPU, if torch sees one. {DEVICE_HELP}")
+@click.option("--device", help=DEFAULT_DEVICE_HELP)
 @click.option(
     "--stake",
     metavar="AMOUNT",
@@ -86,7 +86,6 @@ def join(
 
     A verifier needs no stake, but waits until the network's owner admits it.
     """
-    from sentinel_market.compute.device import choose_device
     from sentinel_market.membership.consent import Consent
     from sentinel_market.membership.control import save_options
     from sentinel_market.membership.roles import describe_admission, measure_job_policy, serve_role
@@ -96,7 +95,7 @@ def join(
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
     context.shows_gas = False
     use_join_line(context, line)
-    options = parse_role_options(context, role, device=device or choose_device(), **flags)
+    options = parse_role_options(context, role, device=device, **flags)
     identity = ensure_identity(context, key or role)
     if service:
         read_service_password(context.settings)  # If there is no password file, fail before any money moves.

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.faucet import faucet
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.owner import COMMANDS as OWNER_COMMANDS
@@ -73,7 +73,7 @@ for _command in (faucet, verifiers, *OWNER_COMMANDS):
     metavar="ID|none",
     help="Slash false steps in this GPU compute class; repeatable. It replaces the list, and changes the join line.",
 )
-@click.option("--device", help=f"For the operator's verifiers. {DEVICE_HELP}")
+@click.option("--device", help=f"For the operator's verifiers. {DEFAULT_DEVICE_HELP}")
 @click.option("--rpc", multiple=True, metavar="URL", help="Use this EVM chain; repeatable. [SENTINEL_RPC]")
 @click.option(
     "--token",

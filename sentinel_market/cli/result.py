@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, CommandContext, command, subcommand
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, DEVICE_HELP, CommandContext, command, subcommand
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -19,7 +19,6 @@ _folder = click.argument("folder", type=click.Path(path_type=Path))
 _base = click.option(
     "--base", type=click.Path(path_type=Path), help="Local copy of a base model that is not on the Hub."
 )
-_device = click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 
 
 @click.group()
@@ -38,19 +37,24 @@ def model() -> None:
     type=click.FloatRange(0, 10),
     help="Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.",
 )
-@_device
+@click.option("--device", help=DEFAULT_DEVICE_HELP)
 def generate(
-    context: CommandContext, folder: Path, prompt: str, *, max_tokens: int, temperature: float | None, device: str
+    context: CommandContext,
+    folder: Path,
+    prompt: str,
+    *,
+    max_tokens: int,
+    temperature: float | None,
+    device: str | None,
 ) -> None:
     """Generate text with a fine-tuned model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it.
     """
-    from sentinel_market.compute.device import require_device
+    from sentinel_market.compute.device import choose_device
     from sentinel_market.result.generation import TextGenerator
 
-    require_device(device)
-    generator = TextGenerator.from_result(folder, device=device)
+    generator = TextGenerator.from_result(folder, device=device or choose_device())
     if temperature is None:
         temperature = generator.default_temperature
     (answer,) = generator.answers([generator.prompt(prompt)], max_tokens, temperature)
@@ -70,7 +74,7 @@ def generate(
     default=0,
     help="Also audit N random steps; needs the job's compute class.",
 )
-@_device
+@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 def verify(context: CommandContext, folder: Path, *, chain: bool, replay: bool, audit: int, device: str) -> int:
     """Verify a fine-tuned model against its receipt and the chain, and report any modified files."""
     from sentinel_market.compute.device import require_device

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from sentinel_market.cli.common import CommandContext, add_options
-from sentinel_market.compute.device import Devices, describe_untested, is_cpu
+from sentinel_market.compute.device import Devices, choose_device, describe_untested, is_cpu
 from sentinel_market.utils.logs import start_logging
 
 if TYPE_CHECKING:  # It is slow to import.
@@ -95,6 +95,7 @@ def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) 
     from sentinel_market.membership.identity import resolve_submitters
     from sentinel_market.membership.roles import RoleOptions
 
+    flags["device"] = flags["device"] or choose_device()
     flags["private_submitters"] = resolve_submitters(context.keystore, flags["private_submitters"])
     amounts = {
         name: context.parse_amount(flags[name]) for name in ("min_pay", "max_stake") if flags.get(name) is not None

@@ -10,11 +10,11 @@ from typing import Any, Literal
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.coordinator import coordinator
 from sentinel_market.cli.roles import parse_role_options, running_participant, shared_options, worker_options
 
-_device_option = click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
+_device_option = click.option("--device", help=DEFAULT_DEVICE_HELP)
 
 
 @click.group()

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, get_args
 
 import click
 
-from sentinel_market.cli.common import DEVICE_HELP, CommandContext, add_options, command
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, add_options, command
 from sentinel_market.config.boundaries import ActivationBits
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 
@@ -47,7 +47,7 @@ def _run_options(function: Function) -> Function:
         click.option(
             "--local", is_flag=True, help="Train on this machine. This is the default until you join a network."
         ),
-        click.option("--device", help=f"For a local run. {DEVICE_HELP}"),
+        click.option("--device", help=f"For a local run, and for --metric. {DEFAULT_DEVICE_HELP}"),
         click.option("--key", default="", metavar="NAME", help="Key to pay with, if you have several."),
         click.option("--dry-run", "quote_only", is_flag=True, help="Print the quote and exit."),
         click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt."),
@@ -86,7 +86,7 @@ def _run_options(function: Function) -> Function:
         click.option(
             "--batch-size",
             type=int,
-            help="Examples per step, or completions per step in GRPO. Default: about 8 examples.",
+            help="Examples per step, or completions per step in GRPO. Default: about 8 examples, and more on a GPU.",
         ),
         click.option(
             "--learning-rate", type=float, help="Peak learning rate. Default: based on the model and the objective."

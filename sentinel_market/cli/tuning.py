@@ -14,12 +14,19 @@ from pathlib import Path
 from typing import Any
 
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.cli.job_output import ProgressPrinter, print_line, quote_json, result_json, show_result
+from sentinel_market.cli.job_output import (
+    ProgressPrinter,
+    print_line,
+    quote_json,
+    result_json,
+    show_answers,
+    show_result,
+)
 from sentinel_market.cli.output import format_paragraph
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.client import Client, Options, Quote, read_options
 from sentinel_market.client.client import DivergedError, JobRefusedError, LocalClient
-from sentinel_market.client.comparison import choose_shown, evaluate_result
+from sentinel_market.client.comparison import Evaluation, choose_shown, evaluate_result
 from sentinel_market.client.quoting.quote import EarlierJob
 from sentinel_market.client.quoting.summary import LABEL_COLUMNS
 from sentinel_market.client.tiny_model import tiny_model
@@ -30,7 +37,7 @@ from sentinel_market.models.hub import HubUnreachableError
 from sentinel_market.result.folder import find_unused_folder, require_empty_folder
 from sentinel_market.result.receipt import ResultReceipt
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import ConfigError, RecoverableError, SentinelError
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError, RecoverableError, SentinelError
 from sentinel_market.utils.interrupts import interruptible
 
 
@@ -159,17 +166,27 @@ def confirm_and_train(context: CommandContext, client: Client, quote: Quote, *, 
     cost = 0 if quote.is_local_run else client.cost(receipt.job_number)
     client.close()
 
-    if quote.options.metrics:
-        print_line(context, f"The model is saved in {out}. Measuring the metrics ...")
-    evaluation = evaluate_result(quote, out)
-    receipt = receipt.model_copy(update={"metrics": evaluation.metrics})
-    comparisons = choose_shown(evaluation.comparisons)
-    show_result(context, out, receipt, comparisons=comparisons)
+    show_result(context, out, receipt)
     if not quote.is_local_run:
         print_line(context, f"It cost {show_amount(cost)}{' of test money' if quote.workload.machines.local else ''}.")
+    evaluation = _evaluate(context, quote, out)
+    comparisons = choose_shown(evaluation.comparisons)
+    show_answers(context, comparisons, evaluation.metrics)
     if context.as_json:
+        receipt = receipt.model_copy(update={"metrics": evaluation.metrics})
         answers = [asdict(comparison) for comparison in comparisons]
         context.print_result(result_json(out, receipt) | {"cost": str(cost), "answers": answers}, "")
+
+
+def _evaluate(context: CommandContext, quote: Quote, out: Path) -> Evaluation:
+    """Answer held-out prompts with the result. Metrics that do not fit the device are skipped, as the quote warns."""
+    if quote.options.metrics:
+        print_line(context, "Measuring the metrics ...")
+    try:
+        return evaluate_result(quote, out)
+    except InsufficientMemoryError as error:
+        print_line(context, format_paragraph(f"The metrics are skipped, because {error}."))
+        return Evaluation(metrics=(), comparisons=())
 
 
 def _train_locally(
@@ -216,7 +233,7 @@ def _continue_command(job: str, *, out: Path, run: RunFlags, options: Options) -
     words = ["sentinel", "job", "continue", job, "--out", str(out)]
     if run.merge:
         words.append("--merge")
-    if options.device != Options.device:
+    if options.device is not None:
         words += ["--device", options.device]
     if options.budget is not None:
         words += ["--budget", options.budget]

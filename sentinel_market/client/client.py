@@ -681,6 +681,8 @@ class LocalClient(Client):
     def close(self) -> None:
         """Free the model. The last checkpoint that was saved stays."""
         super().close()
+        if self._run is not None:
+            self._run.free_model()
         self._run = None
 
     def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:

@@ -6,29 +6,34 @@ The answers are generated greedily on this machine when a job has finished. Star
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import Final
 
-from sentinel_market.client.quoting.metrics import is_slow_to_generate, measured_samples
+from sentinel_market.client.quoting.metrics import (
+    SAMPLES_SHOWN,
+    choose_varied,
+    max_answer_tokens,
+    measured_samples,
+    require_answer_memory,
+    shown_samples,
+)
 from sentinel_market.client.quoting.quote import Quote
 from sentinel_market.config.graders import MAX_REWARD, Grader, cut_for_grading, parse_grader
 from sentinel_market.data.prepare import Sample
-from sentinel_market.models.architecture import max_seq_len
 from sentinel_market.models.base_model import missing_disk_bytes, require_base_model, resolve_model
+from sentinel_market.models.initialization import make_initial_weights
 from sentinel_market.result.blobs import decode_checkpoints
 from sentinel_market.result.folder import add_evaluation
-from sentinel_market.result.generation import Answer, TextGenerator, load_tokenizer
+from sentinel_market.result.generation import Answer, TextGenerator, choose_precision, load_tokenizer
 from sentinel_market.result.receipt import ResultReceipt, TaskMetric, read_receipt
 from sentinel_market.result.weights import flatten_tensors, trained_tensors
+from sentinel_market.utils.errors import ConfigError
 
-SAMPLES_SHOWN: Final = 3
-"""How many prompts are shown with their answers before and after training."""
-_MAX_TEXT_TOKENS: Final = 64
-"""A plain text has no end that a sample should reach."""
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,12 +74,15 @@ def evaluate_result(quote: Quote, folder: str | Path) -> Evaluation:
         The metrics and the answers. Without metrics there are only a few answers, and none if they would take long.
 
     Raises:
-        UserError: The base model cannot be downloaded, or the folder cannot be written.
+        UserError: The base model cannot be downloaded, or the folder cannot be written. The subclass
+            InsufficientMemoryError means that the device cannot hold the model for the metrics.
     """
     folder = Path(folder)
     options = quote.options
     if options.metrics:
-        comparisons = _compare(quote, folder, measured_samples(quote.spec.model, quote.samples, options))
+        samples = measured_samples(quote.spec.model, quote.samples, options)
+        require_answer_memory(quote.spec, samples, options)
+        comparisons = _compare(quote, folder, samples)
     else:
         comparisons = compare_answers(quote, folder, SAMPLES_SHOWN)
     metrics = tuple(_average(name, comparisons) for name in dict.fromkeys(map(str, map(parse_grader, options.metrics))))
@@ -87,56 +95,51 @@ def evaluate_result(quote: Quote, folder: str | Path) -> Evaluation:
 def compare_answers(quote: Quote, folder: Path, count: int) -> list[AnswerComparison]:
     """Give up to `count` held-out prompts to the model from which the job started, and to the result in `folder`.
 
-    The list is empty if the quote has no samples, for a large model on a CPU, and for a base model that would have to
-    be downloaded.
+    The list is empty if the quote has no samples, for a large model on a CPU, for a base model that would have to be
+    downloaded, and if the device cannot hold the model.
     """
-    model = quote.spec.model
-    samples = [sample for sample in quote.samples if len(sample.prompt_tokens) < max_seq_len(model)]
-    if not samples or is_slow_to_generate(model, quote.options) or missing_disk_bytes(read_receipt(folder).model):
+    try:
+        samples = shown_samples(quote.spec.model, quote.samples, quote.options, count)
+        require_answer_memory(quote.spec, samples, quote.options)
+    except ConfigError as error:
+        log.info("The sample answers are skipped, because %s.", error)
         return []
-    return _compare(quote, folder, [samples[index] for index in _varied([item.answer for item in samples], count)])
+    if not samples or missing_disk_bytes(read_receipt(folder).model):
+        return []
+    return _compare(quote, folder, samples)
 
 
 def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparison]:
     """Return a few comparisons to print."""
-    return [comparisons[index] for index in _varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
-
-
-def _varied(references: Sequence[str], count: int) -> list[int]:
-    """Return the indices of `count` reference answers. An answer is repeated only if there are too few others."""
-    first = {reference: index for index, reference in reversed(list(enumerate(references)))}
-    return sorted(range(len(references)), key=lambda index: first[references[index]] != index)[:count]
+    return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
 
 
 def _compare(quote: Quote, folder: Path, samples: Sequence[Sample]) -> list[AnswerComparison]:
     sampling = quote.spec.training.sampling
     graders = [*map(parse_grader, quote.options.metrics), *(sampling.graders if sampling else ())]
     before = _answer(_starting_model(quote, read_receipt(folder)), samples, quote)
-    after = _answer(TextGenerator.from_result(folder, device=quote.options.device), samples, quote)
+    after = _answer(TextGenerator.from_result(folder, device=quote.options.local_device), samples, quote)
     return [_score(sample, *answers, graders=graders) for sample, *answers in zip(samples, before, after, strict=True)]
 
 
 def _starting_model(quote: Quote, receipt: ResultReceipt) -> TextGenerator:
     """Return the base model, or the checkpoint from which the job started."""
-    model, device = receipt.spec.model, quote.options.device
+    model, device = receipt.spec.model, quote.options.local_device
     tokenizer = load_tokenizer(resolve_model(receipt.model)[1], receipt.source.chat_template)
-    blobs = quote.start_blobs[:-1]  # The last one is the manifest.
-    if not blobs:
-        return TextGenerator.from_base(receipt.spec, tokenizer, receipt.source, device=device)
     require_base_model(model)
-    stages = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
-    weights = flatten_tensors(model, trained_tensors(model, stages))
-    return TextGenerator(model, tokenizer, weights, source=receipt.source, device=device)
+    if blobs := quote.start_blobs[:-1]:  # The last one is the manifest.
+        stages = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
+        weights = flatten_tensors(model, trained_tensors(model, stages))
+    else:
+        weights = make_initial_weights(model, 0, 1, receipt.spec.seed)
+    precision = choose_precision(receipt.spec, device)
+    return TextGenerator(model, tokenizer, weights, source=receipt.source, device=device, precision=precision)
 
 
 def _answer(generator: TextGenerator, samples: Sequence[Sample], quote: Quote) -> list[Answer]:
-    """Answer each prompt. An untrained model does not stop, so the default limit follows from the reference answers."""
-    sampling = quote.spec.training.sampling
-    longest = max(len(generator.tokenizer.encode(sample.answer)) for sample in samples)
-    default = longest + longest // 2 + 8 if any(sample.has_prompt for sample in samples) else _MAX_TEXT_TOKENS
-    max_tokens = sampling.max_tokens if sampling else quote.options.max_tokens or default
+    max_tokens = max_answer_tokens(quote.spec, samples, quote.options)
     answers = generator.generate([sample.prompt_tokens for sample in samples], max_tokens)
-    if sampling is None:
+    if quote.spec.training.sampling is None:
         return answers
     return [answer._replace(text=cut_for_grading(answer.text, max_tokens)) for answer in answers]
 

@@ -7,6 +7,7 @@ A local run has nobody to distrust, so it has no chain, no verifier and no price
 from __future__ import annotations
 
 import fcntl
+import gc
 import logging
 import shutil
 import time
@@ -26,6 +27,7 @@ from sentinel_market.client.rewards import SampledGroup, choose_group, is_sample
 from sentinel_market.compute.classes import class_settings
 from sentinel_market.compute.device import require_device
 from sentinel_market.config.job import ComputeClass, JobSpec, RoundsSection, VerificationSection
+from sentinel_market.costs.memory import local_run_memory
 from sentinel_market.models.base_model import require_base_model
 from sentinel_market.protocol.messages import CheckpointManifest, digest_blob, with_manifest
 from sentinel_market.result.blobs import write_blob
@@ -151,7 +153,7 @@ class LocalRun:
         self._config = training_config(spec)
         self._corpus = read_corpus(spec, quote.data)
         require_base_model(spec.model)
-        self._stages = _build_stages(spec, quote.options.device)
+        self._stages = _build_stages(spec, quote)
 
         self.held_out: tuple[HeldOutPoint, ...] = ()
         losses: tuple[float, ...] = ()
@@ -205,6 +207,13 @@ class LocalRun:
             if is_evaluated or time.monotonic() >= self._save_at:
                 self._save(is_evaluated=is_evaluated)
             yield
+        self.free_model()
+
+    def free_model(self) -> None:
+        """Give the model's memory back. The result can still be written."""
+        if self._stages:
+            self._stages = []
+            gc.collect()  # Their modules are reference cycles.
 
     def read_progress(self) -> JobProgress:
         """Return the progress, without `seconds_left`."""
@@ -296,11 +305,13 @@ class LocalRun:
         return best.steps
 
 
-def _build_stages(spec: JobSpec, device: str) -> list[StageModel]:
-    """Build all stages on the device. Like a worker's, they stream their layers if the free memory requires it."""
-    num_stages = spec.parallelism.stages
+def _build_stages(spec: JobSpec, quote: Quote) -> list[StageModel]:
+    """Build all stages on the device. They stream their layers if the free or the quoted memory requires it."""
+    device, num_stages = quote.options.local_device, spec.parallelism.stages
+    quoted = local_run_memory(spec, quote.workload.machines).gpu_bytes
     # A verifier's estimate is the one that counts all stages.
-    group = rank.require_memory(spec, device, role="worker" if num_stages == 1 else "verifier").group
+    role: rank.Role = "worker" if num_stages == 1 else "verifier"
+    group = rank.require_memory(spec, device, role=role, max_device_bytes=quoted).group
     with class_settings(spec.compute_class.threads):
         return [rank.make_stage(spec, stage, device, group=group) for stage in range(num_stages)]
 
@@ -336,7 +347,7 @@ def make_local_options(options: Options) -> tuple[Options, tuple[str, ...]]:
         raise ConfigError(f"a local run has no verifiers and no workers to choose; {way_out}")
     if given_or(options.replicas, 1) > 1:
         raise ConfigError(f"replicas is {options.replicas}, and a local run is one process; {way_out}")
-    require_device(options.device)
+    require_device(options.local_device)
     unused = [name for name in _MARKET_OPTIONS if getattr(options, name) is not None]
     notes = (f"These options have no effect in a local run: {', '.join(unused)}.",) if unused else ()
     return replace(options, replicas=1, **dict.fromkeys(unused)), notes  # type: ignore[arg-type]

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar, get_type_hints
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 
+from sentinel_market.compute.device import choose_device
 from sentinel_market.config.boundaries import ActivationBits
 from sentinel_market.config.graders import MAX_GRADERS, parse_grader
 from sentinel_market.config.job import GradientBits, Precision
@@ -89,7 +90,7 @@ class Options:
     steps: Count | None = None
     """The total number of optimizer steps, summed over replicas. This overrides `epochs`."""
     batch_size: Count | None = None
-    """The number of examples per step, which is an average if examples are packed. The default is about 8."""
+    """The number of examples per step, which is an average if examples are packed. The default is about 8, or more."""
     microbatch_size: Annotated[int, Field(ge=1, le=4096)] | None = None
     """The maximum number of sequences per forward pass. By default it is chosen to fit the workers' memory."""
     bits: GradientBits | None = None
@@ -192,8 +193,13 @@ class Options:
 
     The default is a native class shared by the verifiers and enough workers, or else the slower portable class.
     """
-    device: str = "cpu"
-    """The device for a local run, such as `cpu`, `cuda` or `cuda:1`."""
+    device: str | None = None
+    """The device for a local run and for `metrics`, such as `cpu` or `cuda:1`. The default is a GPU if there is one."""
+
+    @property
+    def local_device(self) -> str:
+        """`device`, or else this machine's default. Raises ConfigError if it has a GPU that torch cannot use."""
+        return self.device or choose_device()
 
     def __post_init__(self) -> None:
         for name, adapter in _field_adapters().items():

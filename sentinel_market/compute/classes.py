@@ -47,6 +47,7 @@ def apply_settings(threads: int = 0) -> None:
     torch.set_float32_matmul_precision("highest")
     torch.backends.cuda.matmul.allow_bf16_reduced_precision_reduction = False
     torch.backends.cuda.enable_cudnn_sdp(False)  # Its backward pass is not deterministic.
+    torch.backends.cudnn.enabled = False  # It chooses a convolution's algorithm by the memory that is free.
     sys.modules.update(dict.fromkeys(_SELF_TUNING_PACKAGES))  # type: ignore[arg-type]
 
 
@@ -54,6 +55,7 @@ def apply_settings(threads: int = 0) -> None:
 def class_settings(threads: int) -> Iterator[None]:
     """`apply_settings` for a block. The process also runs its user's code, which may need what they forbid."""
     own_threads, debug_mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
+    uses_cudnn = torch.backends.cudnn.enabled
     loaded = sys.modules.keys() & _SELF_TUNING_PACKAGES
     own_modules = {name: sys.modules[name] for name in loaded}
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Deterministic mode on CUDA refuses to work without.
@@ -63,6 +65,7 @@ def class_settings(threads: int) -> Iterator[None]:
     finally:
         torch.set_num_threads(own_threads)
         torch.set_deterministic_debug_mode(debug_mode)
+        torch.backends.cudnn.enabled = uses_cudnn
         for name in _SELF_TUNING_PACKAGES:
             sys.modules.pop(name, None)
         sys.modules.update(own_modules)

@@ -7,6 +7,7 @@ Only the CPU was ever tested. The command line imports this module at its start,
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import platform
 import re
@@ -27,6 +28,10 @@ _CPU_MODEL_KEYS: Final = ("vendor_id", "cpu family", "model", "CPU implementer",
 _VECTOR_EXTENSIONS: Final = re.compile(r"(avx|amx|fma|f16c|asimd|sve|bf16|i8mm).*|sme2?")
 _KERNEL_OVERRIDES: Final = ("MKL_CBWR", "MKL_ENABLE_INSTRUCTIONS", "ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA")
 _MPS_OVERRIDES: Final = ("PYTORCH_MPS_FAST_MATH", "PYTORCH_MPS_PREFER_METAL", "PYTORCH_ENABLE_MPS_FALLBACK")
+_DRIVER_BY_CUDA_VERSION: Final = {12: 525, 13: 580}
+"""The oldest NVIDIA driver for each major version of CUDA."""
+_NO_DEVICE_ERRORS: Final = (34, 100)
+"""CUDA_ERROR_STUB_LIBRARY and CUDA_ERROR_NO_DEVICE. An empty CUDA_VISIBLE_DEVICES gives the latter."""
 _KERNEL_PACKAGES: Final = re.compile(
     r"kernels|flash.attn.*|triton|nvidia.(cublas|cudnn|cuda.runtime).*|.*rocm.*", re.IGNORECASE
 )
@@ -194,13 +199,53 @@ def find_backend(device: str) -> Backend:
     for backend in BACKENDS.values():
         if backend.device_type == device.partition(":")[0] and backend.is_available():
             return backend
+    if device.partition(":")[0] == "cuda":
+        _require_no_unusable_card()
     choices = " or ".join(f"--device {backend.device_type}" for backend in BACKENDS.values() if backend.is_available())
     raise ConfigError(f"--device {device} has no compute class on this machine; use {choices}")
 
 
 def choose_device() -> str:
-    """Return the name of a GPU if torch sees one, and `cpu` otherwise."""
-    return next(backend.device_type for backend in BACKENDS.values() if backend.is_available())
+    """Return the default device: a GPU if the machine has one, and `cpu` otherwise.
+
+    Raises:
+        ConfigError: The machine has an NVIDIA GPU that torch cannot use.
+    """
+    device = next(backend.device_type for backend in BACKENDS.values() if backend.is_available())
+    if is_cpu(device):
+        _require_no_unusable_card()
+    return device
+
+
+def _require_no_unusable_card() -> None:
+    """Raise ConfigError if the NVIDIA driver offers a GPU that torch does not see."""
+    import torch
+
+    if torch.cuda.is_available() or (supported := _read_driver_version()) is None:
+        return
+    if torch.version.cuda is None:
+        problem = f"torch {torch.__version__} is built without CUDA; install the CUDA build of torch"
+    elif supported[0] < (needed := int(torch.version.cuda.partition(".")[0])):
+        driver = _DRIVER_BY_CUDA_VERSION.get(needed)
+        problem = (
+            f"its driver supports only CUDA {supported[0]}.{supported[1]}, and torch needs {torch.version.cuda}; "
+            f"install {f'driver {driver} or later' if driver else 'a newer driver'}"
+        )
+    else:
+        problem = "torch cannot initialize CUDA; check the driver with `nvidia-smi`"
+    raise ConfigError(f"this machine has an NVIDIA GPU, but {problem}, or use --device cpu")
+
+
+def _read_driver_version() -> tuple[int, int] | None:
+    """Return the newest CUDA version that the NVIDIA driver supports, or None if it shows this process no GPU."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return None
+    version = ctypes.c_int(0)
+    if driver.cuInit(0) in _NO_DEVICE_ERRORS or driver.cuDriverGetVersion(ctypes.pointer(version)):
+        return None
+    return version.value // 1000, version.value % 1000 // 10
 
 
 def describe_untested(device: str) -> str | None:
@@ -218,12 +263,16 @@ def require_device(name: str) -> None:
     try:
         torch.ones(1, device=name).cpu()
     except (RuntimeError, AssertionError, TypeError, ImportError) as error:
+        if name.partition(":")[0] == "cuda":
+            _require_no_unusable_card()
         reason = str(error).splitlines()[0][:120]
         raise ConfigError(f"--device {name} does not work on this machine ({reason}); use --device cpu") from None
 
 
 def free_device_memory(name: str) -> int | None:
     """Return the bytes that this process can still use on a GPU, or None for the CPU. Raises ConfigError."""
+    if not is_cpu(name):
+        gc.collect()  # A module whose `forward` was replaced is a reference cycle, so a dropped model may still exist.
     return find_backend(name).free_memory(name)
 
 

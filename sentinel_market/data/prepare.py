@@ -62,6 +62,7 @@ class Sample:
     prompt_tokens: list[int]
     prompt: str
     answer: str
+    num_answer_tokens: int
     has_prompt: bool = True
 
 
@@ -304,9 +305,7 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     start = learned.index(True, 1) if document.has_prompt else min(_TEXT_PROMPT_LEN, len(ids) // 2)
     prompt = encoder.decode(ids[:start], skip_special_tokens=True)
     answer = document.reference or encoder.decode(ids[start : learned.index(False, start)], skip_special_tokens=True)
-    return Sample(
-        ids[:start],
-        document.question or prompt,
-        answer.strip() if document.is_chat and not encoder.template.is_raw else answer,
-        document.has_prompt,
-    )
+    if document.is_chat and not encoder.template.is_raw:
+        answer = answer.strip()
+    num_answer_tokens = len(encoder.tokenize(answer))
+    return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt)

@@ -128,7 +128,8 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             words = ["coordinator", *_coordinator_arguments(folder, options, address)]
             variables = _coordinator_variables(folder, options)
             start("coordinator", words, variables, lambda: _list_online_verifiers(coordinator) is not None)
-            flags = ["--device", options.device, *(f"--private-for={account}" for account in options.private_for)]
+            flags = [f"--private-for={account}" for account in options.private_for]
+            flags += ["--device", options.device] if options.device else []
             variables = _password_variables(password)
             for name, account in verifiers.items():
                 # Each measures the machine before it is online, and would measure half of it beside the other.

@@ -65,7 +65,7 @@ class ShareOptions(BaseModel):
         behind_proxy: Whether a reverse proxy does TLS, so that the coordinator serves plain HTTP on loopback.
         database: The URL of the coordinator's PostgreSQL database. None uses a file.
         blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
-        device: Where the operator's verifiers compute.
+        device: Where the operator's verifiers compute. With None they choose, as `sentinel join` does.
         private_for: The submitters whom the operator's verifiers serve with models that are not public.
         owner: The account to which the operator offers the ownership after the first admissions. None keeps it.
         verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
@@ -90,7 +90,7 @@ class ShareOptions(BaseModel):
     behind_proxy: bool = False
     database: str | None = Field(default=None, repr=False)
     blobs: str | None = None
-    device: str = "cpu"
+    device: str | None = None
     private_for: tuple[str, ...] = Field(default=(), max_length=MAX_PRIVATE_SUBMITTERS)
     owner: str | None = None
     verifier: tuple[str, ...] = ()

@@ -5,6 +5,7 @@ A model directory is untrusted, so `load_tokenizer` validates its files and runs
 
 from __future__ import annotations
 
+import gc
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,23 +14,27 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
-from sentinel_market.config.job import JobSpec, ModelSection
+from sentinel_market.compute.device import free_device_memory, is_cpu, require_device
+from sentinel_market.config.job import JobSpec, ModelSection, Precision
 from sentinel_market.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.models.architecture import max_seq_len
 from sentinel_market.models.base_model import require_base_model
 from sentinel_market.models.folder import read_json, require_file
 from sentinel_market.models.hub import TOKENIZER_FILES
-from sentinel_market.models.initialization import make_initial_weights
 from sentinel_market.result.receipt import JobSources, read_receipt
 from sentinel_market.result.weights import ADAPTER_FILE, FULL_MODEL_FILES, flatten_tensors, read_tensors
+from sentinel_market.training import memory
 from sentinel_market.training.model import StageModel
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.training.precision import autocast
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.text import format_gigabytes
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _BATCH_TOKENS: Final = 8192
-"""The most tokens in a batch of prompts with their answers. This bounds the memory of the KV cache."""
+"""The most tokens in a batch of prompts with their answers. A batch has fewer if memory is short."""
 _MAX_LENGTH_RATIO: Final = 1.5
 _PROBE: Final = "the first word"
 """A working tokenizer must encode and decode this text without loss."""
@@ -100,7 +105,9 @@ class Answer(NamedTuple):
     finished: bool
 
 
-def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> list[list[int]]:
+def plan_batches(
+    lengths: Sequence[int], max_tokens: int, max_length: int, batch_tokens: int = _BATCH_TOKENS
+) -> list[list[int]]:
     """Group the indices of prompts of similar length, because a batch is padded to its longest prompt.
 
     Near the model's `max_length` each prompt runs alone, because a long one would cut the answers of the others.
@@ -109,7 +116,7 @@ def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> li
     for index in sorted(range(len(lengths)), key=lengths.__getitem__):
         batch = batches[-1] if batches else []
         total = lengths[index] + max_tokens
-        fits = total <= max_length and (len(batch) + 1) * total <= _BATCH_TOKENS
+        fits = total <= max_length and (len(batch) + 1) * total <= batch_tokens
         if batch and fits and total <= _MAX_LENGTH_RATIO * (lengths[batch[0]] + max_tokens):
             batch.append(index)
         else:
@@ -117,13 +124,62 @@ def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> li
     return batches
 
 
+def choose_precision(spec: JobSpec, device: str) -> Precision:
+    """Return the precision in which a device generates: that of a job that was trained on a GPU, or else its own."""
+    if is_cpu(device):
+        return "fp32"
+    return spec.training.precision if spec.compute_class.is_gpu else "bf16"
+
+
+class GenerationPlan(NamedTuple):
+    """The indices of the prompts in each batch, and the peak memory of the device in bytes."""
+
+    batches: list[list[int]]
+    device_bytes: int
+
+
+def plan_generation(
+    model: ModelSection, lengths: Sequence[int], max_tokens: int, *, device: str, precision: Precision
+) -> GenerationPlan:
+    """Return the largest batches of prompts of these lengths that fit the memory that is free now.
+
+    Raises:
+        ConfigError: The device does not work. The subclass InsufficientMemoryError means that a prompt does not fit.
+    """
+    require_device(device)
+    free_on_gpu = free_device_memory(device)
+    # The estimate includes the libraries and the CUDA context, which this process has loaded already.
+    available = free_memory() + memory.PROGRAM_BYTES if free_on_gpu is None else free_on_gpu + memory.GPU_RUNTIME_BYTES
+    max_length, device_type = max_seq_len(model), torch.device(device).type
+
+    def estimate(batch: Sequence[int]) -> int:
+        length = min(max_length, lengths[batch[-1]] + max_tokens)
+        return memory.generation_bytes(
+            model, rows=len(batch), length=length, precision=precision, device_type=device_type
+        )
+
+    for halvings in range(_BATCH_TOKENS.bit_length()):
+        batches = plan_batches(lengths, max_tokens, max_length, _BATCH_TOKENS >> halvings)
+        needed = max(map(estimate, batches), default=0)
+        if needed <= available:
+            return GenerationPlan(batches, needed)
+    way_out = "use `sentinel model export` and llama.cpp" if is_cpu(device) else "use --device cpu"
+    if model.method == "lora" and model.quantization == "none":
+        way_out += ", or train with --quantization nf4"
+    raise InsufficientMemoryError(
+        f"generating text needs {format_gigabytes(needed)} on {device}, which has {format_gigabytes(available)} free; "
+        + way_out
+    )
+
+
 class TextGenerator:
-    """A model with its tokenizer. Its frozen weights are memory-mapped from this machine's copy of the base model.
+    """A model with its tokenizer. It is loaded like a stage, and takes the device's memory only during `generate`.
 
     Args:
         weights: All trained parameters as one flat vector, with the whole model as a single pipeline stage.
         source: Whether the data were chats, and their system message.
         stop_ids: More tokens that end an answer, besides the tokenizer's own.
+        precision: See `choose_precision`.
     """
 
     def __init__(
@@ -135,24 +191,17 @@ class TextGenerator:
         source: JobSources,
         stop_ids: Sequence[int] = (),
         device: str = "cpu",
+        precision: Precision = "fp32",
     ) -> None:
         self.tokenizer = tokenizer
         self.source = source
         self._settings = generation_config(tokenizer, stop_ids, chat=source.chat)
         self._strips_answers = source.chat and not Encoder(tokenizer).template.is_raw
         self._max_length = max_seq_len(model)
-        self._model = StageModel(model, device=device)
-        self._model.load_weights(weights)
-
-    @classmethod
-    def from_base(
-        cls, spec: JobSpec, tokenizer: PreTrainedTokenizerBase, source: JobSources, *, device: str = "cpu"
-    ) -> TextGenerator:
-        """Return the model before any training. Raises ConfigError."""
-        require_base_model(spec.model)
-        return cls(
-            spec.model, tokenizer, make_initial_weights(spec.model, 0, 1, spec.seed), source=source, device=device
-        )
+        self._section = model
+        self._weights = weights
+        self._device = device
+        self._precision = precision
 
     @classmethod
     def from_result(cls, folder: Path, *, device: str = "cpu") -> TextGenerator:
@@ -161,13 +210,23 @@ class TextGenerator:
         model = receipt.model
         if receipt.merged:
             model = replace(model, method="full", quantization="none", target_modules=(), trainable_tokens=())
+        precision = choose_precision(receipt.spec, device)
+        plan_generation(model, [1], 1, device=device, precision=precision)  # Fail before a long download.
         if model.method == "lora":
             require_base_model(model)
         weights = flatten_tensors(
             model, read_tensors(folder, ADAPTER_FILE if model.method == "lora" else FULL_MODEL_FILES)
         )
         stop_ids = saved_stop_ids(folder)
-        return cls(model, load_tokenizer(folder), weights, source=receipt.source, stop_ids=stop_ids, device=device)
+        return cls(
+            model,
+            load_tokenizer(folder),
+            weights,
+            source=receipt.source,
+            stop_ids=stop_ids,
+            device=device,
+            precision=precision,
+        )
 
     @property
     def default_temperature(self) -> float:
@@ -186,30 +245,39 @@ class TextGenerator:
         """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
 
         Raises:
-            ConfigError: A prompt is empty or too long.
+            ConfigError: A prompt is empty or too long, or see `plan_generation`.
         """
         for prompt in prompts:
             if not 0 < len(prompt) < self._max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
+        lengths = list(map(len, prompts))
+        plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
+        model = StageModel(self._section, device=self._device, precision=self._precision)
+        model.load_weights(self._weights)
         answers: dict[int, Answer] = {}
-        for batch in plan_batches(list(map(len, prompts)), max_tokens, self._max_length):
-            generated = self._answer_batch([prompts[index] for index in batch], max_tokens, temperature)
+        for batch in plan.batches:
+            generated = self._answer_batch(model, [prompts[index] for index in batch], max_tokens, temperature)
             answers.update(zip(batch, generated, strict=True))
+        del model
+        gc.collect()  # Its modules are reference cycles.
         return [answers[index] for index in range(len(prompts))]
 
-    def _answer_batch(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> list[Answer]:
+    def _answer_batch(
+        self, model: StageModel, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float
+    ) -> list[Answer]:
         settings = self._settings | ({"do_sample": True, "temperature": temperature} if temperature else {})
         length = max(map(len, prompts))
         # Prompts are padded on the left. The padding is -1 until the attention mask has been made from it.
         rows = [[-1] * (length - len(prompt)) + list(prompt) for prompt in prompts]
-        padded = torch.tensor(rows, device=self._model.device)
-        generated = self._model.transformer.generate(
-            padded.clamp(min=0),
-            attention_mask=(padded >= 0).long(),
-            max_new_tokens=min(max_tokens, self._max_length - length),
-            use_cache=True,
-            **settings,
-        )
+        padded = torch.tensor(rows, device=model.device)
+        with autocast(model.device, self._precision):
+            generated = model.transformer.generate(
+                padded.clamp(min=0),
+                attention_mask=(padded >= 0).long(),
+                max_new_tokens=min(max_tokens, self._max_length - length),
+                use_cache=True,
+                **settings,
+            )
         answers = []
         for tokens in generated[:, length:].tolist():
             text = str(self.tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))

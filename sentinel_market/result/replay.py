@@ -15,6 +15,7 @@ from pathlib import Path
 
 from sentinel_market.compute.device import Devices
 from sentinel_market.models.base_model import require_base_model
+from sentinel_market.models.layout import get_parameter_specs
 from sentinel_market.protocol.market import NO_CHECKPOINT
 from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
 from sentinel_market.protocol.rounds import ReplicaPlan
@@ -25,9 +26,8 @@ from sentinel_market.result.updates import UPDATES_FILE, index_updates, read_upd
 from sentinel_market.runtime.job_process import JobProcess
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
 from sentinel_market.training.job import job_batch, read_corpus, training_config
-from sentinel_market.training.model import StageModel
 from sentinel_market.training.payloads import decode_update, max_update_bytes
-from sentinel_market.training.stage import Stage
+from sentinel_market.training.stage import Stage, StageLayout
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.verification.audit import audit_claim
@@ -70,15 +70,17 @@ def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> 
     require_base_model(receipt.model)
     spec = receipt.spec
     with ExitStack() as cleanup:
-        models: Sequence[Stage]
+        models: Sequence[StageLayout]
         if num_audits:
             try:
                 models = cleanup.enter_context(JobProcess(spec, [0], Devices(device), role="worker")).stages
             except ConfigError as error:
                 raise ConfigError(f"job {receipt.job_number} cannot be audited here: {error}") from None
         else:
+            stages = spec.parallelism.stages
             models = [
-                StageModel(spec.model, stage, spec.parallelism.stages) for stage in range(spec.parallelism.stages)
+                StageLayout(spec.model, stage, stages, get_parameter_specs(spec.model, stage, stages))
+                for stage in range(stages)
             ]
         try:
             replay = _Replay(folder, receipt, models)
@@ -99,7 +101,7 @@ def _draw_steps(rounds: Sequence[RecordedRound], count: int) -> set[StepId]:
 class _Replay:
     """The inputs of a replay. Its methods raise MalformedError if the weights do not follow from them."""
 
-    def __init__(self, folder: Path, receipt: ResultReceipt, models: Sequence[Stage]) -> None:
+    def __init__(self, folder: Path, receipt: ResultReceipt, models: Sequence[StageLayout]) -> None:
         self.folder = folder
         self.spec = spec = receipt.spec
         self.config = training_config(spec)
@@ -133,7 +135,7 @@ class _Replay:
 
     def _replay_replica(
         self,
-        model: Stage,
+        model: StageLayout,
         checkpoint: Checkpoint,
         round_: RecordedRound,
         *,
@@ -148,6 +150,7 @@ class _Replay:
             blob = read_blob(self.folder, message.blob, max_bytes=max_update_bytes(model, self.config))
             update = decode_update(blob, model, batch, config=self.config)
             if step in drawn:
+                assert isinstance(model, Stage)
                 claim = StepClaim(checkpoint.weights, batch, update)
                 require_signed_claim(
                     model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id

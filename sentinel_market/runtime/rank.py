@@ -142,8 +142,10 @@ def _make_plan(spec: JobSpec, device: str, role: Role, *, group: int, num_ranks:
     return MemoryPlan(group, host_bytes, 0 if on_cpu else device_bytes)
 
 
-def require_memory(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1) -> MemoryPlan:
-    """Return the plan for a role in a job, within the memory that is free now.
+def require_memory(
+    spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1, max_device_bytes: int = sys.maxsize
+) -> MemoryPlan:
+    """Return the plan for a role in a job, within the memory that is free now, and within `max_device_bytes`.
 
     Raises:
         JobUnavailableError: Too little is free.
@@ -151,7 +153,10 @@ def require_memory(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1
     """
     free, free_on_gpu = free_memory(), free_device_memory(device) or 0
     # The estimates include the libraries and the CUDA context, which this process has loaded already.
-    host_bytes, device_bytes = free + memory.PROGRAM_BYTES, free_on_gpu + memory.GPU_RUNTIME_BYTES
+    host_bytes, device_bytes = (
+        free + memory.PROGRAM_BYTES,
+        min(free_on_gpu + memory.GPU_RUNTIME_BYTES, max_device_bytes),
+    )
     plan = plan_memory(spec, device, role=role, host_bytes=host_bytes, device_bytes=device_bytes, num_ranks=num_ranks)
     if (needed := plan.host_bytes - memory.PROGRAM_BYTES) > free:
         raise JobUnavailableError(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")

@@ -9,6 +9,7 @@ memory. `group` is the number of microbatches with which the layers are streamed
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -42,7 +43,7 @@ _FLOAT_BYTES: Final = 4
 # Under autocast the residual stream and the norms stay fp32, and all else has 16 bits.
 _MIXED_BYTES: Final = 3
 # A GPU decodes a chunk of 4-bit weights at once, through an index, a value in fp32, and the result.
-_GPU_DECODING_BYTES: Final = 10
+_DECODING_BYTES: Final = 10
 # A stage that would keep more activations than this computes each layer again in its backward pass.
 _MAX_KEPT_BYTES: Final = 1 << 30
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
@@ -158,6 +159,19 @@ def local_bytes(spec: JobSpec, group: int = RESIDENT) -> int:
     return verifier_bytes(spec, group) + spec.parallelism.replicas * replica
 
 
+def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: Precision, device_type: str) -> int:
+    """Return the device memory with which the whole model generates `rows` sequences of `length` tokens in all."""
+    on_cpu = device_type == "cpu"
+    layers, rest = _frozen_bytes(model, 0, 1, precision="fp32" if on_cpu else precision)
+    base = rest + sum(layers) if model.method == "lora" else 0
+    # Autocast keeps a copy of the trained weights in 16 bits. A CPU also holds the vector from which they are loaded.
+    trained = flat_size(model, 0, 1) * (_FLOAT_BYTES * (1 + on_cpu) + 2 * (precision != "fp32"))
+    sized = replace(model, seq_len=length)
+    batch = rows * (_sampled_row_bytes(sized) + length * _token_bytes(sized, precision, portable=False))
+    runtime = PROGRAM_BYTES if on_cpu else GPU_RUNTIME_BYTES
+    return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + batch
+
+
 def _private_worker_bytes(spec: JobSpec, stage: int, group: int) -> int:
     return _worker_state_bytes(spec, stage, group) + _pass_bytes(spec, stage, "cpu", group=group)
 
@@ -183,10 +197,13 @@ def _waiting_bytes(spec: JobSpec, stage: int, group: int) -> int:
 
 
 def _pinned_bytes(spec: JobSpec, group: int) -> int:
-    """Return the pinned memory through which a layer reaches a GPU. Torch rounds each block up to a power of two."""
-    return (
-        0 if group == RESIDENT else 2 * max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
-    )
+    """Return what streaming to a GPU adds in pinned memory. Torch rounds each block up to a power of two."""
+    if group == RESIDENT:
+        return 0
+    layer = 2 * max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
+    input_bytes = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.dim
+    rounding = (1 << (input_bytes - 1).bit_length()) - input_bytes
+    return layer + group * max(_num_layers(spec, stage) for stage in range(spec.parallelism.stages)) * rounding
 
 
 def _audit_pass_bytes(spec: JobSpec, device_type: str, group: int) -> int:
@@ -207,7 +224,7 @@ def _pass_bytes(spec: JobSpec, stage: int, device_type: str, *, group: int = RES
     elif needs_activation_checkpointing(spec, stage):
         # Only the input of each layer is kept. Two layers are counted in full for the recomputation.
         activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
-    cast_weights = _decoding_bytes(spec, device_type)
+    cast_weights = _decoding_bytes(model, device_type, portable=spec.compute_class.kind == "portable")
     if OBJECTIVES[spec.training.objective].uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
@@ -216,41 +233,48 @@ def _pass_bytes(spec: JobSpec, stage: int, device_type: str, *, group: int = RES
     return cast_weights + max(activations + logits, _sampling_bytes(spec, precision))
 
 
-def _decoding_bytes(spec: JobSpec, device_type: str) -> int:
+def _decoding_bytes(model: ModelSection, device_type: str, *, portable: bool) -> int:
     """Return the peak of decoding one chunk of a frozen matrix."""
-    model = spec.model
-    largest_matrix = (
-        model.layer_weights if device_type == "cpu" else max(model.layer_weights, model.vocab_size * model.dim)
-    )
-    num_weights = min(max_decoded_elements(device_type), largest_matrix)
-    return num_weights * (_FLOAT_BYTES if device_type == "cpu" else _GPU_DECODING_BYTES)
+    num_weights = min(max_decoded_elements(device_type), max(model.layer_weights, model.vocab_size * model.dim))
+    has_temporaries = portable or (device_type != "cpu" and model.quantization != "none")
+    return num_weights * (_DECODING_BYTES if has_temporaries else _FLOAT_BYTES)
 
 
 def _sampling_bytes(spec: JobSpec, precision: Precision) -> int:
     """Return the peak of sampling a step's completions, which ends before its passes begin. The cache may be fp32."""
     if spec.training.sampling is None:
         return 0
-    model, rows = spec.model, spec.training.batch_size
-    sizes = cache_sizes(model)
-    numbers_per_row = sizes.cache + _LAYER_CACHE_COPIES * sizes.attention + _DISTRIBUTION_COPIES * model.vocab_size
+    rows = spec.training.batch_size
     # A pass over the prompts has the tokens of a microbatch, or one token of each row.
     prefill = _layer_bytes(spec, precision) * math.ceil(rows / _microbatch_tokens(spec))
-    return _FLOAT_BYTES * rows * numbers_per_row + prefill
+    return rows * _sampled_row_bytes(spec.model) + prefill
+
+
+def _sampled_row_bytes(model: ModelSection) -> int:
+    """Return the size of the KV cache of one full sequence, and of the distribution of its next token."""
+    sizes = cache_sizes(model)
+    numbers = sizes.cache + _LAYER_CACHE_COPIES * sizes.attention + _DISTRIBUTION_COPIES * model.vocab_size
+    return _FLOAT_BYTES * numbers
 
 
 def _layer_bytes(spec: JobSpec, precision: Precision) -> int:
     """Return what autograd keeps of a microbatch in one layer: the attention mask, and the inputs of its operations."""
-    model = spec.model
+    return _microbatch_tokens(spec) * _token_bytes(
+        spec.model, precision, portable=spec.compute_class.kind == "portable"
+    )
+
+
+def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -> int:
     mask_row = model.seq_len
     num_residual_streams = read_size(model, "hc_count") or 1
     hidden_states = _HIDDEN_STATE_COPIES * num_residual_streams * model.dim
     mlp_values = 3 * model.layer_active_weights // (2 * model.dim)  # The matrices' size gives their width.
-    scores = _SCORE_COPIES * kept_attention_scores(model, portable=spec.compute_class.kind == "portable")
+    scores = _SCORE_COPIES * kept_attention_scores(model, portable=portable)
     numbers_per_token = mask_row + hidden_states + mlp_values + scores
     bytes_per_number = _FLOAT_BYTES if precision == "fp32" else _MIXED_BYTES
     recurrent_width = read_size(model, "linear_num_value_heads") * read_size(model, "linear_value_head_dim")
     recurrent_bytes = _FLOAT_BYTES * _RECURRENT_COPIES * recurrent_width
-    return _microbatch_tokens(spec) * (bytes_per_number * numbers_per_token + recurrent_bytes)
+    return bytes_per_number * numbers_per_token + recurrent_bytes
 
 
 def _boundary_bytes(spec: JobSpec) -> int:

@@ -297,7 +297,8 @@ def _has_adapter(module: nn.Module) -> bool:
 
 def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) -> Tensor:
     """Run a checkpointed layer, after returning the freed activations of the previous one to the system."""
-    release_free_memory()
+    if isinstance(args[0], Tensor) and args[0].is_cpu:
+        release_free_memory()
     return forward(*args, **kwargs)
 
 

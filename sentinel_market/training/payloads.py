@@ -45,7 +45,7 @@ def max_update_bytes(model: StageLayout, config: TrainingConfig) -> int:
     return file_limit(_max_update_tensors(config), _update_payload_bytes(model, config))
 
 
-def decode_update(data: bytes, model: Stage, batch: Batch, *, config: TrainingConfig) -> Update:
+def decode_update(data: bytes, model: StageLayout, batch: Batch, *, config: TrainingConfig) -> Update:
     """Read an untrusted update. Its outputs hold only the losses, because activations travel in blobs of their own.
 
     Raises:

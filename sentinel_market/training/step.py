@@ -215,7 +215,7 @@ def step_loss(update: Update) -> float:
 
 
 def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Metrics:
-    """Measure a model on a batch in fp32, and without quantizing what passes between its stages.
+    """Measure a model on a batch in the job's precision, without quantizing what passes between its stages.
 
     Args:
         weights: The trained weights of each stage: fp32, shape [N].
@@ -223,7 +223,6 @@ def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    config = replace(config, precision="fp32")
     for model, stage_weights in zip(stages, weights, strict=True):
         _load(model, stage_weights, batch)
     if batch.prompts is not None:

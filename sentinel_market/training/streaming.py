@@ -188,7 +188,7 @@ class StreamedStage(StageModel):
             for index in layers:
                 for state in passes:
                     if saves_inputs:
-                        state.inputs[index] = _move(state.hidden, "cpu")
+                        state.inputs[index] = self._offload(state.hidden, config)
                     # The graph is built only to be dropped, because torch may choose other kernels without one.
                     state.hidden = _as_leaf(self._run_layer(index, state, state.hidden, config))
                     shared = state.shared_states(index)
@@ -196,6 +196,16 @@ class StreamedStage(StageModel):
                         if any(tensor.grad_fn is not None for tensor in tensors):
                             shared[name] = tuple(map(_as_leaf, tensors))
         return passes
+
+    def _offload(self, hidden: Tensor, config: TrainingConfig) -> Tensor:
+        """Return a layer's input [B, T, ...] as a leaf on the host. A GPU copies it without making Python wait."""
+        if self._copy_stream is None:
+            return _move(hidden, "cpu")
+        # torch never frees pinned memory, and reuses a block only for the same size. So all inputs get the largest.
+        num_tokens = min(config.microbatch_size, config.batch_size) * self.section.seq_len
+        size = max(hidden.numel(), num_tokens * hidden[0, 0].numel())
+        pinned = torch.empty(size, dtype=hidden.dtype, pin_memory=True)[: hidden.numel()].view(hidden.shape)
+        return pinned.copy_(hidden.detach(), non_blocking=True).requires_grad_(hidden.requires_grad)
 
     def _record_arguments(self, microbatch: Microbatch, config: TrainingConfig) -> _Pass:
         """Run all that comes before the layers."""
@@ -242,7 +252,7 @@ class StreamedStage(StageModel):
 
     def _backward_layer(self, index: int, state: _Pass, config: TrainingConfig) -> None:
         """Compute a layer again, and turn the gradients of its outputs into those of its inputs and adapters."""
-        hidden = _move(state.inputs.pop(index), self.device)
+        hidden = _move(state.inputs.pop(index), self.device, non_blocking=self._copy_stream is not None)
         shared = state.shared_states(index)
         earlier = dict(shared)
         output = self._run_layer(index, state, hidden, config)
@@ -302,7 +312,8 @@ class StreamedStage(StageModel):
                 for parameter in values:
                     parameter.data = torch.empty(0, device=self.device)
                 values.clear()
-                release_free_memory()
+                if self.device.type == "cpu":
+                    release_free_memory()
 
 
 def _has_inputs(state: _Pass, microbatch: Microbatch) -> bool:
@@ -318,9 +329,9 @@ def _as_leaf(tensor: Tensor) -> Tensor:
     return tensor.detach().requires_grad_(tensor.requires_grad)
 
 
-def _move(tensor: Tensor, device: torch.device | str) -> Tensor:
+def _move(tensor: Tensor, device: torch.device | str, *, non_blocking: bool = False) -> Tensor:
     """Like `_as_leaf`, on another device."""
-    return tensor.detach().to(device).requires_grad_(tensor.requires_grad)
+    return tensor.detach().to(device, non_blocking=non_blocking).requires_grad_(tensor.requires_grad)
 
 
 def _differentiate(outputs: Mapping[Tensor, Tensor], sources: Sequence[Tensor]) -> dict[Tensor, Tensor]:

@@ -5,6 +5,7 @@ SentinelError                       1
         ConfigError
             JobUnavailableError
                 DownloadError
+            InsufficientMemoryError
         JobSpecError
         KeystoreError
         ChainMismatchError
@@ -45,6 +46,10 @@ class JobUnavailableError(ConfigError):
 
 class DownloadError(JobUnavailableError):
     """A job's model cannot be downloaded or found at present."""
+
+
+class InsufficientMemoryError(ConfigError):
+    """A model does not fit the free memory of the device on which it should generate text."""
 
 
 class JobSpecError(UserError):

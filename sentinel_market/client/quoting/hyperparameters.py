@@ -23,11 +23,15 @@ _GROUPS_PER_STEP: Final = 4
 _MIN_STEPS: Final = 24
 """A model learns little from fewer updates, so a small data set gets small steps."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
+_MIN_STEPS_WHEN_BUSY: Final = 200
+"""Over this many steps a GPU idles for a few minutes at most, which is not worth giving up updates for."""
 _MAX_BATCH_SIZE: Final = 4096
 _MICROBATCH_TOKENS: Final = 1024
 """On a CPU a larger microbatch needs more memory, and is hardly faster."""
+_PORTABLE_MICROBATCH_TOKENS: Final = 2048
+"""With fewer tokens, a GPU computes the portable kernels faster than Python launches them."""
 _OVERHEAD_SHARE: Final = 0.1
-"""Decoding, the pipeline's bubble and its link may each add this much to a step before the quote does something."""
+"""Decoding, the optimizer, and a pipeline's bubble and link may each add this much to a step."""
 _MAX_EVALUATIONS: Final = 10
 _MAX_EVAL_SEQUENCES: Final = 64
 _MIN_EVAL_PROMPTS: Final = 32
@@ -41,11 +45,14 @@ def choose_microbatch_size(workload: Workload) -> int:
     if not worker.has_gpu:
         return max(1, _MICROBATCH_TOKENS // workload.model.seq_len)
     seconds = max(workload.launch_seconds(worker), workload.decoding_seconds(worker) / _OVERHEAD_SHARE)
-    return min(_MAX_BATCH_SIZE, math.ceil(seconds * worker.flops(workload.precision) / workload.forward_flops))
+    size = math.ceil(seconds * worker.flops(workload.precision) / workload.forward_flops)
+    if workload.portable:
+        size = max(size, math.ceil(_PORTABLE_MICROBATCH_TOKENS / workload.trained_length))
+    return min(_MAX_BATCH_SIZE, size)
 
 
 def choose_batch_size(workload: Workload, data: DataShape, options: Options) -> int:
-    """Return the sequences of a step: by default about 8 examples, and more if the uplink or a pipeline needs it.
+    """Return the sequences of a step: by default about 8 examples, and more if a GPU, a link or a pipeline needs it.
 
     Raises:
         ConfigError: The examples of `options.batch_size` fill more sequences than a step may have.
@@ -60,8 +67,15 @@ def choose_batch_size(workload: Workload, data: DataShape, options: Options) -> 
     sequences_read = math.ceil(data.sequences * given_or(options.epochs, _DEFAULT_EPOCHS))
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)
 
-    # Enlarge the step until it takes as long as the upload of its gradient.
     sequence_seconds = workload.compute_seconds(workload.microbatch_size) / workload.microbatch_size
+    if workload.machines.worker.has_gpu:
+        # A GPU idles while the CPU runs the optimizer, and in a microbatch that is not full.
+        busy_seconds = workload.optimizer_seconds() / _OVERHEAD_SHARE
+        busy_size = workload.microbatch_size * math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size)
+        affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, options.steps or 0)
+        batch_size = max(batch_size, min(busy_size, affordable_size, _MAX_BATCH_SIZE))
+
+    # Enlarge the step until it takes as long as the upload of its gradient.
     size_that_hides_upload = math.ceil(workload.update_seconds(options.bits or 8) / sequence_seconds)
     # The bubble of a pipeline lasts one group of microbatches for each boundary.
     group = workload.worker_streaming.group if workload.worker_streaming else 1

@@ -34,9 +34,9 @@ def local_class(options: Options, num_slots: int, *, in_process: bool) -> Comput
     if options.compute_class == PORTABLE:
         return portable_class()
     if in_process:
-        own = _identify_own_class(options.device, torch.get_num_threads())
+        own = _identify_own_class(options.local_device, torch.get_num_threads())
     else:
-        own = native_class(Devices(options.device), threads=max(1, torch.get_num_threads() // num_slots))
+        own = native_class(Devices(options.local_device), threads=max(1, torch.get_num_threads() // num_slots))
     if not is_requested(own, options):
         raise ConfigError(
             f"this machine has the compute class {own}, and not {options.compute_class!r:.120}; "

@@ -117,7 +117,7 @@ def _plan_locally(request: JobRequest) -> JobPlan | _Refusal:
     num_slots = 1 if in_process else parallelism.stages * parallelism.replicas
     compute_class = local_class(options, num_slots, in_process=in_process)
     accounts = eligible_verifiers(request)[: pricing.count_verifiers(options)]
-    machines = local_machines(options.device, num_slots)
+    machines = local_machines(options.local_device, num_slots)
     specs = list(_draft_specs(request, parallelism, compute_class, machines=machines))
     estimate_memory = local_run_memory if in_process else local_memory
     # Streaming computes each layer twice, so smaller microbatches are tried first.
@@ -130,7 +130,7 @@ def _plan_locally(request: JobRequest) -> JobPlan | _Refusal:
         if shortage is None:
             if workload.worker_streaming or workload.verifier_streaming:  # Few jobs need this measurement.
                 disk_speed = measure_disk_speed() // num_slots
-                workload = job_workload(spec, local_machines(options.device, num_slots, disk_speed=disk_speed))
+                workload = job_workload(spec, local_machines(options.local_device, num_slots, disk_speed=disk_speed))
             return JobPlan(workload=workload, spec=spec, verifier_accounts=accounts)
     assert shortage is not None
     parties = "" if in_process else "for the workers and the verifier together, "

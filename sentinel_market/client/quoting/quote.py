@@ -16,7 +16,13 @@ from sentinel_market.client.job_store import JobStore
 from sentinel_market.client.options import Options, given_or
 from sentinel_market.client.quoting import adapter as adapters
 from sentinel_market.client.quoting.data import absolute_name, held_out_name, measure_shape, prepare_again, prepare_data
-from sentinel_market.client.quoting.metrics import check_metrics
+from sentinel_market.client.quoting.metrics import (
+    SAMPLES_SHOWN,
+    check_metrics,
+    measured_samples,
+    require_answer_memory,
+    shown_samples,
+)
 from sentinel_market.client.quoting.planner import plan_job
 from sentinel_market.client.quoting.pricing import audit_all_surcharge, parse_accounts, plan_terms, total_cost
 from sentinel_market.client.quoting.request import JobPlan, JobRequest, NetworkRules
@@ -46,7 +52,7 @@ from sentinel_market.result.generation import load_tokenizer
 from sentinel_market.result.receipt import JobSources
 from sentinel_market.training.job import read_corpus
 from sentinel_market.training.tensors import digest_tensors
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 from sentinel_market.utils.text import format_gigabytes
 
 PENDING_DIGEST: Final = "0" * 64
@@ -112,6 +118,7 @@ class Quote:
         adapter: The adapter in that checkpoint, if the job starts from one.
         prepared: The report on the data. It is None for a job that continues another.
         samples: Held-out prompts with their answers. A job that continues another has them only for its metrics.
+        answer_bytes: The device memory that answering them takes after a local run, or 0 if none is answered.
         plan_warnings: The warnings about this plan. `warnings` has all of them.
         notes: The warnings that remain if the job is planned again.
         fingerprint: The digest of what the user has asked for. Unlike the job file, it does not depend on who is
@@ -129,6 +136,7 @@ class Quote:
     adapter: Adapter | None = field(default=None, repr=False)
     prepared: PreparedData | None = field(default=None, repr=False)
     samples: tuple[Sample, ...] = field(default=(), repr=False)
+    answer_bytes: int = 0
     plan_warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     fingerprint: str = ""
@@ -190,6 +198,7 @@ class Quote:
             preparation=self._describe_preparation(),
             warnings=self.warnings,
             seconds=self.seconds,
+            answer_bytes=self.answer_bytes,
             audit_all_surcharge=audit_all_surcharge(plan, self.options, rules),
             rules=rules,
         )
@@ -348,8 +357,19 @@ def with_base_digest(quote: Quote) -> JobSpec:
 
 def _with_samples(quote: Quote, prepared: PreparedData) -> Quote:
     """Return the quote with the held-out samples. Raises ConfigError if its metrics cannot be measured on them."""
-    warnings = check_metrics(quote.spec.model, prepared.held_out, quote.options, local=quote.workload.machines.local)
-    return replace(quote, samples=tuple(prepared.held_out), notes=(*quote.notes, *warnings))
+    spec, options, samples = quote.spec, quote.options, tuple(prepared.held_out)
+    warnings = check_metrics(spec.model, samples, options, local=quote.workload.machines.local)
+    answered = []
+    if options.metrics:
+        answered = measured_samples(spec.model, samples, options)
+    elif quote.is_local_run:
+        answered = shown_samples(spec.model, samples, options, SAMPLES_SHOWN)
+    try:
+        answer_bytes = require_answer_memory(spec, answered, options)
+    except InsufficientMemoryError as error:
+        answer_bytes = 0
+        warnings.append(f"The {'metrics' if options.metrics else 'sample answers'} will be skipped, because {error}.")
+    return replace(quote, samples=samples, answer_bytes=answer_bytes, notes=(*quote.notes, *warnings))
 
 
 def _start_from(quote: Quote, adapter: Adapter) -> Quote:

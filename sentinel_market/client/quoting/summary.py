@@ -44,6 +44,7 @@ def summarize(
     preparation: Sequence[str],
     warnings: Sequence[str],
     seconds: int,
+    answer_bytes: int,
     audit_all_surcharge: int,
     rules: NetworkRules,
 ) -> str:
@@ -53,6 +54,7 @@ def summarize(
         report: The report on the data, or None if the data is that of an earlier job.
         preparation: Sentences about what happens to the model before the payment, such as its download.
         seconds: The estimated duration of the job.
+        answer_bytes: See `Quote`.
         audit_all_surcharge: What `--audit all` would add to the cost, in base units.
     """
     spec, workload, machines = plan.spec, plan.workload, plan.workload.machines
@@ -64,7 +66,7 @@ def summarize(
         "Training": _wrap(_describe_training(spec, shape)),
     }
     if rules.in_process:
-        sections["Machine"] = _wrap(_describe_local_run(spec, workload))
+        sections["Machine"] = _wrap([*_describe_local_run(spec, workload), *_describe_answers(workload, answer_bytes)])
         sections["Time"] = _wrap([_describe_time(seconds, workload)])
     else:
         audits = _describe_audits(spec, rules, audit_all_surcharge)
@@ -153,7 +155,7 @@ def _describe_training(spec: JobSpec, shape: DataShape) -> list[str]:
 
 def _describe_local_run(spec: JobSpec, workload: Workload) -> list[str]:
     streaming = workload.worker_streaming if spec.parallelism.stages == 1 else workload.verifier_streaming
-    memory = local_run_memory(spec, workload.machines, resident=streaming is None)
+    memory = local_run_memory(spec, workload.machines)
     return [
         "This is a local run, so nothing is paid or audited.",
         f"It runs in {spec.training.precision}, in the compute class {spec.compute_class}.",
@@ -269,6 +271,12 @@ def _describe_storage(spec: JobSpec, num_verifiers: int) -> list[str]:
     if spec.rounds.keep_history:
         return [size, "It keeps the history of all updates until a day after the job's end."]
     return [size, "Only the last and the best checkpoint are kept. Add `--keep-history` to keep all updates."]
+
+
+def _describe_answers(workload: Workload, answer_bytes: int) -> list[str]:
+    if not answer_bytes or not workload.machines.worker.has_gpu:
+        return []
+    return [f"Answering held-out prompts afterwards needs {format_gigabytes(answer_bytes)} on its GPU."]
 
 
 def _format_memory(memory: MemoryNeed) -> str:

@@ -86,3 +86,11 @@ def test_a_wrong_config_file_is_explained(content: bytes, sentence: str) -> None
 
 def test_every_training_setting_is_an_option() -> None:
     assert {field.name for field in fields(TrainingSection)} - {"sampling"} <= {field.name for field in fields(Options)}
+
+
+def test_the_result_is_printed_before_metrics_that_do_not_fit_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.result.generation.free_memory", lambda: 0)
+    result = tune("--steps", "1", "--metric", "exact", "--out", "model", "--yes")
+    assert result.exit_code == 0, result.output
+    output = " ".join(result.output.split())
+    assert output.index("metrics will be skipped") < output.index("is in model") < output.index("metrics are skipped")

@@ -13,11 +13,13 @@ from lab.bench.price_table import CONFIGS, make_job_request
 from lab.harness.machines import MACHINES
 from sentinel_market.client import Quote
 from sentinel_market.client.options import Options
+from sentinel_market.client.quoting.hyperparameters import choose_microbatch_size, plan_training
 from sentinel_market.client.quoting.planner import plan_job
 from sentinel_market.client.quoting.pricing import plan_terms
-from sentinel_market.client.quoting.request import JobPlan
+from sentinel_market.client.quoting.request import DataShape, JobPlan
 from sentinel_market.client.quoting.rounds import plan_rounds
-from sentinel_market.costs.workload import working_seconds
+from sentinel_market.config.job import TrainingSection
+from sentinel_market.costs.workload import Workload, working_seconds
 from sentinel_market.training.memory import local_bytes, mapped_bytes, verifier_bytes, worker_device_bytes
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.client.support import VERIFIERS, network, quote, sparse_model, summary_text
@@ -125,3 +127,26 @@ def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     assert rounds.keep_history and rounds.steps == 8 and rounds.seconds >= 8 * step_seconds > 300
     assert workload.checkpoint_seconds() <= 0.1 * rounds.checkpoint_steps * step_seconds
+
+
+def plan_short_rows(num_rows: int, **changes: Any) -> tuple[Workload, TrainingSection]:
+    """Plan 8B for rows of 128 tokens, on a GPU whose link is no limit."""
+    request = make_job_request("Llama-3.1-8B", MACHINES["24gb"].model_copy(update={"uplink": 10**11}))
+    workload = replace(plan_job(request).workload, mean_length=128, **changes)
+    workload = replace(workload, microbatch_size=choose_microbatch_size(workload))
+    shape = DataShape(sequences=num_rows, examples=num_rows, mean_length=128, held_out_sequences=0)
+    return workload, plan_training(workload, shape, Options(), pretrained=True)
+
+
+def test_default_steps_keep_a_gpu_busy() -> None:
+    workload, training = plan_short_rows(100_000)
+    assert workload.compute_seconds(training.batch_size) >= 10 * workload.optimizer_seconds()
+    assert training.batch_size % training.microbatch_size == 0
+    _, portable = plan_short_rows(100_000, portable=True, precision="fp32")
+    assert portable.microbatch_size * 128 >= 2048
+
+
+@pytest.mark.parametrize(("num_rows", "batch_size", "steps"), [(160, 8, 60), (2000, 30, 200)])
+def test_a_small_dataset_keeps_its_updates_on_a_gpu(num_rows: int, batch_size: int, steps: int) -> None:
+    _, training = plan_short_rows(num_rows)
+    assert (training.batch_size, training.steps) == (batch_size, steps)

@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from types import SimpleNamespace
-from typing import get_args
+from typing import Any, get_args
 
+import click
 import pytest
 import torch
 
+from sentinel_market.cli.main import cli
+from sentinel_market.cli.roles import parse_role_options
+from sentinel_market.client import Options
 from sentinel_market.compute import classes
-from sentinel_market.compute.device import BACKENDS, Devices, choose_device, describe_untested, free_device_memory
+from sentinel_market.compute.device import (
+    BACKENDS,
+    Devices,
+    choose_device,
+    describe_untested,
+    find_backend,
+    free_device_memory,
+    require_device,
+)
 from sentinel_market.config.job import ClassKind
 from sentinel_market.costs.hardware import usual_hourly_price
+from sentinel_market.local.share_options import ShareOptions
 from sentinel_market.runtime import job_process
 from sentinel_market.runtime.isolation import run_isolated
 from sentinel_market.utils.errors import ConfigError
@@ -72,3 +86,59 @@ def test_on_macos_a_child_is_a_new_interpreter(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("psutil.MACOS", True)
     assert run_isolated(os.getpid, timeout=60) != os.getpid()
     assert run_isolated(eval, "__import__('sys').argv[1]", timeout=60) == "_run_child"
+
+
+def install_driver(monkeypatch: pytest.MonkeyPatch, *, version: int, init_error: int = 0) -> None:
+    """Let the machine have an NVIDIA driver that supports this version of CUDA, and let torch see no GPU."""
+
+    def get_version(pointer: Any) -> int:
+        pointer.contents.value = version
+        return 0
+
+    driver = SimpleNamespace(cuInit=lambda _: init_error, cuDriverGetVersion=get_version)
+    monkeypatch.setattr("ctypes.CDLL", lambda _: driver)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
+
+
+@pytest.mark.parametrize(
+    ("built_for", "version", "named"),
+    [("13.0", 12_080, r"12\.8.*driver 580"), (None, 13_000, "without CUDA"), ("13.0", 13_000, "nvidia-smi")],
+)
+def test_a_card_that_torch_cannot_use_stops_the_command(
+    monkeypatch: pytest.MonkeyPatch, built_for: str | None, version: int, named: str
+) -> None:
+    install_driver(monkeypatch, version=version)
+    monkeypatch.setattr(torch.version, "cuda", built_for)
+    for attempt in (choose_device, partial(find_backend, "cuda:1"), partial(require_device, "cuda")):
+        with pytest.raises(ConfigError, match=f"{named}.*--device cpu"):
+            attempt()
+    assert Options(device="cpu").local_device == "cpu"
+
+
+def test_a_driver_without_a_visible_card_is_no_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
+    install_driver(monkeypatch, version=12_080, init_error=100)
+    assert choose_device() == "cpu"
+
+
+@pytest.mark.parametrize("words", ["join", "run worker", "run verifier", "network up", "tune", "generate"])
+def test_no_command_that_trains_or_generates_defaults_to_the_cpu(words: str) -> None:
+    command: Any = cli
+    for word in words.split():
+        command = command.get_command(click.Context(command), word)
+    (option,) = (parameter for parameter in command.params if parameter.name == "device")
+    assert option.to_info_dict()["default"] is None
+
+
+def test_a_missing_device_means_the_gpu(kind: str) -> None:
+    context: Any = SimpleNamespace(keystore=None)
+    role = parse_role_options(context, "verifier", device=None, private_submitters=())
+    assert role.device == Options().local_device == BACKENDS[kind].device_type
+    assert ShareOptions().device is None
+
+
+def test_cudnn_is_off_only_while_a_step_computes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.backends.cudnn, "enabled", True)
+    with classes.class_settings(threads=1):
+        during = torch.backends.cudnn.enabled
+    assert (during, torch.backends.cudnn.enabled) == (False, True)

@@ -19,6 +19,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.config.job import ModelSection, StartSection
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.models.architecture import with_architecture
+from sentinel_market.models.initialization import make_initial_weights
 from sentinel_market.protocol.market import GAP, Domain, GenerationId, RoundRecord, Work
 from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
 from sentinel_market.result import weights
@@ -185,9 +186,9 @@ def test_a_batch_answers_as_single_prompts_do(results: dict[str, SampleResult], 
     assert byte_tokenizer().decode(prompts[0]) == "<|system|>Be\nbrief<|end|><|user|>a<|end|><|assistant|>"
     answers = after.answers(prompts, 8)
     assert answers == [after.answers([prompt], 8)[0] for prompt in prompts]
-    assert answers != TextGenerator.from_base(results[kind].receipt.spec, byte_tokenizer(), after.source).answers(
-        prompts, 8
-    )
+    spec = results[kind].receipt.spec
+    untrained = make_initial_weights(spec.model, 0, 1, spec.seed)
+    assert answers != TextGenerator(spec.model, byte_tokenizer(), untrained, source=after.source).answers(prompts, 8)
     with pytest.raises(ConfigError, match="has 128 tokens; give one of 1 to 127"):
         after.answers([[1] * 128])
 

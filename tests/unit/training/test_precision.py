@@ -15,7 +15,7 @@ from sentinel_market.training.base_weights import layers
 from sentinel_market.training.codecs.boundaries import FloatCodec
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.payloads import load_output, save_output
-from sentinel_market.training.step import compute_gradient
+from sentinel_market.training.step import compute_gradient, evaluate, mean_loss, run_passes
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from tests.support.models import is_mapped_from_store, load_test_model
@@ -85,3 +85,13 @@ def test_activations_travel_in_16_bits_and_arrive_as_they_were_signed(lora: Mode
 def test_an_activation_that_is_rounded_to_infinity_is_not_signed() -> None:
     with pytest.raises(NonFiniteError):
         FloatCodec(torch.bfloat16).encode(torch.full((1, 1, 1), torch.finfo(torch.float32).max))
+
+
+def test_the_held_out_loss_is_computed_in_the_precision_of_the_job(lora: ModelSection) -> None:
+    job = HonestReplica(lora)
+    model, weights, batch = job.stages[0], job.checkpoints[0].weights, job.batch()
+    losses = []
+    for config in (replace(job.config, precision="bf16"), job.config):
+        losses.append(evaluate([model], [weights], batch, config=config).loss)
+        assert losses[-1] == mean_loss(run_passes(model, weights, batch, config=config))
+    assert losses[0] != losses[1]
