@@ -132,7 +132,7 @@ def test_no_command_that_trains_or_generates_defaults_to_the_cpu(words: str) -> 
 
 def test_a_missing_device_means_the_gpu(kind: str) -> None:
     context: Any = SimpleNamespace(keystore=None)
-    role = parse_role_options(context, "verifier", device=None, private_submitters=())
+    role = parse_role_options(context, "verifier", device=None, private_submitters=(), min_pay=None, max_disk_gb=1)
     assert role.device == Options().local_device == BACKENDS[kind].device_type
     assert ShareOptions().device is None
 
