@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import math
 import random
+from collections import Counter
 from dataclasses import dataclass, field, replace
-from typing import Literal
 
 import torch
 
@@ -23,9 +23,6 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.sampling import audit_rate
 from sentinel_market.verification.screen import screen_step, update_baselines
-
-Verification = Literal["none", "screen", "sample"]
-"""With "screen", only a flag or a worker's first step causes an audit. "sample" is the product's `--audit sample`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,6 +77,7 @@ class SimulationResult:
         loss: The held-out loss in nats. It is infinite if training diverged.
         accepted_lies: The number of falsified steps that entered the model, counted for each worker.
         audited_share: The share of all workers' steps that were sent to an audit.
+        false_steps, honest_steps: The steps of single workers, counted by whether the screen flagged their tensors.
     """
 
     num_cheats: int
@@ -87,6 +85,8 @@ class SimulationResult:
     drops: list[DroppedWorker] = field(default_factory=list)
     accepted_lies: int = 0
     audited_share: float = 0.0
+    false_steps: Counter[bool] = field(default_factory=Counter)
+    honest_steps: Counter[bool] = field(default_factory=Counter)
 
     @property
     def caught(self) -> list[DroppedWorker]:
@@ -111,14 +111,15 @@ def place_cheats(setup: SimulationSetup, kind: str) -> list[list[Cheat]]:
 
 
 def simulate(
-    setup: SimulationSetup, attack: str | None, kind: str = "activation", *, verification: Verification
+    setup: SimulationSetup, attack: str | None, kind: str = "activation", *, is_verified: bool
 ) -> SimulationResult:
     """Run a job in which all cheats start the same attack on one kind of tensor, or in which nobody lies.
 
     A failed audit voids the round of its replica. In the next round an honest worker has the slot, and the replica
-    reads the same batches again. The job runs until all its steps are recorded.
+    reads the same batches again. The job runs until all its steps are recorded. `is_verified` stands for the product's
+    `--audit sample`.
     """
-    job = _SimulatedJob(setup, attack, kind, verification)
+    job = _SimulatedJob(setup, attack, kind, is_verified=is_verified)
     try:
         job.result.loss = job.train()
     except NonFiniteError:
@@ -128,11 +129,11 @@ def simulate(
 
 
 class _SimulatedJob:
-    def __init__(self, setup: SimulationSetup, attack: str | None, kind: str, verification: Verification) -> None:
+    def __init__(self, setup: SimulationSetup, attack: str | None, kind: str, *, is_verified: bool) -> None:
         torch.manual_seed(setup.seed)
         self.setup = setup
         self.attack = attack
-        self.is_verified = verification != "none"
+        self.is_verified = is_verified
         self.total_steps = setup.steps * setup.replicas
         self.workload = tiny_workload(self.total_steps, seed=setup.seed, num_layers=max(4, setup.stages))
         self.config = replace(self.workload.config, microbatch_size=self.workload.config.batch_size)
@@ -146,7 +147,6 @@ class _SimulatedJob:
             config=self.config,
             secret=random.Random(f"secret/{setup.seed}").randbytes(16),
             rate=audit_rate(spec),
-            screen_only=verification == "screen",
         )
         self.cheats = place_cheats(setup, kind)
         self.workers = [[f"{replica}/{stage}" for stage in range(setup.stages)] for replica in range(setup.replicas)]
@@ -186,10 +186,11 @@ class _SimulatedJob:
                 attack=attack,
                 baselines=self.verifier.baselines,
             )
-            if finding := self._check_step(current, claims):
+            liars = {cheat.stage for cheat in self.cheats[replica]} if attack else set()
+            if finding := self._check_step(current, claims, liars):
                 self._drop(replica, finding)
                 return start
-            num_lies += len(self.cheats[replica]) if attack else 0
+            num_lies += len(liars)
             states = apply_claims(self.stages, states, claims, config=self.config, position=position)
         if finding := self.verifier.end_round(current):
             self._drop(replica, finding)
@@ -198,9 +199,13 @@ class _SimulatedJob:
         self.result.accepted_lies += num_lies
         return states
 
-    def _check_step(self, current: ReplicaRound, claims: list[StepClaim]) -> FailedAudit | None:
+    def _check_step(self, current: ReplicaRound, claims: list[StepClaim], liars: set[int]) -> FailedAudit | None:
         if self.is_verified:
-            return self.verifier.check_step(current, claims)
+            finding = self.verifier.check_step(current, claims)
+            for stage in range(self.setup.stages):
+                counts = self.result.false_steps if stage in liars else self.result.honest_steps
+                counts[stage in self.verifier.flagged_stages] += 1
+            return finding
         if self.attack == ADAPTIVE_ATTACK:
             screening = screen_step(self.verifier.baselines, [claim.update for claim in claims])
             self.verifier.baselines = update_baselines(self.verifier.baselines, screening.observations)

@@ -1,4 +1,4 @@
-"""Compare a clean job with attacked jobs, without verification, with sampled audits, and with the screen alone."""
+"""Compare a clean job with attacked jobs, without verification and with sampled audits."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ COLUMNS = (
     "loss: clean",
     "unverified",
     "verified",
-    "screen alone: F1",
-    "loss",
+    "false steps flagged",
+    "honest steps flagged",
 )
 
 
@@ -59,21 +59,23 @@ def measure_attacks(
 ) -> Iterator[list[str]]:
     """Yield a row of `COLUMNS` for each attack. Counts are sums over the seeds, and other figures are means."""
     setups = [replace(setup, seed=setup.seed + index) for index in range(num_seeds)]
-    clean = [simulate(seeded, None, verification="none") for seeded in setups]
+    clean = [simulate(seeded, None, is_verified=False) for seeded in setups]
     for attack, kind in attacks:
-        unverified = [simulate(seeded, attack, kind, verification="none") for seeded in setups]
-        verified = [simulate(seeded, attack, kind, verification="sample") for seeded in setups]
-        screened = [simulate(seeded, attack, kind, verification="screen") for seeded in setups]
+        unverified = [simulate(seeded, attack, kind, is_verified=False) for seeded in setups]
+        verified = [simulate(seeded, attack, kind, is_verified=True) for seeded in setups]
         losses = [_mean_loss(runs) for runs in (clean, unverified, verified)]
-        yield [attack, kind, *_describe_detection(verified), *losses, _mean_f1(screened), _mean_loss(screened)]
+        false_flagged = _describe_flagged([run.false_steps for run in verified])
+        honest_flagged = _describe_flagged([run.honest_steps for run in verified])
+        yield [attack, kind, *_describe_detection(verified), *losses, false_flagged, honest_flagged]
 
 
 def _mean_loss(runs: Sequence[SimulationResult]) -> str:
     return f"{mean(run.loss for run in runs):.3f}"
 
 
-def _mean_f1(runs: Sequence[SimulationResult]) -> str:
-    return f"{mean(run.f1 for run in runs):.2f}"
+def _describe_flagged(counts: Sequence[Counter[bool]]) -> str:
+    steps = sum(counts, Counter[bool]())
+    return f"{steps[True]} of {steps.total()} ({steps[True] / max(1, steps.total()):.1%})"
 
 
 def _describe_detection(runs: Sequence[SimulationResult]) -> list[str]:
@@ -82,7 +84,7 @@ def _describe_detection(runs: Sequence[SimulationResult]) -> list[str]:
     delays = [drop.false_steps for drop in caught]
     causes = Counter(drop.finding.cause for drop in caught)
     return [
-        _mean_f1(runs),
+        f"{mean(run.f1 for run in runs):.2f}",
         f"{num_violations} of {sum(run.num_cheats for run in runs)}",
         f"{mean(delays):.1f}, {max(delays)}" if delays else "never",
         ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),

@@ -53,7 +53,7 @@ class SimulatedVerifier:
 
     Attributes:
         rate: The job's `sampling.audit_rate`.
-        screen_only: Whether to leave out the rules and all random audits, to measure what the screen finds alone.
+        flagged_stages: The stages whose own tensors the screen has flagged in the newest step.
         num_claims: The number of claims that it has seen, one for each stage and step.
         audited_claims: How many of them were sent to an audit.
     """
@@ -62,7 +62,7 @@ class SimulatedVerifier:
     config: TrainingConfig
     secret: bytes
     rate: float
-    screen_only: bool = False
+    flagged_stages: set[int] = field(default_factory=set)
     baselines: dict[TensorStream, Baseline] = field(default_factory=dict)
     qualified: set[str] = field(default_factory=set)
     num_claims: int = 0
@@ -71,17 +71,18 @@ class SimulatedVerifier:
     def check_step(self, current: ReplicaRound, claims: Sequence[StepClaim]) -> FailedAudit | None:
         """Check the next step of a round. Return who is dropped, or None if the step is accepted for now."""
         screening = screen_step(self.baselines, [claim.update for claim in claims])
+        self.flagged_stages = {flag.stream.stage for flag in screening.flags}
         causes = {}
         for stage, worker in enumerate(current.workers):
             step = f"{current.name}/{len(current.steps)}"
-            if not self.screen_only and is_drawn(self.secret, worker, step, rate=self.rate):
+            if is_drawn(self.secret, worker, step, rate=self.rate):
                 current.drawn.add(stage)
                 causes[stage] = "random audit"
             if worker not in self.qualified:
                 causes[stage] = "first step"
             if screening.flags:  # A lie may show only in a later stage, so all stages are audited.
                 causes[stage] = "screen"
-            if not self.screen_only and find_broken_rule(self.stages[stage], claims[stage], self.config):
+            if find_broken_rule(self.stages[stage], claims[stage], self.config):
                 causes[stage] = "rule"
 
         self.num_claims += len(claims)
@@ -94,7 +95,7 @@ class SimulatedVerifier:
 
     def end_round(self, current: ReplicaRound) -> FailedAudit | None:
         """Audit one uniformly chosen step of each stage without a draw. Return who is dropped, or None."""
-        if self.screen_only or not current.steps:
+        if not current.steps:
             return None
         for stage, worker in enumerate(current.workers):
             if stage not in current.drawn:

@@ -19,32 +19,34 @@ SMALL = SimulationSetup(stages=2, replicas=2, cheat_share=0.5, steps=12, round_s
 
 @pytest.fixture(scope="module")
 def clean_loss() -> float:
-    return simulate(SMALL, None, verification="none").loss
+    return simulate(SMALL, None, is_verified=False).loss
 
 
 @pytest.mark.parametrize("attack", PAPER_ATTACKS)
 def test_exactly_the_cheats_are_dropped_and_no_lie_enters_the_model(attack: str, clean_loss: float) -> None:
-    result = simulate(SMALL, attack, verification="sample")
+    result = simulate(SMALL, attack, is_verified=True)
     assert (result.f1, result.accepted_lies) == (1, 0)
     assert [drop.finding.is_violation for drop in result.drops] == [True, True]
     assert result.loss < 1.01 * clean_loss
 
 
 def test_without_verification_all_lies_enter_the_model(clean_loss: float) -> None:
-    result = simulate(SMALL, "sign flip", verification="none")
+    result = simulate(SMALL, "sign flip", is_verified=False)
     assert (result.f1, result.accepted_lies) == (0, 2 * 8)
     assert result.loss > 1.01 * clean_loss
 
 
-def test_the_audit_of_each_round_finds_what_the_screen_alone_cannot_see() -> None:
+def test_the_audit_of_each_round_finds_what_the_screen_cannot_see() -> None:
     (cells,) = measure_attacks(replace(SMALL, steps=6, num_audits=0), [("1 % noise", "gradient")])
     row = dict(zip(COLUMNS, cells, strict=True))
-    assert (row["F1"], row["found by"], row["screen alone: F1"]) == ("1.00", "random audit 2", "0.00")
+    assert (row["F1"], row["found by"]) == ("1.00", "random audit 2")
+    assert row["false steps flagged"].startswith("0 of ")
 
 
-def test_the_screen_alone_finds_zeros() -> None:
-    result = simulate(replace(SMALL, steps=15), "zeros", verification="screen")
-    assert [drop.finding.cause for drop in result.caught] == ["screen", "screen"]
+def test_the_screen_flags_zeros_and_spares_the_honest_stage() -> None:
+    result = simulate(replace(SMALL, steps=15), "zeros", is_verified=True)
+    assert result.false_steps[True] == len(result.caught) == 2
+    assert result.honest_steps[False] > 20 * result.honest_steps[True]
 
 
 def test_a_false_first_step_is_no_violation() -> None:
