@@ -15,7 +15,7 @@ from sentinel_market.compute.device import Devices
 from sentinel_market.config.job import JobSpec
 from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.costs import fees, rates
-from sentinel_market.costs.estimates import verifier_seconds, workload_on
+from sentinel_market.costs.estimates import can_audit_in_time, verifier_seconds, workload_on
 from sentinel_market.costs.workload import checking_seconds
 from sentinel_market.models.architecture import require_valid_architecture
 from sentinel_market.models.base_model import missing_disk_bytes
@@ -53,12 +53,14 @@ class Inspection:
     Attributes:
         paid_seconds: The time for which each step should pay. See `estimates.verifier_seconds`.
         compute_seconds: The part of it in which the verifier computes.
+        audit_seconds: The time of one audit.
     """
 
     spec: JobSpec
     demand: Resources
     paid_seconds: float = 0.0
     compute_seconds: float = 0.0
+    audit_seconds: float = 0.0
 
     def remaining_seconds(self, job: Job) -> float:
         """Return how long this verifier still has to compute for the job, which ends at its deadline."""
@@ -138,14 +140,24 @@ def _inspect(
     )
     if machine is None:
         return Inspection(spec=spec, demand=Resources(host_bytes=plan.host_bytes))
-    compute_seconds = checking_seconds(workload_on(spec, machine), spec) / spec.training.steps
+    workload = workload_on(spec, machine)
+    audit_seconds = workload.audit_seconds(spec.training.batch_size)
+    if not can_audit_in_time(spec, machine):
+        raise ConfigError(f"an audit takes {format_duration(audit_seconds)} here, too long for the job's rounds")
+    compute_seconds = checking_seconds(workload, spec) / spec.training.steps
     demand = Resources(
         host_bytes=plan.host_bytes,
         gpu_bytes=num_ranks * plan.device_bytes,
         time_share=min(1.0, compute_seconds * spec.parallelism.replicas / rates.planned_step_seconds(spec)),
     )
     paid_seconds = verifier_seconds(spec, machine)
-    return Inspection(spec=spec, demand=demand, paid_seconds=paid_seconds, compute_seconds=compute_seconds)
+    return Inspection(
+        spec=spec,
+        demand=demand,
+        paid_seconds=paid_seconds,
+        compute_seconds=compute_seconds,
+        audit_seconds=audit_seconds,
+    )
 
 
 def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:

@@ -21,7 +21,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal
 
-from sentinel_market.config.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus, State
 from sentinel_market.runtime.availability import Availability
@@ -252,7 +251,7 @@ class JobTable:
                     entry.stopping.set()
             elif entry.job.id in chosen and self._capacity.holds([*running, inspection.demand]):
                 running.append(inspection.demand)
-                self._start_task(entry, "verify", partial(self._verify, entry, inspection.spec))
+                self._start_task(entry, "verify", partial(self._verify, entry, inspection))
             else:
                 self._set_status(entry, "queued", "other jobs take its memory or its time")
         for entry in self._entries.values():
@@ -274,9 +273,9 @@ class JobTable:
             is_training=entry.task == "verify" and (is_unknown or are_enough(["preparing", "working"])),
         )
 
-    def _verify(self, entry: _Entry, spec: JobSpec, participant: Participant) -> None:
+    def _verify(self, entry: _Entry, inspection: Inspection, participant: Participant) -> None:
         """Load a job's model and data, and verify it until it ends or is idle."""
-        job = entry.job
+        job, spec = entry.job, inspection.spec
         snapshot = poll_job(participant.chain, job.id, spec, previous=None)
         if not snapshot.plan.replicas and not has_complete_replica(snapshot.job):
             entry.idle_record = snapshot.plan.parent
@@ -305,6 +304,7 @@ class JobTable:
                     process=process,
                     checker=StepChecker(spec, process.stages, qualifications),
                     qualifications=qualifications,
+                    audit_seconds=inspection.audit_seconds,
                 )
                 entry.idle_record = JobVerifier(context).run()
         if entry.idle_record is not None:

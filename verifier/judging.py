@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from sentinel_market.config.job import JobSpec
+from sentinel_market.config.limits import REPLAY_SHARE
 from sentinel_market.protocol.market import GenerationId, Job
 from sentinel_market.protocol.messages import (
     CASES_TOPIC,
@@ -53,7 +54,6 @@ MAX_REPLAYS: Final = 2
 TURN_PERIODS: Final = 3
 """A verifier waits this many contact periods, and a job's `step_seconds`, for each judge before it."""
 _MAX_TURN_SHARE: Final = 1 / 40  # Of the slashable period.
-_REPLAY_SHARE: Final = 1 / 8  # A replay, with its downloads, may take this share of the slashable period.
 _MAX_DOUBLINGS: Final = 8
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
 _MAX_DISSENTS: Final = 2
@@ -255,7 +255,7 @@ class Judge:
             if len(self._replays) < MAX_REPLAYS and all(other.reporter != progress.reporter for other in self._replays):
                 self._served_at[progress.reporter] = time.monotonic()
                 progress.stopping = threading.Event()
-                progress.deadline = time.monotonic() + _REPLAY_SHARE * self._deployment.slashable_period
+                progress.deadline = time.monotonic() + REPLAY_SHARE * self._deployment.slashable_period
                 progress.replay = threads.submit(self._replay, item)
                 self._replays.append(progress)
 
@@ -264,7 +264,7 @@ class Judge:
         participant, policy, spec, case = self._participant, self._policy, item.spec, item.case
         folder = self._directory / case.id
         try:
-            if not spec.compute_class.is_slashable(participant.chain.network.slashing_classes):
+            if not participant.chain.network.slashes_in(spec.compute_class):
                 return Ruling("undecided", f"this network does not slash in the class {spec.compute_class}")
             policy.require_class(spec.compute_class)
             policy.require_model_access(spec.model, item.job.submitter)

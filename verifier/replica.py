@@ -33,7 +33,11 @@ from verifier.qualification import Qualifications
 
 @dataclass(frozen=True, kw_only=True)
 class JobContext:
-    """What a verifier needs for all steps of a job."""
+    """What a verifier needs for all steps of a job.
+
+    Attributes:
+        audit_seconds: The estimated time of an audit on this machine, or 0 if the machine is not measured.
+    """
 
     session: JobSession
     presence: Presence
@@ -41,6 +45,7 @@ class JobContext:
     process: JobProcess
     checker: StepChecker
     qualifications: Qualifications
+    audit_seconds: float
 
     @property
     def stages(self) -> Sequence[RemoteStage]:
@@ -232,7 +237,9 @@ class ReplicaTracker:
         """
         stage = self._step.awaited_stage
         assert stage is not None
-        model, allowed = self._context.stages[stage], self._context.session.spec.rounds.step_seconds
+        model = self._context.stages[stage]
+        # A worker takes a job only if it has twice its estimated time. A slower verifier gives itself as much.
+        allowed = max(self._context.session.spec.rounds.step_seconds, round(2 * self._context.audit_seconds))
         seconds_before = model.compute_seconds
         if not self._compute_step():
             return StepStatus.FAILED

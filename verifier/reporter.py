@@ -97,7 +97,7 @@ class Reporter:
         which the network slashes.
         """
         session = self._session
-        is_slashable = session.spec.compute_class.is_slashable(session.participant.chain.network.slashing_classes)
+        is_slashable = session.participant.chain.network.slashes_in(session.spec.compute_class)
         if audit is None or audit.result is None or not is_slashable:
             return []
         if (qualification := self._qualifications.read(worker)) is None:

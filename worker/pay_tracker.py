@@ -12,10 +12,9 @@ import time
 from typing import Final, NamedTuple
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.costs.rates import hourly_price
 from sentinel_market.protocol.market import Generation
-from sentinel_market.protocol.rounds import max_unrecorded_seconds, max_unrecorded_steps
+from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.logs import show_progress
@@ -122,8 +121,8 @@ class PayTracker:
         self._update_time = now
         self._settle_steps(snapshot)
         self._log_progress(snapshot)
-        if now - self._progress_time > STALL_TIMEOUT_SECONDS:
-            raise JobNotWorthwhileError(f"it has stood still for {STALL_TIMEOUT_SECONDS // 60} minutes")
+        if now - self._progress_time > (limit := max_stall_seconds(self._spec)):
+            raise JobNotWorthwhileError(f"it has stood still for {limit // 60} minutes")
         steps = self._settled_steps + len(self._unrecorded)
         if self._promised_seconds is not None and is_underpaid(
             price=self._price,

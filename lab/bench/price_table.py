@@ -73,18 +73,21 @@ ROWS: Final[tuple[tuple[str, Quantization, int | None], ...]] = (
 """The model, the form of its base, and the stages. With None the quote chooses them."""
 
 
-def market_of(machine: Machine) -> NetworkRules:
-    """Return a network with the default fees, whose verifier and workers all list this GPU at its usual price."""
-    machine = machine.model_copy(update={"classes": (ComputeClass(id=_NO_DIGEST, name=machine.device, kind="cuda"),)})
+def market_of(machine: Machine, verifier: Machine | None = None) -> NetworkRules:
+    """Return a network with the default fees and usual prices. Without a `verifier`, it has the workers' GPU."""
+    native = ComputeClass(id=_NO_DIGEST, name=machine.device, kind="cuda")
+    portable = ComputeClass(id="1" * 64, name="portable", kind="portable")
+    worker = machine.model_copy(update={"classes": (native, portable)})
+    verifier = worker if verifier is None else verifier.model_copy(update={"classes": (portable,)})
     listings = [
         Listing(
             role="worker" if number else "verifier",
             account=to_checksum_address(bytes([1 + number]) * 20),
-            machine=machine,
-            hourly_price=usual_hourly_price(machine.gpu_bytes),
+            machine=listed,
+            hourly_price=usual_hourly_price(listed.gpu_bytes),
             max_stake=MAX_AMOUNT - 1,
         )
-        for number in range(1 + _NUM_WORKERS)
+        for number, listed in enumerate([verifier] + [worker] * _NUM_WORKERS)
     ]
     gas_price, storage_price = ManifestOptions().parse_prices(TEST_CURRENCY)
     return replace(

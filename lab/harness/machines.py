@@ -33,5 +33,6 @@ def _machine(device: str, *, gpu_gib: int, host_gb: int, fp32_flops: float, half
 
 MACHINES: Final = {
     "cpu": _machine("CPU", gpu_gib=0, host_gb=16, fp32_flops=100e9, half_flops=10e9),
+    "cpu server": _machine("CPU server", gpu_gib=0, host_gb=64, fp32_flops=2e12, half_flops=2e11),
     "24gb": _machine("GeForce RTX 4090", gpu_gib=24, host_gb=64, fp32_flops=82.6e12 / 2, half_flops=165.2e12 / 2),
 }

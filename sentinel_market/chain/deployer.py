@@ -153,6 +153,7 @@ def deploy_contracts(
         deployed_block=receipt.block,
         symbol=parameters.currency.symbol,
         decimals=parameters.currency.decimals,
+        test_token=parameters.token is None,
         confirmations=confirmations,
         poll_seconds=_measure_block_seconds(reader, receipt.block),
     )

@@ -7,6 +7,7 @@ machine's URLs, and is saved as the network file.
 from __future__ import annotations
 
 import hashlib
+import operator
 import ssl
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Annotated, Any, Final
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.chain.abis import CONTRACTS
-from sentinel_market.config.job import Digest, describe_errors
+from sentinel_market.config.job import ComputeClass, Digest, describe_errors
 from sentinel_market.config.settings import Settings, host_of
 from sentinel_market.config.tls import client_context
 from sentinel_market.protocol.market import Address
@@ -64,8 +65,9 @@ class Manifest:
         contact_seconds: Verifiers drop a worker that has been out of contact for this long.
         gas_price: What a million gas is worth, in base units. Verifiers accept only jobs that pay for their records.
         storage_price: What the coordinator asks for a gigabyte and a day, in base units.
-        slashing_classes: The ids of the GPU compute classes in which a false step costs stake. In any other GPU class
-            its worker is only dropped.
+        slashing_classes: The ids of the compute classes in which the operator has enabled slashing. A GPU's native
+            class needs that, and so does the portable class unless the currency is a test token.
+        test_token: Whether the currency is the test token, which anybody can mint.
         faucet: Whether the coordinator gives away test funds and gas.
     """
 
@@ -82,7 +84,12 @@ class Manifest:
     gas_price: Annotated[int, Field(ge=0, lt=2**80)] = 0
     storage_price: Annotated[int, Field(ge=0, lt=2**80)] = 0
     slashing_classes: Annotated[tuple[Digest, ...], Field(max_length=256)] = ()
+    test_token: Annotated[bool, Field(exclude_if=operator.not_)] = False
     faucet: bool = False
+
+    def slashes_in(self, compute_class: ComputeClass) -> bool:
+        """Return whether a false step in this class costs stake."""
+        return compute_class.is_slashable(self.slashing_classes, test_token=self.test_token)
 
     def manifest_bytes(self) -> bytes:
         """Return the manifest as the coordinator serves it. Of a `Network`, it leaves out the URLs."""

@@ -71,7 +71,7 @@ for _command in (faucet, verifiers, *OWNER_COMMANDS):
     "--slashing-class",
     multiple=True,
     metavar="ID|none",
-    help="Slash false steps in this GPU compute class; repeatable. It replaces the list, and changes the join line.",
+    help="Also slash in this GPU or portable class; repeatable. It replaces the list, and changes the join line.",
 )
 @click.option("--device", help=f"For the operator's verifiers. {DEFAULT_DEVICE_HELP}")
 @click.option("--rpc", multiple=True, metavar="URL", help="Use this EVM chain; repeatable. [SENTINEL_RPC]")
@@ -187,6 +187,7 @@ def status(context: CommandContext) -> None:
     join_line = find_join_line(context.settings, context.network)
     owner, pending_owner = chain.registry.owner(), chain.registry.pending_owner()
     admitted = chain.registry.list_verifiers()
+    slashing_classes = (["portable"] if context.network.test_token else []) + list(context.network.slashing_classes)
     lines = {
         "join line": join_line or "none: others cannot join",
         "network file": str(context.settings.network_file.resolve()),
@@ -199,7 +200,7 @@ def status(context: CommandContext) -> None:
         "contact period": f"{context.network.contact_seconds} s",
         "gas price": f"{brief_amount(context.network.gas_price)} for a million gas",
         "storage price": f"{brief_amount(context.network.storage_price)} for a gigabyte and a day",
-        "slashing on GPUs": ", ".join(context.network.slashing_classes) or "in no compute class",
+        "slashing on GPUs": ", ".join(slashing_classes) or "in no compute class",
         **context.network.contracts,
     }
     data = {

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.output import format_fields
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.text import format_speed
 
 if TYPE_CHECKING:  # It is slow to import.
     from sentinel_market.membership.status import KnownVerifier
@@ -55,9 +56,9 @@ def _describe_verifier(verifier: KnownVerifier) -> Iterator[tuple[str, str]]:
         yield "Online", "yes, but busy" if listing.is_busy else "yes"
         yield "Price", f"{show_amount(listing.hourly_price)} an hour"
         memory = (machine.gpu_bytes or machine.host_bytes) / 1e9
-        yield "Hardware", f"{machine.device}, {memory:.1f} GB free, {machine.fp32_flops / 1e9:,.0f} GFLOP/s"
+        yield "Hardware", f"{machine.device}, {memory:.1f} GB free"
         for compute_class in machine.classes:
-            yield "Class", str(compute_class)
+            yield "Class", f"{compute_class}, {format_speed(machine.class_flops(compute_class))}"
     yield "History", ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items())
 
 

@@ -163,7 +163,10 @@ class Options:
     audit: Literal["all", "sample"] | None = None
     """Whether verifiers replay all steps, which doubles the compute, or a random sample. The default is `sample`."""
     num_audits: CountOrZero | None = None
-    """The number of random audits per slot with `sample`, up to a quarter of its steps. The default is 20."""
+    """The number of random audits per slot with `sample`, up to a quarter of its steps.
+
+    The default is 20, or fewer with a slow verifier. Each round has at least one audit.
+    """
     verifiers: tuple[str, ...] | list[str] = ()
     """The admitted verifiers that check the job. By default they are chosen by compute class, price and load."""
     num_verifiers: Annotated[int, Field(ge=1, le=7)] | None = None
@@ -191,7 +194,7 @@ class Options:
     compute_class: Annotated[str, Field(min_length=1)] | None = None
     """The compute class: `native`, `portable`, or the name or id prefix of a class.
 
-    The default is a native class shared by the verifiers and enough workers, or else the slower portable class.
+    The default is the cheapest class that the verifiers and enough workers share.
     """
     device: str | None = None
     """The device for a local run and for `metrics`, such as `cpu` or `cuda:1`. The default is a GPU if there is one."""

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -160,10 +161,13 @@ def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     """Return whether all steps are recorded, and the held-out loss of the last checkpoint may still arrive.
 
     It follows the upload of the best checkpoint, which takes less time than the job allows a worker to catch up.
+    Each held-out batch may take as long as two audits.
     """
     if not spec.training.eval_sequences:
         return False
-    timeout = max(_LAST_LOSS_SECONDS, spec.rounds.timeout_seconds)
+    num_batches = math.ceil(spec.training.eval_sequences / spec.training.batch_size)
+    evaluation_seconds = 2 * spec.parallelism.stages * num_batches * spec.rounds.audit_seconds
+    timeout = max(_LAST_LOSS_SECONDS, spec.rounds.timeout_seconds) + evaluation_seconds
     is_measured = any(steps == progress.steps for steps, _ in progress.held_out)
     return progress.recorded == progress.steps and not is_measured and job.time < job.ends_at + timeout
 

@@ -8,6 +8,7 @@ The file is public JSON. It holds no examples, no local paths and no money. Pric
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Literal
@@ -18,7 +19,7 @@ from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_confi
 from sentinel_market import PROTOCOL_VERSION
 from sentinel_market.config.boundaries import ActivationBits
 from sentinel_market.config.graders import MAX_GRADERS, Grader
-from sentinel_market.config.limits import MAX_REFERENCE_BYTES, MAX_ROUND_SECONDS, MEAN_TOKEN_BYTES
+from sentinel_market.config.limits import MAX_AUDIT_SECONDS, MAX_REFERENCE_BYTES, MAX_ROUND_SECONDS, MEAN_TOKEN_BYTES
 from sentinel_market.config.objectives import (
     DEFAULT_OBJECTIVE,
     OBJECTIVES,
@@ -280,9 +281,17 @@ class ComputeClass:
         """Whether this is the native class of a GPU."""
         return self.kind not in ("cpu", "portable")
 
-    def is_slashable(self, enabled_ids: Collection[str]) -> bool:
-        """Return whether a false step costs stake. A GPU class must be among those that the network has enabled."""
-        return not self.is_gpu or self.id in enabled_ids
+    @property
+    def default_precision(self) -> Precision:
+        """The precision of a job in this class, unless its submitter chooses one."""
+        return "bf16" if self.is_gpu else "fp32"
+
+    def is_slashable(self, named_ids: Collection[str], *, test_token: bool) -> bool:
+        """Return whether a false step costs stake on a network. Otherwise its worker is only dropped.
+
+        A class that GPUs can join must be among `named_ids`. With a test token, the portable class need not be.
+        """
+        return self.kind == "cpu" or (self.kind == "portable" and test_token) or self.id in named_ids
 
 
 @with_config(STRICT)
@@ -312,6 +321,7 @@ class RoundsSection:
         seconds: After this time a round ends early, with the steps that have arrived.
         step_seconds: A worker may keep its verifiers waiting this long for each step.
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
+        audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
     """
@@ -320,6 +330,7 @@ class RoundsSection:
     seconds: Annotated[int, Field(ge=1, le=MAX_ROUND_SECONDS)] = 300
     step_seconds: Annotated[int, Field(ge=1, le=86_400)] = 300
     timeout_seconds: Annotated[int, Field(ge=1, le=86_400)] = 120
+    audit_seconds: Annotated[int, Field(ge=0, le=MAX_AUDIT_SECONDS, exclude_if=operator.not_)] = 0
     checkpoint_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 100
     keep_history: bool = False
 

@@ -6,18 +6,30 @@ They depend on what fits the machine's memory, so they need torch, and raise Con
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from sentinel_market.config.job import JobSpec
+from sentinel_market.config.limits import MAX_AUDIT_SECONDS
 from sentinel_market.costs.hardware import JobMachines, downlink
 from sentinel_market.costs.memory import MemoryNeed, streamed_bytes_per_step, verifier_memory, worker_memory
 from sentinel_market.costs.rates import planned_step_seconds
-from sentinel_market.costs.workload import Streaming, Workload, checking_seconds, stored_base_bytes, working_seconds
+from sentinel_market.costs.workload import (
+    Streaming,
+    Workload,
+    checking_seconds,
+    round_checking_seconds,
+    stored_base_bytes,
+    working_seconds,
+)
 from sentinel_market.protocol.listing import Machine
+from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.training.memory import group_sizes, needs_activation_checkpointing
 
 VERIFIER_PRESENCE: Final = 0.25
 """Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
+VERIFIER_TOLERANCE: Final = 2
+"""A verifier may need this many times the planned time of an audit."""
 _MIN_STEP_SECONDS: Final = 0.1
 """However small the model is, each step has to be signed, sent and recorded."""
 
@@ -62,9 +74,13 @@ def workload_on(spec: JobSpec, machine: Machine) -> Workload:
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a step keeps a worker busy, with its waits for merging and for a verifier of its own speed."""
+    """Return how long a step keeps a worker busy, with its waits for merging and for the verifiers.
+
+    Those are taken to have the worker's own speed, unless the job plans longer audits.
+    """
     steps = spec.training.steps / spec.parallelism.replicas
-    return max(_MIN_STEP_SECONDS, working_seconds(workload_on(spec, machine), spec) / steps)
+    workload = replace(workload_on(spec, machine), min_audit_seconds=spec.rounds.audit_seconds)
+    return max(_MIN_STEP_SECONDS, working_seconds(workload, spec) / steps)
 
 
 def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
@@ -72,6 +88,14 @@ def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
     computing = checking_seconds(workload_on(spec, machine), spec) / spec.training.steps
     return computing + VERIFIER_PRESENCE * seconds_between_steps
+
+
+def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
+    """Return whether a verifier is about as fast as the job plans, and checks a round before the workers give up."""
+    workload, rounds = workload_on(spec, machine), spec.rounds
+    allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, rounds.step_seconds))
+    is_as_planned = workload.audit_seconds(spec.training.batch_size) <= allowed
+    return is_as_planned and round_checking_seconds(workload, spec) <= max_stall_seconds(spec)
 
 
 def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:

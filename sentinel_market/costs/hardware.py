@@ -6,13 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.config.job import JobSpec
 from sentinel_market.protocol.listing import MAX_RATE, Machine
 from sentinel_market.utils.amounts import parse_amount
 
 CPU_SLOWDOWN_IN_16_BITS: Final = 10
-_PORTABLE_SLOWDOWN_ON_CPU: Final = 4
-_PORTABLE_SLOWDOWN_ON_GPU: Final = 64
-"""This is calculated, and was not measured on a GPU."""
 _DOWNLINK_PER_UPLINK: Final = 5
 _HOURLY_PRICE_OF_CPU: Final = "0.10"
 _HOURLY_PRICE_BY_GPU_GIB: Final = {8: "0.20", 24: "0.75", 80: "2.60"}
@@ -32,9 +30,10 @@ class JobMachines:
     verifier: Machine
 
 
-def slowest_machine(machines: Sequence[Machine]) -> Machine:
-    """Return the machine that computes most slowly, with the slowest link and disk of them all."""
-    slowest = min(machines, key=lambda machine: machine.fp32_flops)
+def slowest_machine(machines: Sequence[Machine], spec: JobSpec) -> Machine:
+    """Return the machine that computes a job most slowly, with the slowest link and disk of them all."""
+    portable = spec.compute_class.kind == "portable"
+    slowest = min(machines, key=lambda machine: machine.flops(spec.training.precision, portable=portable))
     rates = {name: min(getattr(machine, name) for machine in machines) for name in ("uplink", "disk_speed")}
     if limits := [machine.max_downlink for machine in machines if machine.max_downlink is not None]:
         rates["max_downlink"] = min(limits)
@@ -44,11 +43,6 @@ def slowest_machine(machines: Sequence[Machine]) -> Machine:
 def downlink(machine: Machine) -> int:
     """Return the assumed download speed in bits a second. Only the uplink is measured."""
     return min(_DOWNLINK_PER_UPLINK * machine.uplink, machine.max_downlink or MAX_RATE)
-
-
-def portable_slowdown(machine: Machine) -> int:
-    """Return how many times longer a pass takes in the portable class than with the device's own fp32 kernels."""
-    return _PORTABLE_SLOWDOWN_ON_GPU if machine.has_gpu else _PORTABLE_SLOWDOWN_ON_CPU
 
 
 def usual_hourly_price(gpu_bytes: int) -> int:

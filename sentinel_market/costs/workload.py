@@ -22,16 +22,19 @@ from sentinel_market.config.job import (
     layers_per_stage,
 )
 from sentinel_market.config.objectives import OBJECTIVES, ObjectiveName
-from sentinel_market.costs.hardware import JobMachines, downlink, portable_slowdown
+from sentinel_market.costs.hardware import JobMachines, downlink
 from sentinel_market.protocol.listing import Machine
-from sentinel_market.verification.sampling import audited_share
+from sentinel_market.protocol.rounds import max_unrecorded_steps
+from sentinel_market.verification.sampling import audit_rate, audited_share
 
 CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 """A checkpoint holds each trained weight and its two moments in fp32."""
 _LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 """Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
-_EXPERT_LAUNCH_SECONDS: Final = 1.5e-4
-"""The same for each expert, because they run one after another."""
+_PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
+"""The same in the portable class, which has more kernels."""
+_EXPERT_LAUNCH_SHARE: Final = 0.1
+"""Each expert adds this share of that time, because they run one after another."""
 _DECODING_FLOPS_ON_CPU: Final = 40
 """Decoding a weight of 4 bits takes as long as this many FLOPs."""
 _DECODING_FLOPS_ON_GPU: Final = 1300
@@ -71,6 +74,7 @@ class Workload:
         activation_checkpointing: Whether a backward pass computes each layer again.
         portable: Whether the job computes in the portable class.
         worker_streaming, verifier_streaming: None if the machine holds its layers.
+        min_audit_seconds: A lower bound on an audit, for an estimate that does not know the verifier's machine.
     """
 
     model: ModelSection
@@ -86,6 +90,7 @@ class Workload:
     portable: bool = False
     worker_streaming: Streaming | None = None
     verifier_streaming: Streaming | None = None
+    min_audit_seconds: float = 0.0
 
     @property
     def trained_length(self) -> int:
@@ -116,6 +121,14 @@ class Workload:
         """The size of the largest stage's checkpoint."""
         return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
 
+    @property
+    def _layer_launch_seconds(self) -> float:
+        return _PORTABLE_LAYER_LAUNCH_SECONDS if self.portable else _LAYER_LAUNCH_SECONDS
+
+    def flops(self, machine: Machine) -> int:
+        """Return a machine's FLOP/s in the job's compute class and precision."""
+        return machine.flops(self.precision, portable=self.portable)
+
     def decoding_seconds(self, machine: Machine) -> float:
         """Return how long the pass of a microbatch decodes weights of 4 bits, however few tokens it has."""
         if self.model.quantization == "none":
@@ -133,15 +146,14 @@ class Workload:
         # The text may not have been validated yet, so it is searched and not parsed.
         experts = re.search(r'"num_(?:local_)?experts": (\d{1,6})', self.model.architecture)
         num_experts = int(experts[1]) if experts else 0
-        return self.model.num_layers * (_LAYER_LAUNCH_SECONDS + num_experts * _EXPERT_LAUNCH_SECONDS)
+        return self.model.num_layers * self._layer_launch_seconds * (1 + num_experts * _EXPERT_LAUNCH_SHARE)
 
     def pass_seconds(self, num_sequences: int, machine: Machine) -> float:
         """Return how long a forward pass over this many sequences takes, in all stages together."""
         num_microbatches = math.ceil(num_sequences / self.microbatch_size)
-        seconds = num_sequences * self.forward_flops / machine.flops(self.precision)
+        seconds = num_sequences * self.forward_flops / self.flops(machine)
         seconds += num_microbatches * self.decoding_seconds(machine)
-        seconds = max(seconds, num_microbatches * self.launch_seconds(machine))
-        return seconds * portable_slowdown(machine) if self.portable else seconds
+        return max(seconds, num_microbatches * self.launch_seconds(machine))
 
     def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Machine) -> float:
         """Return how long it takes to read the prompts once, and then to sample their completions in one batch.
@@ -149,15 +161,14 @@ class Workload:
         A batch is padded to its longest prompt, so each prompt counts with the greatest length that the job allows.
         """
         assert self.sampling is not None
-        flops = machine.flops(self.precision)
+        flops = self.flops(machine)
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
         one_pass = (num_completions + reading) * token_flops / flops + self.decoding_seconds(machine)
         # With one token for each sequence, Python limits a small model on a CPU too.
-        one_pass = max(one_pass, self.launch_seconds(machine), self.model.num_layers * _LAYER_LAUNCH_SECONDS)
+        one_pass = max(one_pass, self.launch_seconds(machine), self.model.num_layers * self._layer_launch_seconds)
         prefill = num_prompts * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
-        seconds = prefill + self.sampling.max_tokens * one_pass
-        return seconds * portable_slowdown(machine) if self.portable else seconds
+        return prefill + self.sampling.max_tokens * one_pass
 
     def compute_seconds(self, batch_size: int) -> float:
         """Return how long the largest stage computes a step."""
@@ -165,7 +176,8 @@ class Workload:
 
     def audit_seconds(self, batch_size: int) -> float:
         """Return how long an audit takes, which is one stage's step on the verifier's machine."""
-        return max(self._stage_seconds(batch_size, self.machines.verifier), _disk_seconds(self.verifier_streaming))
+        computing = self._stage_seconds(batch_size, self.machines.verifier)
+        return max(computing, _disk_seconds(self.verifier_streaming), self.min_audit_seconds)
 
     def waits_for_disk(self, batch_size: int) -> bool:
         """Return whether a worker reads its layers more slowly than it computes them."""
@@ -266,19 +278,39 @@ def download_bytes(model: ModelSection, stages: int = 1) -> int:
     return math.ceil(sum(file.size for file in model.files) * _largest_share(model, stages))
 
 
+def count_audits(spec: JobSpec) -> float:
+    """Return the expected number of steps that a verifier audits in each stage, at random or after a flag."""
+    random_share = audited_share(spec)
+    return spec.training.steps * (random_share + (1 - random_share) * _FLAGGED_SHARE)
+
+
+def count_evaluations(spec: JobSpec) -> int:
+    """Return how often the held-out loss is measured, with the one before the first step."""
+    training = spec.training
+    return 1 + math.ceil(training.steps / training.eval_steps) if training.eval_sequences else 0
+
+
 def checking_seconds(workload: Workload, spec: JobSpec) -> float:
     """Return how long a verifier computes in the whole job: audits, the optimizer's replay, and held-out losses."""
-    training = spec.training
-    random_share = audited_share(spec)
-    num_audits = training.steps * (random_share + (1 - random_share) * _FLAGGED_SHARE)
-    audits = num_audits * workload.audit_seconds(training.batch_size)
-    replay = training.steps * workload.optimizer_seconds()
-    return spec.parallelism.stages * (audits + replay) + _total_evaluation_seconds(workload, spec)
+    return _step_checking_seconds(workload, spec) * spec.training.steps + _total_evaluation_seconds(workload, spec)
+
+
+def round_checking_seconds(workload: Workload, spec: JobSpec) -> float:
+    """Return how long a verifier needs for a round with the first steps of all workers, and an evaluation."""
+    num_replicas = spec.parallelism.replicas
+    steps = min(spec.training.steps, num_replicas * min(spec.rounds.steps, max_unrecorded_steps(spec)))
+    num_first_audits = spec.parallelism.stages * num_replicas * (1 - audited_share(spec))
+    first_steps = num_first_audits * workload.audit_seconds(spec.training.batch_size)
+    return first_steps + steps * _step_checking_seconds(workload, spec) + _evaluation_seconds(workload, spec)
+
+
+def _step_checking_seconds(workload: Workload, spec: JobSpec) -> float:
+    audits = count_audits(spec) / spec.training.steps * workload.audit_seconds(spec.training.batch_size)
+    return spec.parallelism.stages * (audits + workload.optimizer_seconds())
 
 
 def _total_evaluation_seconds(workload: Workload, spec: JobSpec) -> float:
-    num_evaluations = 1 + math.ceil(spec.training.steps / spec.training.eval_steps)
-    return num_evaluations * _evaluation_seconds(workload, spec)
+    return count_evaluations(spec) * _evaluation_seconds(workload, spec)
 
 
 def _evaluation_seconds(workload: Workload, spec: JobSpec) -> float:
@@ -292,11 +324,19 @@ def _evaluation_seconds(workload: Workload, spec: JobSpec) -> float:
     return spec.parallelism.stages * spec.training.eval_sequences * sequence_seconds / workload.num_passes
 
 
-def working_seconds(workload: Workload, spec: JobSpec) -> float:
-    """Return how long the workers are kept in the job. They wait if the verifier cannot check as fast."""
+def stepping_seconds(workload: Workload, spec: JobSpec) -> float:
+    """Return how long the workers need for all steps and merges, if they never wait for an audit."""
     training = spec.training
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
-    working = training.steps / spec.parallelism.replicas * (step_seconds + workload.merge_seconds() / spec.rounds.steps)
+    return training.steps / spec.parallelism.replicas * (step_seconds + workload.merge_seconds() / spec.rounds.steps)
+
+
+def working_seconds(workload: Workload, spec: JobSpec) -> float:
+    """Return how long the workers are kept in the job. They wait if the verifier cannot check as fast."""
+    working = stepping_seconds(workload, spec)
+    if spec.parallelism.replicas > 1:  # They wait for each record, and so for the audits just before it.
+        num_audits = spec.parallelism.stages * spec.training.steps * (audited_share(spec) - audit_rate(spec))
+        working += num_audits * workload.audit_seconds(spec.training.batch_size)
     return max(working, checking_seconds(workload, spec))
 
 

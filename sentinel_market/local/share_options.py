@@ -69,8 +69,7 @@ class ShareOptions(BaseModel):
         private_for: The submitters whom the operator's verifiers serve with models that are not public.
         owner: The account to which the operator offers the ownership after the first admissions. None keeps it.
         verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
-        slashing_class: The ids of the GPU compute classes in which a false step costs stake. They are in the manifest,
-            and may change. The network then has a new join line.
+        slashing_class: See `Manifest.slashing_classes`. They may change, and the network then has a new join line.
         contact_seconds, gas_price, storage_price: See `ManifestOptions`. They may change in the same way.
         countersignatures, min_stake, min_deposit: See `Deployment`. The amounts are decimal numbers of the currency.
         fee_bps: The operator's fee on all pay, in hundredths of a percent.

@@ -110,7 +110,8 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
         "At risk": (
             f"You lose half of the slot's stake, and are banned, if {deployment.countersignatures + 1} verifiers sign "
             f"that a step of yours is false. There is no appeal, and {chain.registry.owner()} chooses the verifiers. "
-            "Work that they do not record is not paid: in one job at most 45 minutes, or three fifths of its steps."
+            "Work that they do not record is not paid: up to 45 minutes in a usual job, and 4.5 hours in one with "
+            "the longest rounds."
         ),
         "Hardware": (
             "Audits compare every bit, so a card or a CPU that flips bits is slashed like a cheat. "

@@ -96,9 +96,15 @@ class Machine(JsonModel):
         """Whether it computes on a GPU."""
         return self.gpu_bytes > 0
 
-    def flops(self, precision: Precision) -> int:
-        """Return its FLOPs a second in this precision."""
+    def flops(self, precision: Precision, *, portable: bool = False) -> int:
+        """Return its FLOPs a second with its own kernels in this precision, or in the portable class."""
+        if portable:
+            return self.portable_flops
         return self.fp32_flops if precision == "fp32" else self.half_flops
+
+    def class_flops(self, compute_class: ComputeClass) -> int:
+        """Return its FLOPs a second in one of its classes, with the default precision of that class."""
+        return self.flops(compute_class.default_precision, portable=compute_class.kind == "portable")
 
 
 class Listing(JsonModel):

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.config.job import JobSpec
+from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, GenerationId, RoundRecord, Work
 from sentinel_market.protocol.messages import digest_blob
 from sentinel_market.utils.errors import MalformedError
@@ -21,6 +22,8 @@ MAX_UNRECORDED_SECONDS: Final = 15 * 60
 _UNRECORDED_ROUNDS: Final = 3
 """A worker computes one round while a verifier checks the previous one, and has one more to spare."""
 _MIN_UNRECORDED_STEPS: Final = 16
+_AWAITED_AUDITS: Final = 8
+"""The audits of a round vary in number, because the draw and the screen choose them."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
 """This is slower than any time that a worker can report."""
 
@@ -34,6 +37,11 @@ def max_unrecorded_steps(spec: JobSpec) -> int:
 def max_unrecorded_seconds(spec: JobSpec) -> int:
     """Return how long a worker computes unpaid steps before it waits."""
     return max(MAX_UNRECORDED_SECONDS, _UNRECORDED_ROUNDS * spec.rounds.seconds)
+
+
+def max_stall_seconds(spec: JobSpec) -> int:
+    """Return how long a worker stays in a job without a step or a payment, while the verifiers check a round."""
+    return STALL_TIMEOUT_SECONDS + _AWAITED_AUDITS * spec.rounds.audit_seconds
 
 
 def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -> int:

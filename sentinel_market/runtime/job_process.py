@@ -225,9 +225,12 @@ class JobProcess:
 
 
 def max_pass_seconds(spec: JobSpec) -> float:
-    """Return the time limit of one microbatch: twice the delay after which the job drops a worker, within bounds."""
+    """Return the time limit of one microbatch: twice the delay after which the job drops a worker, within bounds.
+
+    The time of a few audits comes on top, because a verifier may be far slower than the workers.
+    """
     allowed = spec.rounds.step_seconds + spec.rounds.timeout_seconds
-    return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS)
+    return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS) + 4 * spec.rounds.audit_seconds
 
 
 def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:

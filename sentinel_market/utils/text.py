@@ -40,6 +40,11 @@ def format_gigabytes(size: float) -> str:
     return f"{math.ceil(size / 1e8) / 10:,.1f} GB"
 
 
+def format_speed(flops: float) -> str:
+    """Return a speed in TFLOP/s, or in GFLOP/s if it is below ten of those."""
+    return f"{flops / 1e12:,.0f} TFLOP/s" if flops >= 1e13 else f"{flops / 1e9:,.0f} GFLOP/s"
+
+
 def short_address(address: str) -> str:
     """Return the start of an address, which is enough to tell the participants of a job apart."""
     return address[:8]

@@ -18,7 +18,7 @@ from sentinel_market.costs.hardware import JobMachines
 from sentinel_market.costs.memory import MemoryNeed, verifier_memory, worker_memory
 from sentinel_market.costs.workload import stored_base_bytes
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
-from sentinel_market.utils.text import format_gigabytes
+from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _MAX_CANDIDATES: Final = 3
 
@@ -110,14 +110,14 @@ class Bids:
         rejections = self.rejections + Counter({obstacle: len(self.bids) - len(remaining)})
         return replace(self, bids=remaining, rejections=rejections)
 
-    def describe_shortage(self) -> str:
+    def describe_shortage(self) -> Obstacle:
         """Return why there are too few, with the way out of the most common obstacle."""
         needs = f"a {self.role}" if self.needed == 1 else f"{self.needed} {self.role}s"
         problem = f"the job needs {needs}, and {len(self.bids) or 'none'} of those online could take it"
         if not (common := self.rejections.most_common(3)):
-            return f"{problem}; try again later, or ask for fewer"
+            return Obstacle(problem, "try again later, or ask for fewer")
         reasons = ", ".join(f"{obstacle.reason}: {count}" for obstacle, count in common)
-        return f"{problem} ({reasons}); {common[0][0].way_out}"
+        return Obstacle(f"{problem} ({reasons})", common[0][0].way_out)
 
 
 def is_requested(compute_class: ComputeClass, options: Options) -> bool:
@@ -133,9 +133,23 @@ def is_requested(compute_class: ComputeClass, options: Options) -> bool:
 def candidate_machines(compute_class: ComputeClass, options: Options, online: OnlineListings) -> list[Machine]:
     """Return the workers' machines that are worth a plan: the cheapest for their speed, and the largest."""
     willing = [listing for listing in online.workers if not _find_exclusion(listing, compute_class, options, online)]
-    by_value = sorted(willing, key=lambda listing: (listing.is_busy, listing.hourly_price / listing.machine.half_flops))
+    by_value = sorted(
+        willing, key=lambda item: (item.is_busy, item.hourly_price / item.machine.class_flops(compute_class))
+    )
     by_size = sorted(willing, key=lambda listing: (-listing.machine.gpu_bytes, -listing.machine.host_bytes))
     return list(dict.fromkeys(listing.machine for listing in by_value[:_MAX_CANDIDATES] + by_size[:_MAX_CANDIDATES]))
+
+
+def candidate_verifiers(compute_class: ComputeClass, listings: Sequence[Listing]) -> list[Machine]:
+    """Return the verifiers' machines that are worth a plan: the first of each group of similar speed."""
+    candidates: list[Machine] = []
+    for listing in listings:
+        if compute_class not in listing.machine.classes:
+            continue
+        ratios = (listing.machine.class_flops(compute_class) / other.class_flops(compute_class) for other in candidates)
+        if all(max(ratio, 1 / ratio) > estimates.VERIFIER_TOLERANCE for ratio in ratios):
+            candidates.append(listing.machine)
+    return candidates
 
 
 def collect_bids(
@@ -212,4 +226,10 @@ def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", f"use {nf4}a smaller model")
     if is_worker and not estimates.is_fast_enough(spec, machine):
         return Obstacle("too slow", "set a longer step_seconds in --config")
+    if not is_worker and not estimates.can_audit_in_time(spec, machine):
+        audit_seconds = estimates.workload_on(spec, machine).audit_seconds(spec.training.batch_size)
+        return Obstacle(
+            f"too slow, with {format_duration(audit_seconds)} for an audit",
+            "use a smaller --batch-size or --seq-len, shorter rounds, fewer workers, or a smaller model",
+        )
     return None

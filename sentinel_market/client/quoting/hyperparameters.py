@@ -45,7 +45,7 @@ def choose_microbatch_size(workload: Workload) -> int:
     if not worker.has_gpu:
         return max(1, _MICROBATCH_TOKENS // workload.model.seq_len)
     seconds = max(workload.launch_seconds(worker), workload.decoding_seconds(worker) / _OVERHEAD_SHARE)
-    size = math.ceil(seconds * worker.flops(workload.precision) / workload.forward_flops)
+    size = math.ceil(seconds * workload.flops(worker) / workload.forward_flops)
     if workload.portable:
         size = max(size, math.ceil(_PORTABLE_MICROBATCH_TOKENS / workload.trained_length))
     return min(_MAX_BATCH_SIZE, size)
@@ -123,7 +123,7 @@ def choose_evaluation(
     if not data.held_out_sequences:
         return 1, 0
     machines = workload.machines
-    relative_speed = min(1, machines.verifier.flops(workload.precision) / machines.worker.flops(workload.precision))
+    relative_speed = min(1, workload.flops(machines.verifier) / workload.flops(machines.worker))
     affordable_sequences = int(relative_speed * trained_sequences) // 5  # This is for all evaluations together.
     fewest = _MIN_EVAL_PROMPTS if workload.sampling else 4
     default_sequences = min(data.held_out_sequences, _MAX_EVAL_SEQUENCES, max(fewest, affordable_sequences // 4))

@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 from sentinel_market.client.options import given_or
 from sentinel_market.client.quoting import bids, hyperparameters, pricing
 from sentinel_market.client.quoting.local import local_class, local_machines
-from sentinel_market.client.quoting.request import JobPlan, JobRequest
-from sentinel_market.client.quoting.rounds import plan_rounds
+from sentinel_market.client.quoting.request import JobPlan, JobRequest, OtherOffer
+from sentinel_market.client.quoting.rounds import fit_to_verifier
 from sentinel_market.client.quoting.verifiers import eligible_verifiers, is_avoided, rank_verifiers
-from sentinel_market.config.job import ComputeClass, JobSpec, ParallelismSection, Precision, RoundsSection
+from sentinel_market.config.job import ComputeClass, JobSpec, ParallelismSection, RoundsSection
 from sentinel_market.config.limits import DEFAULT_MAX_BLOB_BYTES, STALL_TIMEOUT_SECONDS
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.costs.estimates import job_workload
@@ -49,7 +49,7 @@ class _Refusal(NamedTuple):
     """Why a candidate cannot run the job. Of several, the user reads the one that has passed the most checks."""
 
     checks_passed: int
-    message: str
+    obstacle: bids.Obstacle
 
 
 def plan_job(request: JobRequest) -> JobPlan:
@@ -60,7 +60,7 @@ def plan_job(request: JobRequest) -> JobPlan:
     """
     outcome = _plan_locally(request) if request.rules.local else _plan_on_network(request)
     if isinstance(outcome, _Refusal):
-        raise ConfigError(outcome.message)
+        raise ConfigError("; ".join(outcome.obstacle))
     require_trainable_job(outcome.spec)
     return outcome
 
@@ -99,14 +99,14 @@ def _list_variants(request: JobRequest) -> Iterator[JobRequest]:
 
 
 def _rank(request: JobRequest, plan: JobPlan) -> tuple[int, ...]:
-    """Prefer verifiers with room, then a plausible price, then a native class, and then the lowest cost."""
+    """Prefer verifiers with room, then a plausible price, then the lowest cost, and in a tie a native class."""
     assert plan.workers is not None and plan.verifiers is not None
     return (
         sum(is_avoided(request, account) for account in plan.verifier_accounts),
         plan.verifiers.is_busy,
         plan.workers.price > pricing.plausible_prices(plan.spec, plan.verifiers).stop,
-        plan.workload.portable,
         pricing.expected_cost(plan, request.options, request.rules),
+        plan.workload.portable,
     )
 
 
@@ -134,34 +134,64 @@ def _plan_locally(request: JobRequest) -> JobPlan | _Refusal:
             return JobPlan(workload=workload, spec=spec, verifier_accounts=accounts)
     assert shortage is not None
     parties = "" if in_process else "for the workers and the verifier together, "
-    return _Refusal(0, f"{parties}this machine has {'; '.join(shortage)}")
+    return _Refusal(0, bids.Obstacle(f"{parties}this machine has {shortage.reason}", shortage.way_out))
 
 
 def _choose_machines(request: JobRequest) -> JobPlan | _Refusal:
-    """Return the plan for the cheapest workers that are fast enough."""
-    options, online = request.options, request.rules.online
+    """Return the plan for the cheapest machines that are fast enough, with the offer of the other kind of class."""
     verifiers = _listed_verifiers(request)
-    if not online.workers:
+    if not request.rules.online.workers:
         raise ConfigError(f"no worker is online, so the job has no price; {_WITHOUT_NETWORK}")
+    native: list[JobPlan | _Refusal] = []
+    portable: list[JobPlan | _Refusal] = []
+    for compute_class in _requested_classes(request, verifiers):
+        outcomes = portable if compute_class.kind == "portable" else native
+        outcomes.extend(_plan_in_class(request, compute_class, verifiers))
+    best = _choose_outcome(request, native + portable)
+    if isinstance(best, _Refusal) or request.options.compute_class is not None:
+        return best
+    return replace(best, other_offer=_make_offer(request, native if best.workload.portable else portable))
+
+
+def _plan_in_class(
+    request: JobRequest, compute_class: ComputeClass, verifiers: Sequence[Listing]
+) -> Iterator[JobPlan | _Refusal]:
+    """Yield a plan or a refusal for each pair of a worker's and a verifier's machine that is worth one."""
+    options = request.options
+    if obstacle := _find_class_obstacle(request, compute_class):
+        yield _Refusal(-1, obstacle)
+        return
     parallelism = ParallelismSection(stages=given_or(options.stages, 1), replicas=given_or(options.replicas, 1))
-    plans: list[JobPlan] = []
-    refusals: list[_Refusal] = []
-    for compute_class in _usable_classes(request, verifiers):
-        verifier = next(listing.machine for listing in verifiers if compute_class in listing.machine.classes)
+    workers = bids.candidate_machines(compute_class, options, request.rules.online)
+    for verifier in bids.candidate_verifiers(compute_class, verifiers):
         # If no worker is willing, a plan for the verifier's machine collects their reasons.
-        for worker in bids.candidate_machines(compute_class, options, online) or [verifier]:
+        for worker in workers or [verifier]:
             machines = JobMachines(local=False, worker=worker, verifier=verifier)
             for spec in _draft_specs(request, parallelism, compute_class, machines=machines):
                 if isinstance(outcome := _staff(request, spec, verifiers), JobPlan):
-                    plans.append(outcome)
+                    yield outcome
                     if outcome.workload.worker_streaming is None:  # Otherwise smaller microbatches may be cheaper.
                         break
             if isinstance(outcome, _Refusal):
-                refusals.append(outcome)
-    if not plans:
+                yield outcome
+
+
+def _choose_outcome(request: JobRequest, outcomes: Sequence[JobPlan | _Refusal]) -> JobPlan | _Refusal:
+    """Return the cheapest plan that is fast enough, or else the refusal that has passed the most checks."""
+    if not (plans := [outcome for outcome in outcomes if isinstance(outcome, JobPlan)]):
+        refusals = [outcome for outcome in outcomes if isinstance(outcome, _Refusal)]
         return max(refusals, key=lambda refusal: refusal.checks_passed)
     max_seconds = max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * min(plan.seconds for plan in plans))
     return min((plan for plan in plans if plan.seconds <= max_seconds), key=lambda plan: _rank(request, plan))
+
+
+def _make_offer(request: JobRequest, outcomes: Sequence[JobPlan | _Refusal]) -> OtherOffer:
+    if not outcomes:
+        return OtherOffer(obstacle="no verifier that is online lists it")
+    best = _choose_outcome(request, outcomes)
+    if isinstance(best, _Refusal):
+        return OtherOffer(obstacle=best.obstacle.reason)
+    return OtherOffer(cost=pricing.expected_cost(best, request.options, request.rules), seconds=best.seconds)
 
 
 def _listed_verifiers(request: JobRequest) -> list[Listing]:
@@ -177,8 +207,8 @@ def _listed_verifiers(request: JobRequest) -> list[Listing]:
     return listings
 
 
-def _usable_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[ComputeClass]:
-    """Return the verifiers' classes that fit the options. Workers are not asked, because anybody can list one.
+def _requested_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[ComputeClass]:
+    """Return the verifiers' classes that the options allow. Workers are not asked, because anybody can list one.
 
     Raises:
         ConfigError: There is none.
@@ -191,19 +221,20 @@ def _usable_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[C
             f"no verifier that is online has the compute class {options.compute_class or 'of any job'!r:.120}; name "
             "one of `sentinel network verifiers` with --compute-class, or remove that option"
         )
+    return requested
 
-    def needed_option(compute_class: ComputeClass) -> str | None:
-        if compute_class.kind == "portable" and not runs_portable(request.model):
-            return "another model, or a verifier of a native class, because that class lacks operators of this model"
-        if compute_class.kind == "portable" and options.precision == "bf16":
-            return "--precision fp32"
-        if compute_class.tensor_parallel > 1 and request.model.method != "lora":
-            return "--method lora"
-        return None
 
-    if usable := [compute_class for compute_class in requested if not needed_option(compute_class)]:
-        return usable
-    raise ConfigError(f"the job can run only in the compute class {requested[0]}; use {needed_option(requested[0])}")
+def _find_class_obstacle(request: JobRequest, compute_class: ComputeClass) -> bids.Obstacle | None:
+    """Return why no machine could run the job in this class, or None."""
+    if compute_class.kind == "portable" and not runs_portable(request.model):
+        return bids.Obstacle(
+            "the portable class lacks operators of this model", "use another model, or a verifier of a native class"
+        )
+    if compute_class.kind == "portable" and request.options.precision == "bf16":
+        return bids.Obstacle("the portable class has its own arithmetic, and no bf16", "use --precision fp32")
+    if compute_class.tensor_parallel > 1 and request.model.method != "lora":
+        return bids.Obstacle(f"the compute class {compute_class} trains only adapters", "use --method lora")
+    return None
 
 
 def _staff(request: JobRequest, spec: JobSpec, listed_verifiers: Sequence[Listing]) -> JobPlan | _Refusal:
@@ -231,8 +262,8 @@ def _staff(request: JobRequest, spec: JobSpec, listed_verifiers: Sequence[Listin
     verifiers = rank_verifiers(request, verifiers, workers_pay=num_stages * workers.price)
     machines = JobMachines(
         local=False,
-        worker=slowest_machine([bid.listing.machine for bid in workers.expected]),
-        verifier=slowest_machine([bid.listing.machine for bid in verifiers.expected]),
+        worker=slowest_machine([bid.listing.machine for bid in workers.expected], spec),
+        verifier=slowest_machine([bid.listing.machine for bid in verifiers.expected], spec),
     )
     workload = job_workload(spec, machines)
     accounts = tuple(bid.listing.account for bid in verifiers.expected)
@@ -245,19 +276,19 @@ def _check_checkpoint(workload: Workload) -> _Refusal | None:
     """Refuse a checkpoint that is too large for the coordinator, or for the verifier's uplink."""
     way_out = "use a lower --lora-rank" if workload.model.method == "lora" else "use --method lora, or a smaller model"
     if workload.checkpoint_bytes > DEFAULT_MAX_BLOB_BYTES:
-        return _Refusal(
-            3,
+        reason = (
             f"the checkpoint of a stage has {format_gigabytes(workload.checkpoint_bytes)}, "
-            f"and a coordinator takes at most {format_gigabytes(DEFAULT_MAX_BLOB_BYTES)} in one piece; {way_out}",
+            f"and a coordinator takes at most {format_gigabytes(DEFAULT_MAX_BLOB_BYTES)} in one piece"
         )
-    if workload.checkpoint_seconds() > _MAX_CHECKPOINT_SECONDS:
-        return _Refusal(
-            3,
+    elif workload.checkpoint_seconds() > _MAX_CHECKPOINT_SECONDS:
+        reason = (
             f"at the verifier's {workload.machines.verifier.uplink / 1e6:.4g} Mbit/s a checkpoint takes "
             f"{format_duration(workload.checkpoint_seconds())}, and the limit is "
-            f"{format_duration(_MAX_CHECKPOINT_SECONDS)}; {way_out}",
+            f"{format_duration(_MAX_CHECKPOINT_SECONDS)}"
         )
-    return None
+    else:
+        return None
+    return _Refusal(3, bids.Obstacle(reason, way_out))
 
 
 def _draft_specs(
@@ -265,13 +296,12 @@ def _draft_specs(
 ) -> Iterator[JobSpec]:
     """Yield job files for these machines with ever smaller microbatches. A size that the options give is kept."""
     options = request.options
-    default_precision: Precision = "bf16" if compute_class.is_gpu else "fp32"
     workload = Workload(
         model=request.model,
         parallelism=parallelism,
         mean_length=request.shape.mean_length,
         machines=machines,
-        precision=options.precision or default_precision,
+        precision=options.precision or compute_class.default_precision,
         objective=given_or(options.objective, DEFAULT_OBJECTIVE),
         sampling=request.sampling,
         portable=compute_class.kind == "portable",
@@ -285,8 +315,7 @@ def _draft_specs(
         microbatch_size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
         # On a CPU, a smaller microbatch is faster than recomputing. A stage that streams recomputes anyway.
         if not microbatch_size or machines.worker.has_gpu or not needs_activation_checkpointing(spec, stage=0):
-            rounds = plan_rounds(job_workload(spec, machines), spec.training, options, data_bytes=spec.data.size)
-            yield replace(spec, rounds=rounds).checked()
+            yield fit_to_verifier(job_workload(spec, machines), spec, options).checked()
 
 
 def _write_spec(request: JobRequest, compute_class: ComputeClass, workload: Workload) -> JobSpec:

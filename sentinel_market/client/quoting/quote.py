@@ -35,6 +35,7 @@ from sentinel_market.costs.workload import (
     Workload,
     checking_seconds,
     local_run_seconds,
+    round_checking_seconds,
     training_seconds,
 )
 from sentinel_market.data.corpus import Corpus
@@ -53,7 +54,7 @@ from sentinel_market.result.receipt import JobSources
 from sentinel_market.training.job import read_corpus
 from sentinel_market.training.tensors import digest_tensors
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
-from sentinel_market.utils.text import format_gigabytes
+from sentinel_market.utils.text import format_duration, format_gigabytes
 
 PENDING_DIGEST: Final = "0" * 64
 """The placeholder for the digest of a local folder, until its weights have been read."""
@@ -492,9 +493,10 @@ def _quote_corpus(
 def _quote_request(request: JobRequest, source: JobSources, data: bytes) -> Quote:
     """Plan the job, set its terms, and collect the warnings."""
     plan = plan_job(request)
+    terms = plan_terms(plan, request.options, request.rules)
     return Quote(
         spec=plan.spec,
-        terms=plan_terms(plan, request.options, request.rules),
+        terms=terms,
         request=replace(request, options=replace(request.options, verifiers=plan.verifier_accounts)),
         source=source,
         plan=plan,
@@ -502,6 +504,7 @@ def _quote_request(request: JobRequest, source: JobSources, data: bytes) -> Quot
         plan_warnings=(
             *_check_batch_size(request, plan.spec),
             *_check_waiting(plan),
+            *_check_periods(plan, terms, request.rules),
             *_check_precision(plan.workload),
         ),
     )
@@ -522,6 +525,24 @@ def _check_waiting(plan: JobPlan) -> tuple[str, ...]:
     """Return a warning for each role whose machines have no room for the job now."""
     busy = [bids.role for bids in (plan.workers, plan.verifiers) if bids is not None and bids.is_busy]
     return tuple(f"The {role}s that could take the job are busy, so it will wait for them." for role in busy)
+
+
+def _check_periods(plan: JobPlan, terms: Terms, rules: NetworkRules) -> list[str]:
+    """Return a warning if the job outlasts its deadline, and one if checking a round outlasts the grace period."""
+    if rules.local:
+        return []
+    warnings = []
+    if plan.seconds > terms.deadline:
+        warnings.append(
+            f"The job is closed after {format_duration(terms.deadline)}, which is before its expected end; "
+            "set a later deadline_hours in --config, or use fewer --steps."
+        )
+    if (seconds := round_checking_seconds(plan.workload, plan.spec)) > rules.grace_period:
+        warnings.append(
+            f"Checking a round can take {format_duration(seconds)}, and this network's grace period is "
+            f"{format_duration(rules.grace_period)}. So closing the job early can lose its newest rounds."
+        )
+    return warnings
 
 
 def _check_precision(workload: Workload) -> tuple[str, ...]:

@@ -48,14 +48,13 @@ class NetworkRules:
     Attributes:
         local: Whether all parties run on this machine.
         in_process: Whether the job is a local run, which has no parties, and to which no other rule applies.
-        min_stake, min_deposit, countersignatures: See `Deployment`.
-        gas_price, storage_price: See `Manifest`.
+        min_stake, min_deposit, countersignatures, grace_period, slashable_period: See `Deployment`.
+        gas_price, storage_price, slashing_classes, test_token: See `Manifest`.
         fee_bps: The coordinator's fee, in basis points of the pay.
         bounds: The upper limits that the contract sets on a job's size, duration, prices and stake.
         submitter: The account that would pay, or "" if there is no key yet.
         admitted: The admitted verifiers, the least loaded first. It is None for a quote without a network.
         online: The workers and verifiers that are online. A local quote does not use them.
-        slashing_classes: The ids of the GPU compute classes in which a false step costs stake.
     """
 
     local: bool
@@ -63,6 +62,8 @@ class NetworkRules:
     min_stake: int
     min_deposit: int
     countersignatures: int
+    grace_period: int
+    slashable_period: int
     gas_price: int = 0
     storage_price: int = 0
     fee_bps: int
@@ -71,6 +72,7 @@ class NetworkRules:
     admitted: tuple[str, ...] | None = None
     online: OnlineListings = field(default_factory=OnlineListings)
     slashing_classes: tuple[str, ...] = ()
+    test_token: bool = True
 
     @classmethod
     def from_network(cls, network: Network, deployment: Deployment) -> NetworkRules:
@@ -80,11 +82,14 @@ class NetworkRules:
             min_stake=deployment.min_stake,
             min_deposit=deployment.min_deposit,
             countersignatures=deployment.countersignatures,
+            grace_period=deployment.grace_period,
+            slashable_period=deployment.slashable_period,
             gas_price=network.gas_price,
             storage_price=network.storage_price,
             fee_bps=deployment.coordinator_fee_bps,
             bounds=deployment.bounds,
             slashing_classes=network.slashing_classes,
+            test_token=network.test_token,
         )
 
 
@@ -93,6 +98,8 @@ LOCAL_RULES: Final = NetworkRules(
     min_stake=10**TEST_CURRENCY.decimals,
     min_deposit=10 ** (TEST_CURRENCY.decimals - 2),
     countersignatures=1,
+    grace_period=20 * 60,
+    slashable_period=40 * 60,
     fee_bps=200,
     bounds=Bounds(
         max_stages=128,
@@ -129,6 +136,20 @@ class JobRequest:
 
 
 @dataclass(frozen=True, kw_only=True)
+class OtherOffer:
+    """The best offer in the kind of compute class, native or portable, that a plan has not taken.
+
+    Attributes:
+        cost: See `pricing.expected_cost`.
+        obstacle: Why there is no such offer, or "". With an obstacle, `cost` and `seconds` are 0.
+    """
+
+    cost: int = 0
+    seconds: float = 0.0
+    obstacle: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
 class JobPlan:
     """A job file and the machines that it is planned for.
 
@@ -136,6 +157,7 @@ class JobPlan:
         verifier_accounts: It is empty for a local run.
         workers, verifiers: The listed machines that could take the job. A local job has none.
         stake: The stake of a slot that those workers can reserve, in base units.
+        other_offer: It is None for a local job, and if the options name the class.
     """
 
     workload: Workload
@@ -144,6 +166,7 @@ class JobPlan:
     workers: Bids | None = None
     verifiers: Bids | None = None
     stake: int | None = None
+    other_offer: OtherOffer | None = None
 
     @property
     def seconds(self) -> float:

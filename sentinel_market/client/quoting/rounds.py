@@ -1,16 +1,18 @@
-"""Chooses the length of a round, how often a checkpoint is uploaded, and the timeouts. All functions are pure."""
+"""Chooses the length of a round, its audits, the checkpoint interval and the timeouts. All functions are pure."""
 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Final
 
 from sentinel_market.client.options import Options, given_or
-from sentinel_market.config.job import RoundsSection, TrainingSection
-from sentinel_market.config.limits import MAX_ROUND_SECONDS, STALL_TIMEOUT_SECONDS
+from sentinel_market.config.job import JobSpec, RoundsSection, TrainingSection
+from sentinel_market.config.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS, STALL_TIMEOUT_SECONDS
 from sentinel_market.costs.hardware import downlink
 from sentinel_market.costs.rates import STEP_TIMEOUT_FACTOR
-from sentinel_market.costs.workload import Workload
+from sentinel_market.costs.workload import Workload, checking_seconds, round_checking_seconds, stepping_seconds
+from sentinel_market.protocol.rounds import max_stall_seconds
 
 _MIN_ROUNDS: Final = 10
 _USUAL_ROUND_SECONDS: Final = 300
@@ -25,6 +27,55 @@ _CHECKPOINT_SHARE: Final = 1 / 20
 _MIN_CHECKPOINT_ROUNDS: Final = 3
 """The coordinator deletes once in `checkpoint_steps`, and a submitter needs time to download a running job."""
 _MAX_CATCH_UP_SECONDS: Final = 3000
+_SLOW_VERIFIER_FACTOR: Final = 2
+_NEGLIGIBLE_CHECKING_SECONDS: Final = 600
+"""No audit is given up to shorten a job that the verifiers check within this time."""
+
+
+def fit_to_verifier(workload: Workload, spec: JobSpec, options: Options) -> JobSpec:
+    """Return the job file with rounds and audits that its verifier can handle. What the options give is kept.
+
+    While a slow verifier holds up the workers, fewer steps are drawn, and then the rounds get longer. Each round keeps
+    its one random audit, which is what makes skipping steps unprofitable.
+    """
+
+    def with_round_steps(current: JobSpec, steps: int | None) -> JobSpec:
+        rounds = plan_rounds(workload, spec.training, replace(options, round_steps=steps), data_bytes=spec.data.size)
+        return replace(current, rounds=rounds)
+
+    spec = with_round_steps(spec, options.round_steps)
+    while options.num_audits is None and spec.verification.num_audits > 0 and _is_held_up(workload, spec):
+        spec = replace(spec, verification=replace(spec.verification, num_audits=spec.verification.num_audits - 1))
+    if options.round_steps is not None:
+        return spec
+    longest = _max_round_steps(workload, spec.training, options)
+    while spec.rounds.steps < longest and _is_held_up(workload, spec):
+        spec = with_round_steps(spec, min(longest, math.ceil(1.25 * spec.rounds.steps)))
+
+    # Workers leave if a record takes too long. The audits that a round's length adds may double before that happens.
+    limit = (round_checking_seconds(workload, with_round_steps(spec, 1)) + max_stall_seconds(spec)) / 2
+    while spec.rounds.steps > 1 and round_checking_seconds(workload, spec) > limit:
+        spec = with_round_steps(spec, 3 * spec.rounds.steps // 4)
+    return spec
+
+
+def has_slow_verifier(workload: Workload, training: TrainingSection) -> bool:
+    """Return whether an audit takes several times as long as a worker's step."""
+    step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    return workload.audit_seconds(training.batch_size) > _SLOW_VERIFIER_FACTOR * step_seconds
+
+
+def _is_held_up(workload: Workload, spec: JobSpec) -> bool:
+    """Return whether fewer audits would shorten the job, and the verifier's speed is the cause."""
+    if spec.audits_every_step or not has_slow_verifier(workload, spec.training):
+        return False
+    return checking_seconds(workload, spec) > max(_NEGLIGIBLE_CHECKING_SECONDS, stepping_seconds(workload, spec))
+
+
+def _max_round_steps(workload: Workload, training: TrainingSection, options: Options) -> int:
+    step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    by_time = int(given_or(options.round_seconds, MAX_ROUND_SECONDS) / step_seconds)
+    return min(by_time, training.steps // (_MIN_ROUNDS * workload.parallelism.replicas))
 
 
 def plan_rounds(
@@ -37,12 +88,8 @@ def plan_rounds(
     """
     num_replicas = workload.parallelism.replicas
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
-    round_steps = min(
-        max(_MIN_ROUND_STEPS, int(_USUAL_ROUND_SECONDS / step_seconds)),
-        int(given_or(options.round_seconds, MAX_ROUND_SECONDS) / step_seconds),
-        training.steps // (_MIN_ROUNDS * num_replicas),
-    )
-    round_steps = given_or(options.round_steps, max(1, round_steps))
+    usual_steps = max(_MIN_ROUND_STEPS, int(_USUAL_ROUND_SECONDS / step_seconds))
+    round_steps = given_or(options.round_steps, max(1, min(usual_steps, _max_round_steps(workload, training, options))))
     round_seconds = min(MAX_ROUND_SECONDS, max(_USUAL_ROUND_SECONDS, math.ceil(round_steps * step_seconds)))
 
     download_seconds = workload.catch_up_seconds(0, training.bits)
@@ -65,6 +112,7 @@ def plan_rounds(
         seconds=given_or(options.round_seconds, round_seconds),
         step_seconds=given_or(options.step_seconds, min(step_timeout, _MAX_STEP_TIMEOUT_SECONDS)),
         timeout_seconds=given_or(options.timeout_seconds, min(timeout, STALL_TIMEOUT_SECONDS)),
+        audit_seconds=min(MAX_AUDIT_SECONDS, int(workload.audit_seconds(training.batch_size))),
         checkpoint_steps=checkpoint_steps,
         keep_history=bool(options.keep_history),
     )

@@ -14,12 +14,21 @@ from sentinel_market.chain.abis import ZERO_ADDRESS
 from sentinel_market.client.quoting.bids import Bids
 from sentinel_market.client.quoting.pricing import total_cost
 from sentinel_market.client.quoting.request import DataShape, JobPlan, NetworkRules
+from sentinel_market.client.quoting.rounds import has_slow_verifier
 from sentinel_market.config.job import JobSpec
+from sentinel_market.config.limits import REPLAY_SHARE
 from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.costs.fees import planned_storage_bytes
-from sentinel_market.costs.hardware import downlink, portable_slowdown
+from sentinel_market.costs.hardware import downlink
 from sentinel_market.costs.memory import MemoryNeed, local_run_memory, verifier_memory, worker_memory
-from sentinel_market.costs.workload import Workload, computing_share, download_bytes, stored_base_bytes
+from sentinel_market.costs.workload import (
+    Workload,
+    computing_share,
+    count_audits,
+    count_evaluations,
+    download_bytes,
+    stored_base_bytes,
+)
 from sentinel_market.data.report import DataReport
 from sentinel_market.models.architecture import get_meta_model
 from sentinel_market.models.layout import has_frozen_embedding
@@ -27,7 +36,7 @@ from sentinel_market.protocol.market import Terms
 from sentinel_market.result.books import acceptance_fees
 from sentinel_market.training.memory import local_bytes, mapped_bytes, verifier_bytes
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.text import escape_controls, format_duration, format_gigabytes
+from sentinel_market.utils.text import escape_controls, format_duration, format_gigabytes, format_speed
 from sentinel_market.verification.sampling import audited_share
 
 LABEL_COLUMNS: Final = 10
@@ -72,11 +81,11 @@ def summarize(
         audits = _describe_audits(spec, rules, audit_all_surcharge)
         sections |= {
             "Workers": _wrap([*_describe_workers(spec, workload), *_describe_bids(plan.workers)]),
-            "Class": _wrap(_describe_class(spec, workload)),
+            "Class": _wrap(_describe_class(plan, terms)),
             "Memory": _wrap([*_describe_memory(spec, workload), *_describe_streaming(spec, workload)]),
             "Disk": _wrap(_describe_disks(plan)),
             "Storage": _wrap([] if machines.local else _describe_storage(spec, len(terms.verifiers))),
-            "Audits": _wrap([*audits, *_describe_verifiers(terms, workload)]),
+            "Audits": _wrap([*audits, *_describe_slow_verifier(spec, workload), *_describe_verifiers(terms, workload)]),
             "Time": _wrap([_describe_time(seconds, workload)]),
             "Price": _wrap(_describe_price(spec, terms, workload, fee_bps=rules.fee_bps)),
         }
@@ -86,10 +95,6 @@ def summarize(
         rows += [label.ljust(LABEL_COLUMNS) + line for line in lines[:1]]
         rows += [" " * LABEL_COLUMNS + line for line in lines[1:]]
     return "\n".join(rows)
-
-
-def _format_speed(flops: float) -> str:
-    return f"{flops / 1e12:,.0f} TFLOP/s" if flops >= 1e12 else f"{flops / 1e9:,.0f} GFLOP/s"
 
 
 def _describe_model(spec: JobSpec, name: str, *, local: bool) -> list[str]:
@@ -198,18 +203,17 @@ def _describe_bids(workers: Bids | None) -> list[str]:
     return [*sentences, "Speeds and prices are self-reported."]
 
 
-def _describe_class(spec: JobSpec, workload: Workload) -> list[str]:
-    compute_class, worker = spec.compute_class, workload.machines.worker
-    if compute_class.kind == "portable":
-        basis = " (calculated)" if worker.has_gpu else ""
-        return [
-            str(compute_class),
-            (
-                f"It is bit-exact on any machine, but about {portable_slowdown(worker)} times slower{basis} than a "
-                "native class in fp32. The time and the price account for this."
-            ),
-        ]
-    return [str(compute_class), "Workers and verifiers in this compute class get bit-identical results."]
+def _describe_class(plan: JobPlan, terms: Terms) -> list[str]:
+    is_portable, offer = plan.workload.portable, plan.other_offer
+    members = "Machines of any kind" if is_portable else "Workers and verifiers"
+    sentences = [str(plan.spec.compute_class), f"{members} in this compute class get bit-identical results."]
+    if offer is None:
+        return sentences
+    other, flag = ("a native class", "native") if is_portable else ("the portable class", "portable")
+    if offer.obstacle:
+        return [*sentences, f"There is no offer in {other}: {offer.obstacle}."]
+    cost, duration = show_amount(offer.cost + terms.storage_fee), format_duration(offer.seconds)
+    return [*sentences, f"In {other} (`--compute-class {flag}`) it would cost about {cost}, and train for {duration}."]
 
 
 def _describe_memory(spec: JobSpec, workload: Workload) -> list[str]:
@@ -295,17 +299,36 @@ def _describe_audits(spec: JobSpec, rules: NetworkRules, surcharge: int) -> list
             f"work, but a backdoor could slip through; `--audit all` rules it out for {price}."
         ]
     compute_class = spec.compute_class
-    if not rules.local and not compute_class.is_slashable(rules.slashing_classes):
+    if not rules.local and not compute_class.is_slashable(rules.slashing_classes, test_token=rules.test_token):
         sentences.append(
             "A cheating worker is dropped and forfeits the round's pay, but is not slashed, because this network "
-            "has not enabled slashing for this GPU class."
+            "has not enabled slashing for this compute class."
         )
     elif rules.admitted is not None and (num_judges := _count_judges(spec, rules)) <= rules.countersignatures:
         sentences.append(
             f"A cheating worker is dropped, but not slashed, because a slash needs {1 + rules.countersignatures} "
             f"verifiers that can replay this job, and the network now has {num_judges}."
         )
+    elif not rules.local and 2 * spec.rounds.audit_seconds > (limit := REPLAY_SHARE * rules.slashable_period):
+        sentences.append(
+            "A cheating worker is dropped, but probably not slashed, because a second verifier needs "
+            f"{format_duration(2 * spec.rounds.audit_seconds)} for a report, and this network allows "
+            f"{format_duration(limit)}."
+        )
     return sentences
+
+
+def _describe_slow_verifier(spec: JobSpec, workload: Workload) -> list[str]:
+    training = spec.training
+    if not has_slow_verifier(workload, training):
+        return []
+    audit = format_duration(workload.audit_seconds(training.batch_size))
+    step = format_duration(workload.step_seconds(training.batch_size, training.bits))
+    audits = _count(max(1, round(count_audits(spec))), "audit")
+    return [
+        f"A verifier needs {audit} for a step, and a worker {step}. The time and the price include the waits for "
+        f"about {audits}, with those of flagged steps, and {_count(count_evaluations(spec), 'evaluation')}."
+    ]
 
 
 def _count_judges(spec: JobSpec, rules: NetworkRules) -> int:
@@ -328,8 +351,7 @@ def _describe_verifiers(terms: Terms, workload: Workload) -> list[str]:
 def _describe_time(seconds: int, workload: Workload) -> str:
     if workload.machines.local:
         return f"About {format_duration(seconds)} on this machine."
-    worker = workload.machines.worker
-    speed = _format_speed(worker.flops(workload.precision) / (portable_slowdown(worker) if workload.portable else 1))
+    speed = format_speed(workload.flops(workload.machines.worker))
     return f"About {format_duration(seconds)} after all have joined and downloaded, if a worker computes {speed}."
 
 

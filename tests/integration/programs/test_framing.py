@@ -128,9 +128,10 @@ def test_in_a_gpu_class_a_cheat_is_only_dropped_until_the_network_slashes_there(
     tmp_path: Path,
 ) -> None:
     gpu_class = replace(cpu_class(), kind="cuda")
-    assert (gpu_class.is_slashable([]), gpu_class.is_slashable([gpu_class.id])) == (False, True)
+    assert not market.net.network.slashes_in(gpu_class)
+    assert market.net.network.slashes_in(replace(gpu_class, kind="portable"))  # The token is the test token.
     # This machine has no GPU, so its class is treated as one.
-    monkeypatch.setattr(ComputeClass, "is_slashable", lambda self, enabled_ids: self.id in enabled_ids)
+    monkeypatch.setattr(ComputeClass, "is_slashable", lambda self, named_ids, test_token: self.id in named_ids)
     spec, trainer = make_spec(model, steps=3, audit="all"), lying_trainer("gradient", torch.neg, steps=range(1, 2))
     _, records = run_with_faulty_worker(market, spec, trainer=trainer)
     assert not market.cases(records[0].job)

@@ -30,16 +30,17 @@ OTHER_WORKER = listing(2, 1, classes=(OTHER_CPU, PORTABLE))
 GPU_WORKER = listing(3, 75, kind="24gb")
 
 
-def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), **options: Any) -> Quote:
-    rules = online_rules(*listings, slashing_classes=slashing)
+def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token: bool = True, **options: Any) -> Quote:
+    rules = online_rules(*listings, slashing_classes=slashing, test_token=test_token)
     return make_quote(str(tiny_model()), chat_rows(40), Options(**options), rules=rules)
 
 
 @pytest.mark.parametrize(
     ("listings", "options", "expected"),
     [
-        ([VERIFIER, WORKER, OTHER_WORKER], {}, CPU),
-        ([GPU_VERIFIER, WORKER, GPU_WORKER], {}, GPU),
+        ([VERIFIER, WORKER], {}, CPU),
+        ([VERIFIER, WORKER, OTHER_WORKER], {}, PORTABLE),
+        ([GPU_VERIFIER, GPU_WORKER], {}, GPU),
         ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
         ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2}, PORTABLE),
         ([VERIFIER, OTHER_VERIFIER, WORKER], {"num_verifiers": 2}, PORTABLE),
@@ -51,7 +52,7 @@ def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), **options: 
         ([VERIFIER, WORKER], {"compute_class": CPU.name}, CPU),
     ],
 )
-def test_a_native_class_is_chosen_if_it_can_be_served(
+def test_the_cheapest_class_that_can_be_served_is_chosen(
     listings: list[Listing], options: dict[str, Any], expected: ComputeClass
 ) -> None:
     quoted = quote_online(*listings, **options)
@@ -59,8 +60,22 @@ def test_a_native_class_is_chosen_if_it_can_be_served(
     assert quoted.spec.training.precision == ("bf16" if expected == GPU else "fp32")
 
 
+@pytest.mark.parametrize(("listings", "other"), [([WORKER], "portable"), ([WORKER, OTHER_WORKER], "native")])
+def test_the_quote_says_what_the_other_class_would_cost(listings: list[Listing], other: str) -> None:
+    chosen, named = (quote_online(VERIFIER, *listings, compute_class=name) for name in (None, other))
+    assert chosen.cost < named.cost
+    assert f"(`--compute-class {other}`) it would cost about {show_amount(named.cost)}" in summary_text(chosen)
+    assert "would cost" not in summary_text(named)
+
+
+def test_the_quote_says_why_the_other_class_has_no_offer() -> None:
+    assert "no bf16" in summary_text(quote_online(GPU_VERIFIER, GPU_WORKER, precision="bf16"))
+    assert f"not of the compute class {CPU}" in summary_text(quote_online(VERIFIER, GPU_WORKER))
+    assert "no verifier" in summary_text(quote_online(listing(99, role="verifier", classes=(CPU,)), WORKER))
+
+
 def test_a_worker_of_another_class_makes_no_bid() -> None:
-    bids = quote_online(VERIFIER, WORKER, OTHER_WORKER).plan.workers
+    bids = quote_online(VERIFIER, WORKER, OTHER_WORKER, compute_class="native").plan.workers
     assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
     assert bids.rejections.total() == 1
 
@@ -94,15 +109,14 @@ def test_a_class_that_cannot_be_served_is_refused_with_the_way_out(
         quote_online(*listings, **options)
 
 
-@pytest.mark.parametrize(("worker", "verifier", "slowdown"), [(WORKER, VERIFIER, 4), (GPU_WORKER, GPU_VERIFIER, 64)])
-def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(
-    worker: Listing, verifier: Listing, slowdown: int
-) -> None:
-    settings = {"precision": "fp32", "batch_size": 512, "steps": 100}
-    native = quote_online(worker, verifier, **settings)
-    portable = quote_online(worker, verifier, compute_class="portable", **settings)
+@pytest.mark.parametrize("slowdown", [2, 5])
+def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slowdown: int) -> None:
+    speed = WORKER.machine.fp32_flops // slowdown
+    worker, verifier = listing(1, portable_flops=speed), listing(99, role="verifier", portable_flops=speed)
+    native = quote_online(worker, verifier, batch_size=512, steps=100)
+    portable = quote_online(worker, verifier, compute_class="portable", batch_size=512, steps=100)
     assert portable.workload.compute_seconds(512) == pytest.approx(slowdown * native.workload.compute_seconds(512))
-    assert f"about {slowdown} times slower" in summary_text(portable)
+    assert f"computes {speed // 10**9} GFLOP/s" in summary_text(portable)
     terms, spec = portable.terms, portable.spec
     assert terms.opening_price > native.terms.opening_price
     assert terms.verifier_price > native.terms.verifier_price
@@ -126,6 +140,14 @@ def test_the_quote_says_when_a_cheat_is_not_slashed() -> None:
     assert "not slashed" not in summary_text(quote_online(*gpus, slashing=(GPU.id,)))
     assert "not slashed" in summary_text(quote_online(WORKER, VERIFIER, OTHER_VERIFIER))
     assert "not slashed" not in summary_text(quote_online(WORKER, VERIFIER, OTHER_VERIFIER, compute_class="portable"))
+
+
+def test_with_a_real_token_the_operator_must_name_the_portable_class() -> None:
+    mixed = (GPU_WORKER, VERIFIER, OTHER_VERIFIER)
+    assert "not slashed" not in summary_text(quote_online(*mixed))
+    assert "not slashed" in summary_text(quote_online(*mixed, test_token=False))
+    assert "not slashed" not in summary_text(quote_online(*mixed, test_token=False, slashing=(PORTABLE.id,)))
+    assert CPU.is_slashable((), test_token=False)
 
 
 def test_a_local_quote_is_never_posted_on_a_network() -> None:

@@ -61,7 +61,7 @@ def test_a_gpu_is_an_untested_class_of_its_own_and_is_priced_as_a_gpu(
     device = choose_device()
     native = classes.identify_class(device)
     assert native.kind == kind and describe_untested(device)
-    assert not native.is_slashable([]) and native.is_slashable([native.id])
+    assert not native.is_slashable([], test_token=True) and native.is_slashable([native.id], test_token=False)
     assert usual_hourly_price(free_device_memory(device) or 0) > usual_hourly_price(0)
 
     monkeypatch.setattr(job_process, "native_class", lambda _: native)

@@ -63,9 +63,7 @@ def test_the_activations_of_a_long_sequence_are_not_underestimated() -> None:
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
         StageModel(spec.model, 0, 4)(torch.ones(1, 2048).long())
-    assert sum(tensor.untyped_storage().nbytes() for tensor in kept.values()) < 1.2 * memory._pass_bytes(
-        spec, 0, "cpu"
-    )
+    assert sum(tensor.untyped_storage().nbytes() for tensor in kept.values()) < 1.2 * memory._pass_bytes(spec, 0, "cpu")
 
 
 @pytest.mark.parametrize(("family", "num_streams"), [("qwen3.5", 1), ("qwen4", 4)])
