@@ -184,6 +184,8 @@ def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_p
 def find_memory_shortage(spec: JobSpec, need: MemoryNeed, machine: Machine) -> Obstacle | None:
     """Return the kind of memory of which a machine has too little, or None if the need fits."""
     smaller = "--lora-rank" if spec.model.method == "lora" else "--batch-size"
+    if spec.training.microbatch_size > 1:
+        smaller = "--microbatch-size"
     lora = "--method lora, " if spec.model.method == "full" and spec.model.is_pretrained else ""
     way_out = f"use {lora}a smaller --seq-len or {smaller}, or a smaller model"
     if need.gpu_bytes > machine.gpu_bytes:

@@ -62,6 +62,8 @@ def listing(number: int, cents: int = 10, role: ListedRole = "worker", kind: str
     """Return the listing of a typical machine. `changes` are fields of the machine or of the listing."""
     machine = MACHINES[kind]
     figures = {name: changes.pop(name) for name in list(changes) if hasattr(machine, name)}
+    if "fp32_flops" in figures:
+        figures.setdefault("portable_flops", figures["fp32_flops"] // 2)
     return Listing(
         role=role,
         account=to_checksum_address(bytes([number]) * 20),

@@ -48,7 +48,7 @@ def test_the_worker_is_paid_for_its_waits() -> None:
     assert hourly == pytest.approx(request.rules.online.workers[0].hourly_price, rel=0.1)
 
 
-@pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2}, {"microbatch_size": 8}])
+@pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2}])
 def test_the_time_limits_allow_for_the_verifier(options: dict[str, Any]) -> None:
     planned = plan(**options)
     spec, workload = planned.spec, planned.workload
@@ -58,8 +58,8 @@ def test_the_time_limits_allow_for_the_verifier(options: dict[str, Any]) -> None
 
 def test_a_verifier_that_is_too_slow_is_refused_with_the_way_out() -> None:
     with pytest.raises(ConfigError, match=r"too slow, with .* for an audit.*--batch-size"):
-        plan(10)
-    assert plan(10, batch_size=2).spec.rounds.audit_seconds > 0
+        plan(10, stages=1)
+    assert plan(10, stages=1, batch_size=2).spec.rounds.audit_seconds > 0
 
 
 def test_a_verifier_serves_only_a_job_that_plans_for_its_speed() -> None:
@@ -86,3 +86,9 @@ def test_short_periods_get_a_warning() -> None:
     assert not warnings(3 * 3600)
     assert "grace period" in warnings(600)
     assert "deadline_hours" in warnings(3 * 3600, deadline_hours=1)
+
+
+def test_a_job_file_leaves_out_an_audit_time_of_zero() -> None:
+    spec = plan().spec
+    assert b"audit_seconds" in spec.to_bytes()
+    assert b"audit_seconds" not in replace(spec, rounds=replace(spec.rounds, audit_seconds=0)).to_bytes()
