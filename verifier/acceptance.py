@@ -19,7 +19,6 @@ from sentinel_market.costs.estimates import can_audit_in_time, verifier_seconds,
 from sentinel_market.costs.workload import checking_seconds
 from sentinel_market.models.architecture import require_valid_architecture
 from sentinel_market.models.base_model import missing_disk_bytes
-from sentinel_market.models.checks import require_trainable_job
 from sentinel_market.models.store import list_downloaded_models, store_folder
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.market import Job, Terms
@@ -28,6 +27,7 @@ from sentinel_market.runtime import rank
 from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
 from sentinel_market.runtime.job_process import choose_rank_devices
 from sentinel_market.runtime.policy import JobPolicy, ModelPolicy, require_public_model
+from sentinel_market.training.checks import require_trainable_job
 from sentinel_market.training.job import read_corpus, require_valid_reference
 from sentinel_market.training.memory import PROGRAM_BYTES
 from sentinel_market.utils.amounts import show_amount

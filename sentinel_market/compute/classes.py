@@ -25,7 +25,6 @@ from torch.nn import functional
 
 from sentinel_market import NUMERICS_VERSION
 from sentinel_market.compute.device import find_backend, is_cpu, require_device
-from sentinel_market.compute.portable import portable_arithmetic
 from sentinel_market.config.job import ComputeClass
 from sentinel_market.utils.errors import ConfigError
 
@@ -79,8 +78,7 @@ def identify_class(device: str, *, portable: bool = False, tensor_parallel: int 
     """
     fields = class_fields(device, portable=portable)
     if portable:
-        with portable_arithmetic():
-            probe = _run_probe(device, [torch.float32])
+        probe = ""
     else:
         probe = _run_probe(device, [torch.float32, torch.bfloat16])
     class_id = blake3.blake3(json.dumps([fields, tensor_parallel, probe], sort_keys=True).encode()).hexdigest()

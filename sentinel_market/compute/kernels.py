@@ -1,28 +1,30 @@
 """Kernels for fp32 tensors that give the same bits on every IEEE 754 device, with any number of threads.
 
-They rest on two facts. A single `+`, `-`, `*` or `/` is rounded in the same way everywhere, and each runs as its own
-operation of torch, so that none is fused with another. And a sum whose terms lie on a common grid is exact in fp64, so
-its order does not matter. No float is converted to an integer, because the result for NaN depends on the processor.
+They rest on two facts. A single `+`, `-`, `*` or `/` is rounded in the same way everywhere, as long as no two of them
+become a fused multiply-add. And a sum whose terms lie on a common grid is exact in fp64, so its order does not matter.
+No float is converted to an integer, because the result for NaN depends on the processor.
 
-The signatures are those of the aten operators that `portable` replaces with them. An Inf in a sum or in a matrix
-product gives NaN.
+The signatures are those of the aten operators that `portable` replaces with them. An Inf in a sum gives NaN. Matrix
+products are in `products`.
 """
 
 from __future__ import annotations
 
 import decimal
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import wraps
 from typing import Final
 
 import torch
 from torch import Tensor
+from torch.nn import functional
+
+from sentinel_market.compute.fusion import Kernel, constant, example, kernel
 
 _FP64_DIGITS: Final = 53
 _FP64_EXPONENT_MASK: Final = 0x7FF << 52
 _MAX_GRID_BITS: Final = 50
-# A matrix product converts this many elements of its right operand to fp64 at a time. That does not change its bits.
-_PRODUCT_CHUNK: Final = 1 << 21
 
 _LN_2: Final = 0.6931471805599453
 _LN_2_HIGH: Final = 355 / 512  # It has so few digits that its product with an exponent is exact.
@@ -42,19 +44,31 @@ _GELU_CUBIC: Final = 0.044715 * _GELU_LINEAR
 _DECIMAL: Final = decimal.Context(prec=30, rounding=decimal.ROUND_HALF_EVEN, traps=[])
 
 
-def _spare_bits(num_terms: int) -> int:
-    """Return how many bits each term may have, so that every partial sum of `num_terms` terms is exact in fp64."""
-    return _FP64_DIGITS - (num_terms - 1).bit_length()
+def _elementwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Make a `Kernel` of an elementwise function of equally shaped tensors. It sees them flattened."""
+    num_arguments = function.__code__.co_argcount
+    fused = Kernel(function, lambda device: [tuple(example(device, 99_991) * (3 + n) for n in range(num_arguments))])
+
+    @wraps(function)
+    def run(*tensors: Tensor) -> Tensor:
+        if torch.compiler.is_compiling():
+            return function(*tensors)
+        return fused(*(tensor.contiguous().view(-1) for tensor in tensors)).view(tensors[0].shape)
+
+    return run
 
 
-def _round_to_grid(x: Tensor, dims: list[int], bits: int) -> Tensor:
-    """Return x in fp64, where the elements along `dims` are integers of at most 2**bits times one power of two."""
-    if not x.numel():
-        return x.double()
-    largest = torch.maximum(x.amax(dims, keepdim=True), -x.amin(dims, keepdim=True)).double()
-    leading_bit = (largest.view(torch.int64) & _FP64_EXPONENT_MASK).view(torch.float64)  # This is Inf for NaN or Inf.
-    # The last digit of `shifter` is the grid's spacing, so adding it rounds away all that is finer.
-    shifter = leading_bit * (1.5 * 2 ** (_FP64_DIGITS - min(bits, _MAX_GRID_BITS)))
+def grid_factor(num_terms: int) -> float:
+    """Return the argument of `_round_to_grid` with which every partial sum of `num_terms` terms is exact in fp64."""
+    bits = min(_FP64_DIGITS - (num_terms - 1).bit_length(), _MAX_GRID_BITS)
+    return 1.5 * 2.0 ** (_FP64_DIGITS - bits)
+
+
+def _round_to_grid(x: Tensor, largest: Tensor, factor: Tensor | float) -> Tensor:
+    """Return x in fp64, rounded to the multiples of a power of two that `largest` and `grid_factor` decide."""
+    # This is Inf for NaN or Inf.
+    leading_bit = (largest.double().view(torch.int64) & _FP64_EXPONENT_MASK).view(torch.float64)
+    shifter = leading_bit * factor  # Its last digit is the grid's spacing, so adding it rounds away all that is finer.
     return x.double().add_(shifter).sub_(shifter)
 
 
@@ -63,24 +77,21 @@ def _to_fp32(exact: Tensor) -> Tensor:
     return exact.float().add_(0.0)
 
 
-def matmul(a: Tensor, b: Tensor) -> Tensor:
-    """Return [..., M, K] @ [..., K, N].
-
-    Each row of `a` and each column of `b` is rounded relative to its largest element: to 21 bits for K = 2,048, and to
-    17 bits for K = 524,288. Their product has no error, and is then rounded once.
-    """
-    bits = _spare_bits(a.shape[-1]) // 2
-    rows = _round_to_grid(a, [-1], bits)
-    chunks = torch.split(b, max(1, _PRODUCT_CHUNK // max(1, b.shape[-2])), dim=-1)
-    parts = [_to_fp32(rows @ _round_to_grid(columns, [-2], bits)) for columns in chunks]
-    return parts[0] if len(parts) == 1 else torch.cat(parts, dim=-1)
+@kernel(lambda device: [(example(device, 2050, 1100), torch.tensor([grid_factor(1100)], device=device).double())])
+def total_of_rows(x: Tensor, factor: Tensor | float) -> Tensor:
+    """Return the sum over the last dimension, whose `grid_factor` is `factor`."""
+    return _to_fp32(_round_to_grid(x, x.abs().amax(-1, keepdim=True), factor).sum(-1))
 
 
 def total(x: Tensor, dims: Sequence[int] | None = None, keepdim: bool = False) -> Tensor:
     """Return the sum over `dims`, or over all dimensions."""
-    dims = list(dims or range(x.ndim))
-    terms = _round_to_grid(x, dims, _spare_bits(_count(x, dims)))
-    return _to_fp32(terms.sum(dims, keepdim=keepdim))
+    if not x.numel() or not x.ndim:
+        return x.sum(dims, keepdim=keepdim) + 0.0
+    summed = sorted(dim % x.ndim for dim in dims or range(x.ndim))
+    count = _count(x, summed)
+    rows = x.movedim(summed, list(range(-len(summed), 0))).contiguous().view(-1, count)
+    sums = total_of_rows(rows, constant(grid_factor(count), x, torch.float64))
+    return sums.view([1 if dim in summed else size for dim, size in enumerate(x.shape) if keepdim or dim not in summed])
 
 
 def mean(x: Tensor, dims: Sequence[int] | None = None, keepdim: bool = False) -> Tensor:
@@ -94,16 +105,72 @@ def _count(x: Tensor, dims: Sequence[int]) -> int:
 
 def index_add(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
     """Return `x.index_add(dim, index, source)`. Indices may repeat."""
+    if not source.numel():
+        return x.clone()
     distinct, positions = torch.unique(index, return_inverse=True)
     old = x.index_select(dim, distinct)
-    terms = _round_to_grid(source, [dim], _spare_bits(len(index)))
+    terms = _round_to_grid(source, source.abs().amax(dim, keepdim=True), grid_factor(len(index)))
     sums = torch.zeros_like(old, dtype=torch.float64).index_add_(dim, positions, terms)
     return x.index_copy(dim, distinct.long(), old + _to_fp32(sums))
 
 
+def scatter_add(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
+    """Return `x.scatter_add(dim, index, source)`, where `source` has the shape of `index`. Indices may repeat."""
+    if index.shape[dim] == 1:  # CUDA's own kernel adds atomically, which flushes subnormal numbers.
+        return x.scatter(dim, index, x.gather(dim, index) + source)
+    # Each sum has a grid of its own. Magnitudes are compared by their bits, in which NaN is the largest.
+    sizes = source.abs().view(torch.int32) & 0x7FFF_FFFF
+    largest = torch.zeros_like(x, dtype=torch.int32).scatter_reduce_(dim, index, sizes, "amax").gather(dim, index)
+    terms = _round_to_grid(source, largest.view(torch.float32), grid_factor(index.shape[dim]))
+    return x + _to_fp32(torch.zeros_like(x, dtype=torch.float64).scatter_add_(dim, index, terms))
+
+
+def cumsum(x: Tensor, dim: int) -> Tensor:
+    """Return the cumulative sum along `dim`, in the fixed order of Hillis and Steele's scan."""
+    length, sums = x.shape[dim], x.clone()
+    for level in range((length - 1).bit_length()):
+        distance = 1 << level
+        sums.narrow(dim, distance, length - distance).add_(sums.narrow(dim, 0, length - distance).clone())
+    return sums
+
+
+def topk(x: Tensor, k: int, dim: int = -1) -> tuple[Tensor, Tensor]:
+    """Return the k largest elements along `dim`, and their indices. Among equal ones, the lowest index comes first."""
+    keys = x.masked_fill(x.isnan(), math.inf).add_(0.0)  # A radix sort might order these by their sign bits.
+    indices = keys.sort(dim=dim, descending=True, stable=True).indices.narrow(dim, 0, k).contiguous()
+    return x.gather(dim, indices), indices
+
+
+def depthwise_conv(x: Tensor, weight: Tensor, padding: int) -> Tensor:
+    """Return `conv1d` of [B, C, T] with one filter for each channel: [C, 1, W]. The taps are added in order."""
+    padded = functional.pad(x, (padding, padding))
+    length = padded.shape[-1] - weight.shape[-1] + 1
+    result = padded[..., :length] * weight[..., 0]
+    for tap in range(1, weight.shape[-1]):
+        result.add_(padded[..., tap : tap + length] * weight[..., tap])
+    return result
+
+
+def depthwise_conv_weight_gradient(gradient: Tensor, x: Tensor, padding: int) -> Tensor:
+    """Return the gradient of the weight of `depthwise_conv`."""
+    windows = functional.pad(x, (padding, padding)).unfold(-1, gradient.shape[-1], 1)  # [B, C, W, T]
+    return torch.stack([total(window * gradient, [0, 2]) for window in windows.unbind(2)], dim=1).unsqueeze(1)
+
+
+def invert_unit_triangle(matrix: Tensor) -> Tensor:
+    """Return inverse(I + L) - I by forward substitution, where L is the part of [..., N, N] below the diagonal."""
+    lower = matrix.tril(-1)
+    result = -lower
+    for row in range(1, matrix.shape[-1] - 1):
+        result[..., row + 1 :, :row].sub_(lower[..., row + 1 :, row, None] * result[..., row, None, :row])
+    return result
+
+
 def divide(x: Tensor, divisor: Tensor | float) -> Tensor:
     """Return x / divisor. CUDA would multiply by the inverse of a divisor that is not on the device."""
-    return x / torch.as_tensor(divisor, dtype=torch.float32, device=x.device)
+    if not (isinstance(divisor, Tensor) and divisor.device == x.device):
+        divisor = constant(float(divisor), x).squeeze(0)
+    return x.float() / divisor.float()
 
 
 def clamp(x: Tensor, low: float | None = None, high: float | None = None) -> Tensor:
@@ -154,6 +221,7 @@ def _split_exp(x: Tensor) -> tuple[Tensor, Tensor]:
     return _polynomial(rest, _EXPM1_SERIES).mul_(rest), scale
 
 
+@_elementwise
 def exp(x: Tensor) -> Tensor:
     """Return exp(x). It is 0 below -87.7, and Inf above 88.4."""
     fraction, scale = _split_exp(x)
@@ -181,6 +249,7 @@ def sin(x: Tensor, phase: float = 0.0) -> Tensor:
     return (_polynomial(angle * angle, _SINE_SERIES) * angle).float()
 
 
+@_elementwise
 def tanh(x: Tensor) -> Tensor:
     """Return tanh(x). It is computed from exp(2x) - 1, which keeps its digits near 0."""
     fraction, scale = _split_exp(x.clamp(-20, 20).mul_(2))
@@ -188,16 +257,19 @@ def tanh(x: Tensor) -> Tensor:
     return expm1 / (expm1 + 2)
 
 
+@_elementwise
 def sigmoid(x: Tensor) -> Tensor:
     """Return 1 / (1 + exp(-x))."""
     return exp(-x).add_(1).reciprocal_()
 
 
+@_elementwise
 def silu(x: Tensor) -> Tensor:
     """Return x * sigmoid(x)."""
     return sigmoid(x).mul_(x)
 
 
+@_elementwise
 def silu_backward(gradient: Tensor, x: Tensor) -> Tensor:
     """Return the gradient of the input of `silu`."""
     gate = sigmoid(x)
@@ -210,10 +282,7 @@ def softplus(x: Tensor) -> Tensor:
     return clamp(x, 0) + _log_ratio(small / (small + 2))
 
 
-def _gelu_gate(x: Tensor, approximate: str) -> Tensor:
-    """Return the normal distribution function, or its approximation by tanh."""
-    if approximate == "tanh":
-        return sigmoid(_polynomial(x * x, (_GELU_LINEAR, _GELU_CUBIC)).mul_(x))
+def _normal_distribution(x: Tensor) -> Tensor:
     t = x.abs().mul_(_NORMAL_TAIL_SCALE).add_(1).reciprocal_()
     tail = _polynomial(t, _NORMAL_TAIL_SERIES).mul_(t).mul_(_normal_density(x))
     return torch.where(x < 0, tail, 1 - tail)
@@ -223,18 +292,33 @@ def _normal_density(x: Tensor) -> Tensor:
     return exp((x * x).mul_(-0.5)).mul_(1 / math.sqrt(math.tau))
 
 
-def gelu(x: Tensor, *, approximate: str = "none") -> Tensor:
+@_elementwise
+def gelu(x: Tensor) -> Tensor:
     """Return the GELU activation."""
-    return _gelu_gate(x, approximate).mul_(x)
+    return _normal_distribution(x).mul_(x)
 
 
-def gelu_backward(gradient: Tensor, x: Tensor, *, approximate: str = "none") -> Tensor:
+@_elementwise
+def gelu_backward(gradient: Tensor, x: Tensor) -> Tensor:
     """Return the gradient of the input of `gelu`."""
-    gate = _gelu_gate(x, approximate)
-    if approximate == "tanh":
-        slope = _polynomial(x * x, (_GELU_LINEAR, 3 * _GELU_CUBIC)).mul_(gate).mul_(1 - gate)
-    else:
-        slope = _normal_density(x)
+    return _normal_density(x).mul_(x).add_(_normal_distribution(x)).mul_(gradient)
+
+
+def _tanh_gate(x: Tensor) -> Tensor:
+    return sigmoid(_polynomial(x * x, (_GELU_LINEAR, _GELU_CUBIC)).mul_(x))
+
+
+@_elementwise
+def tanh_gelu(x: Tensor) -> Tensor:
+    """Return the approximation of GELU by tanh."""
+    return _tanh_gate(x).mul_(x)
+
+
+@_elementwise
+def tanh_gelu_backward(gradient: Tensor, x: Tensor) -> Tensor:
+    """Return the gradient of the input of `tanh_gelu`."""
+    gate = _tanh_gate(x)
+    slope = _polynomial(x * x, (_GELU_LINEAR, 3 * _GELU_CUBIC)).mul_(gate).mul_(1 - gate)
     return slope.mul_(x).add_(gate).mul_(gradient)
 
 
@@ -252,11 +336,10 @@ def logsumexp(x: Tensor, dims: list[int], keepdim: bool = False) -> Tensor:
     return result if keepdim else result.squeeze(tuple(dims))
 
 
-def softmax(x: Tensor, dim: int, *, is_safe: bool = False) -> Tensor:
-    """Return the softmax over `dim`. A row that is -Inf throughout gives NaN, or 0 with `is_safe`."""
-    terms, _ = _shifted_exp(x.contiguous(), [dim])
-    sums = total(terms, [dim], keepdim=True)
-    return terms.div_(sums.masked_fill_(sums == 0, 1) if is_safe else sums)
+def softmax(x: Tensor, dim: int) -> Tensor:
+    """Return the softmax over `dim`."""
+    terms, _ = _shifted_exp(x, [dim])
+    return terms.div_(total(terms, [dim], keepdim=True))
 
 
 def softmax_backward(gradient: Tensor, output: Tensor, dim: int) -> Tensor:

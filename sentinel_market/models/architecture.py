@@ -104,17 +104,17 @@ def max_seq_len(model: ModelSection) -> int:
     return int(config.max_position_embeddings)
 
 
-def kept_attention_scores(model: ModelSection, *, portable: bool = False) -> int:
+def kept_attention_scores(model: ModelSection) -> int:
     """Return how many attention scores a layer keeps for each token.
 
-    A fused kernel keeps none. The portable class has no such kernel, and neither has a model that cannot use sdpa.
+    Only a model that cannot use sdpa keeps any, and only in a native class.
 
     This builds nothing and never raises, so it is safe on an untrusted job. Settings that cannot be built may give 0.
     """
     settings = _read_settings(model)
-    if not (portable or _needs_eager_attention(settings)):
+    if not _needs_eager_attention(settings):
         return 0
-    num_heads = settings.get("num_attention_heads", settings.get("n_head"))
+    num_heads = settings.get("num_attention_heads")
     return num_heads * model.seq_len if type(num_heads) is int and 0 < num_heads <= MAX_TOTAL_HEADS else 0
 
 

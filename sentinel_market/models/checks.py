@@ -1,7 +1,7 @@
 """Checks that a model can be trained, before any weights are downloaded or any money is locked.
 
-`require_trainable` runs a forward and a backward pass on a tiny copy of the model with random weights. The client calls
-it before it computes a job's price, and `runtime.rank` calls it for a job that it has received.
+`require_trainable` runs a forward and a backward pass on a tiny copy of the model with random weights.
+`training.checks` adds what depends on the rest of a job.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ from functools import lru_cache
 import torch
 from torch import nn
 
-from sentinel_market.config.job import JobSpec, ModelSection
-from sentinel_market.config.objectives import OBJECTIVES
+from sentinel_market.config.job import ModelSection
 from sentinel_market.models.adapters import get_experts
 from sentinel_market.models.architecture import (
     get_layers,
@@ -22,29 +21,10 @@ from sentinel_market.models.architecture import (
     require_valid_architecture,
     shrink_model,
 )
-from sentinel_market.models.families import get_family
 from sentinel_market.models.initialization import make_initial_weights
 from sentinel_market.models.layout import embedding_and_head_names, get_parameter_specs, stage_layers
 from sentinel_market.models.quantized_files import get_quantized_parameters
 from sentinel_market.utils.errors import ConfigError
-
-
-def require_trainable_job(spec: JobSpec) -> None:
-    """Raise ConfigError unless the job's model can be trained with the job's stages, compute class and objective."""
-    model, objective = spec.model, spec.training.objective
-    require_trainable(model, spec.parallelism.stages)
-    if spec.compute_class.kind == "portable" and not runs_portable(model):
-        raise ConfigError(f"the portable class lacks operators of {model.name}; use --compute-class native")
-    if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
-        raise ConfigError(
-            f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
-            "the two; train on the chosen answers with --objective cross_entropy, or choose another model"
-        )
-
-
-def runs_portable(model: ModelSection) -> bool:
-    """Return whether the portable class can train the model."""
-    return get_family(model).is_portable
 
 
 def max_stages(model: ModelSection) -> int:

@@ -27,7 +27,6 @@ class Family:
         expert_names: The names of the gate, up and down matrices in files that have a tensor for each expert.
         expert_block: The name of the module `mlp` in those files.
         is_recurrent: Whether some layers carry a state along the row, which would leak between packed documents.
-        is_portable: Whether the portable class knows all of its operators. `vectors.json` then needs a case for it.
         needs_eager_attention: Whether it always computes attention in a way that sdpa cannot.
         has_layer_overrides: Whether its layers may differ in their heads, through `per_layer_config`.
         reads_head_dim: Whether its modules follow `head_dim`, although its configuration class does not declare it.
@@ -38,48 +37,47 @@ class Family:
     expert_names: tuple[str, str, str] = ("gate_proj", "up_proj", "down_proj")
     expert_block: str = "mlp"
     is_recurrent: bool = False
-    is_portable: bool = False
     needs_eager_attention: bool = False
     has_layer_overrides: bool = False
     reads_head_dim: bool = False
 
 
 FAMILIES: Final[Mapping[str, Family]] = {
-    "cohere": Family(is_portable=True),
-    "cohere2": Family(is_portable=True),
-    "exaone4": Family(is_portable=True),
-    "gemma": Family(is_portable=True),
-    "gemma2": Family(is_portable=True, needs_eager_attention=True),
-    "gemma3_text": Family(is_portable=True, wrapper="gemma3"),
+    "cohere": Family(),
+    "cohere2": Family(),
+    "exaone4": Family(),
+    "gemma": Family(),
+    "gemma2": Family(needs_eager_attention=True),
+    "gemma3_text": Family(wrapper="gemma3"),
     "gemma4_text": Family(wrapper="gemma4", has_layer_overrides=True),
     "gemma4_unified_text": Family(wrapper="gemma4_unified", has_layer_overrides=True),
-    "glm4": Family(is_portable=True),
-    "gpt2": Family(is_portable=True),
-    "gpt_neox": Family(is_portable=True),
+    "glm4": Family(),
+    "gpt2": Family(),
+    "gpt_neox": Family(),
     "gpt_oss": Family(needs_eager_attention=True),
-    "granite": Family(is_portable=True),
-    "llama": Family(is_portable=True),
-    "ministral": Family(is_portable=True),
+    "granite": Family(),
+    "llama": Family(),
+    "ministral": Family(),
     "ministral3": Family(wrapper="mistral3"),
-    "mistral": Family(is_portable=True, wrapper="mistral3"),
+    "mistral": Family(wrapper="mistral3"),
     "mixtral": Family(expert_names=("w1", "w3", "w2"), expert_block="block_sparse_moe"),
-    "olmo": Family(is_portable=True),
-    "olmo2": Family(is_portable=True),
-    "olmo3": Family(is_portable=True),
+    "olmo": Family(),
+    "olmo2": Family(),
+    "olmo3": Family(),
     "olmoe": Family(),
-    "phi": Family(is_portable=True),
-    "phi3": Family(is_portable=True),
-    "qwen2": Family(is_portable=True),
-    "qwen3": Family(is_portable=True),
+    "phi": Family(),
+    "phi3": Family(),
+    "qwen2": Family(),
+    "qwen3": Family(),
     "qwen3_5_moe_text": Family(wrapper="qwen3_5_moe", loads_unwrapped=True, is_recurrent=True),
     "qwen3_5_text": Family(wrapper="qwen3_5", loads_unwrapped=True, is_recurrent=True),
     "qwen3_moe": Family(reads_head_dim=True),
     "qwen4_exp_text": Family(wrapper="qwen4_exp", loads_unwrapped=True, is_recurrent=True),
     "qwen4_moe_text": Family(wrapper="qwen4_moe", loads_unwrapped=True, is_recurrent=True),
     "qwen4_text": Family(wrapper="qwen4", loads_unwrapped=True, is_recurrent=True),
-    "smollm3": Family(is_portable=True),
-    "stablelm": Family(is_portable=True),
-    "starcoder2": Family(is_portable=True),
+    "smollm3": Family(),
+    "stablelm": Family(),
+    "starcoder2": Family(),
 }
 """The families by the `model_type` of their text model. `tests/unit/models/test_families.py` tries each of them."""
 ROTARY_FACTOR_KEY: Final = "partial_rotary_factor"

@@ -19,12 +19,12 @@ from sentinel_market.compute.device import find_backend, free_device_memory, is_
 from sentinel_market.config.job import ComputeClass, JobSpec
 from sentinel_market.models.architecture import require_valid_architecture
 from sentinel_market.models.base_model import require_base_model
-from sentinel_market.models.checks import require_trainable_job
 from sentinel_market.models.layout import ParameterSpec
 from sentinel_market.runtime.isolation import limit_memory
 from sentinel_market.runtime.policy import ModelPolicy, require_public_model
 from sentinel_market.training import memory
 from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.checks import require_trainable_job
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput
 from sentinel_market.training.model import StageModel

@@ -269,7 +269,7 @@ def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -
     num_residual_streams = read_size(model, "hc_count") or 1
     hidden_states = _HIDDEN_STATE_COPIES * num_residual_streams * model.dim
     mlp_values = 3 * model.layer_active_weights // (2 * model.dim)  # The matrices' size gives their width.
-    scores = _SCORE_COPIES * kept_attention_scores(model, portable=portable)
+    scores = 0 if portable else _SCORE_COPIES * kept_attention_scores(model)
     numbers_per_token = mask_row + hidden_states + mlp_values + scores
     bytes_per_number = _FLOAT_BYTES if precision == "fp32" else _MIXED_BYTES
     recurrent_width = read_size(model, "linear_num_value_heads") * read_size(model, "linear_value_head_dim")

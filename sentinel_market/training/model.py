@@ -21,8 +21,10 @@ from sentinel_market.config.job import ModelSection, Precision
 from sentinel_market.data.corpus import position_ids, token_ids
 from sentinel_market.models.adapters import TOKEN_ROWS
 from sentinel_market.models.architecture import get_layers, get_meta_model
+from sentinel_market.models.families import get_family
 from sentinel_market.models.layout import get_parameter_specs, get_stage_parameters, stage_layers
-from sentinel_market.training.base_weights import decode_on_use, load_frozen, scale_names
+from sentinel_market.training.attention import use_own_attention
+from sentinel_market.training.base_weights import decode_on_use, load_frozen, scale_names, use_exact_products
 from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.experts import run_experts_in_order
@@ -82,6 +84,9 @@ class StageModel(nn.Module, Stage):
         self._own_layers = stage_layers(section, stage, num_stages)
         self.transformer = self._build_transformer(precision)
         decode_on_use(self.transformer)
+        if portable:
+            use_exact_products(self.transformer)
+        use_own_attention(self.transformer, portable=portable, is_recurrent=get_family(section).is_recurrent)
         run_experts_in_order(self.transformer)
         use_token_rows(self.transformer, section.trainable_tokens)
         self.to(self.device)

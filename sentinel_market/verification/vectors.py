@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from sentinel_market.compute.attention import CausalMask, attend
 from sentinel_market.compute.portable import portable_arithmetic
 from sentinel_market.config.boundaries import Direction
 from sentinel_market.config.graders import Grader
@@ -63,6 +64,15 @@ def _indices(count: int, x: Tensor) -> Tensor:
     return (torch.arange(count) ** 2 % len(x)).to(x.device)
 
 
+def _attend(x: Tensor) -> Tensor:
+    """Attend within two documents, of which the second crosses the end of a tile."""
+    starts = (torch.arange(len(x)) >= 100).long().unsqueeze(0) * 100
+    query, key, value = (
+        part.unflatten(1, (-1, 32)).transpose(0, 1)[None] for part in x[:, :128].split([64, 32, 32], 1)
+    )
+    return attend(query, key, value, CausalMask(starts, starts), scaling=2.0**-5, sinks=x[-1, :2])
+
+
 OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "add with alpha": lambda x: torch.add(x, x.T, alpha=0.3).sub_(x, alpha=1.7),
     "divide": lambda x: x / 3 + x / torch.tensor(0.7) + 1.1 / (x * x + 1) + x.T / (x * x + 1),
@@ -77,7 +87,7 @@ OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "embedding": lambda x: functional.embedding(_indices(999, x), x, padding_idx=1),
     "gather": lambda x: x.gather(1, _indices(len(x), x).unsqueeze(1)),
     "index_copy": lambda x: x.detach().index_copy(0, torch.arange(9, device=x.device) * 2, x[-9:]),
-    "pow": lambda x: x**3 * 7.0 ** x[0].detach(),
+    "pow": lambda x: x**3 * 7.0 ** x[0].detach() + (x * x + 1) ** -0.5,
     "sqrt": torch.sqrt,
     "rsqrt": torch.rsqrt,
     "exp": torch.exp,
@@ -94,7 +104,14 @@ OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "logsumexp": lambda x: x.logsumexp(dim=1),
     "softmax": lambda x: x.softmax(dim=1),
     "layer_norm": lambda x: functional.layer_norm(x, x.shape[1:], x[-1], x[-2]),
-    "attention": lambda x: functional.scaled_dot_product_attention(x[None] / 8, x[None] / 8, x[None], is_causal=True),
+    "attention": _attend,
+    "cumsum": lambda x: x.cumsum(dim=1),
+    "topk": lambda x: x.clamp(max=7).topk(9).values,
+    "scatter_add": lambda x: x.scatter_add(0, _indices(len(x), x).unsqueeze(1).expand_as(x), x),
+    "convolution": lambda x: functional.conv1d(x[None], x[:, None, -4:], padding=3, groups=len(x)),
+    "solve_triangular": lambda x: torch.linalg.solve_triangular(
+        x[:64, :64] / 32, x[:64], upper=False, unitriangular=True
+    ),
 }
 """Functions of a square matrix that together use each rule of the portable arithmetic."""
 

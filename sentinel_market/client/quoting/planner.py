@@ -26,9 +26,10 @@ from sentinel_market.costs.estimates import job_workload
 from sentinel_market.costs.hardware import JobMachines, slowest_machine
 from sentinel_market.costs.memory import local_memory, local_run_memory
 from sentinel_market.costs.workload import Workload
-from sentinel_market.models.checks import require_trainable, require_trainable_job, runs_portable
+from sentinel_market.models.checks import require_trainable
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.runtime.measurement import measure_disk_speed
+from sentinel_market.training.checks import find_unportable_feature, require_trainable_job
 from sentinel_market.training.memory import needs_activation_checkpointing
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration, format_gigabytes
@@ -226,9 +227,9 @@ def _requested_classes(request: JobRequest, verifiers: Sequence[Listing]) -> lis
 
 def _find_class_obstacle(request: JobRequest, compute_class: ComputeClass) -> bids.Obstacle | None:
     """Return why no machine could run the job in this class, or None."""
-    if compute_class.kind == "portable" and not runs_portable(request.model):
+    if compute_class.kind == "portable" and (feature := find_unportable_feature(request.model)):
         return bids.Obstacle(
-            "the portable class lacks operators of this model", "use another model, or a verifier of a native class"
+            f"the portable class cannot compute {feature}", "use another model, or a verifier of a native class"
         )
     if compute_class.kind == "portable" and request.options.precision == "bf16":
         return bids.Obstacle("the portable class has its own arithmetic, and no bf16", "use --precision fp32")

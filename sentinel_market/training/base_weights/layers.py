@@ -7,16 +7,20 @@ model of 16 or 4 bits is never copied to fp32, and still gives the results of it
 from __future__ import annotations
 
 import copy
+from collections import defaultdict
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils._python_dispatch import _disable_current_modes
 from transformers.pytorch_utils import Conv1D
 
-from sentinel_market.models.quantization import dequantize
-from sentinel_market.models.quantized_files import is_transposed
+from sentinel_market.compute import kernels, products
+from sentinel_market.models.quantization import NF4_BLOCK, dequantize
+from sentinel_market.models.quantized_files import is_experts, is_transposed
 
 MATRIX_LAYERS: Final = (nn.Linear, Conv1D, nn.Embedding)
 SCALES_SUFFIX: Final = "_scales"
@@ -25,6 +29,10 @@ SCALES_SUFFIX: Final = "_scales"
 _CPU_DECODED_ELEMENTS: Final = 1 << 22
 # Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.
 _GPU_DECODED_ELEMENTS: Final = 1 << 26
+# The mean of a head's rows is estimated from about this many of them.
+_CENTER_SAMPLES: Final = 1024
+_ROUNDINGS: Final = "_roundings"
+"""The attribute in which a layer of the portable class has the `_Rounding` of each of its matrices."""
 
 
 def max_decoded_elements(device_type: str) -> int:
@@ -39,6 +47,15 @@ def decode_on_use(model: nn.Module) -> None:
             layer.forward = partial(_embed if isinstance(layer, nn.Embedding) else _project, layer)  # type: ignore[method-assign]
 
 
+def use_exact_products(model: Any) -> None:
+    """Make the frozen matrices of a model, and its head, compute in the portable class. Call `decode_on_use` first."""
+    head = model.get_output_embeddings()
+    head.forward = partial(_project, head)  # Also a head that trains needs centering.
+    for layer in model.modules():
+        if isinstance(layer, nn.Linear | Conv1D) or is_experts(layer):
+            setattr(layer, _ROUNDINGS, defaultdict(partial(_Rounding, is_centered=layer is head)))
+
+
 def _embed(layer: Any, ids: Tensor) -> Tensor:
     """Run the layer's own code on an fp32 table of the rows that are needed. Some families scale the rows there."""
     small_layer = copy.copy(layer)
@@ -50,13 +67,14 @@ def _embed(layer: Any, ids: Tensor) -> Tensor:
 
 def _project(layer: Any, inputs: Tensor) -> Tensor:
     """Apply a frozen linear layer: [..., in] -> [..., out]."""
-    return _linear(inputs, *_get_matrix(layer, "weight"), layer.bias)
+    return _linear(inputs, *_get_matrix(layer, "weight"), layer.bias, rounding=_get_rounding(layer, "weight"))
 
 
 def project_expert(experts: nn.Module, name: str, index: int, inputs: Tensor) -> Tensor:
     """Apply one expert's part of the frozen stack `name`, without a bias: [rows, in] -> [rows, out]."""
     weights, scales = _get_matrix(experts, name)
-    return _linear(inputs, weights[index], None if scales is None else scales[index], None)
+    scales = None if scales is None else scales[index]
+    return _linear(inputs, weights[index], scales, None, rounding=_get_rounding(experts, (name, index)))
 
 
 def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
@@ -65,13 +83,24 @@ def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
     return (weight.mT if scales is None and is_transposed(layer) else weight), scales
 
 
-def _linear(inputs: Tensor, weight: Tensor, scales: Tensor | None, bias: Tensor | None) -> Tensor:
+def _get_rounding(layer: Any, key: object) -> _Rounding | None:
+    roundings = vars(layer).get(_ROUNDINGS)
+    return None if roundings is None else roundings[key]
+
+
+def _linear(
+    inputs: Tensor, weight: Tensor, scales: Tensor | None, bias: Tensor | None, *, rounding: _Rounding | None
+) -> Tensor:
+    outputs: Tensor
+    if rounding is not None:
+        outputs = _ExactLinear.apply(inputs, weight, scales, rounding)  # type: ignore[no-untyped-call]
+        return outputs if bias is None else outputs + bias
     device_type = inputs.device.type
     has_autocast = torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type)
     dtype = torch.get_autocast_dtype(device_type) if has_autocast else torch.float32
     if weight.dtype == dtype:
         return functional.linear(inputs, weight, bias)
-    outputs: Tensor = _DecodingLinear.apply(inputs.to(dtype), weight, scales)  # type: ignore[no-untyped-call]
+    outputs = _DecodingLinear.apply(inputs.to(dtype), weight, scales)  # type: ignore[no-untyped-call]
     return outputs if bias is None else outputs + bias.to(dtype)
 
 
@@ -101,6 +130,79 @@ class _DecodingLinear(torch.autograd.Function):
         for rows in chunks:
             total += gradient[..., rows] @ _decode(weight, scales, rows, gradient.dtype)
         return total.to(gradient.dtype), None, None
+
+
+@dataclass
+class _Rounding:
+    """The scales with which the portable class rounds a frozen matrix, for each direction. Its first use finds them.
+
+    Attributes:
+        is_centered: Whether the backward pass subtracts the mean row from the matrix. A head needs that, because
+            thousands of tiny probabilities round to zero, and all its rows share a large mean.
+    """
+
+    is_centered: bool
+    forward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
+    backward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
+    center: Tensor | None = None
+
+
+class _ExactLinear(torch.autograd.Function):
+    """A linear layer of the portable class, which rounds each block of its matrix as it decodes it."""
+
+    @staticmethod
+    def forward(context: Any, inputs: Tensor, weight: Tensor, scales: Tensor | None, rounding: _Rounding) -> Tensor:
+        context.rounding = rounding = _Rounding(rounding.is_centered) if weight.requires_grad else rounding
+        context.save_for_backward(weight, scales, inputs if weight.requires_grad else None)
+        width = inputs.shape[-1]
+        with _disable_current_modes():
+            outputs = products.matmul_stored(
+                inputs.reshape(-1, width),
+                lambda columns, rows: _decode_block(weight, scales, rows, columns).mT,
+                inputs.new_zeros(len(weight)),
+                known_scales=rounding.forward,
+                chunk_size=_count_columns(width, inputs.device),
+            )
+            # This is `view`, but autograd would forbid changing a view in place.
+            result: Tensor = torch.ops.aten._unsafe_view(outputs, (*inputs.shape[:-1], len(weight)))
+        return result
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None, None]:
+        (weight, scales, inputs), rounding = context.saved_tensors, context.rounding
+        width = weight.shape[1] if scales is None else 2 * weight.shape[1]
+        with _disable_current_modes():
+            rows = gradient.reshape(-1, len(weight))
+            if rounding.is_centered and rounding.center is None:
+                sampled = slice(0, len(weight), max(1, len(weight) // _CENTER_SAMPLES))
+                rounding.center = kernels.mean(_decode_block(weight, scales, sampled, slice(0, width)).float(), [0])
+            result = products.matmul_stored(
+                rows,
+                partial(_decode_block, weight, scales),
+                rows.new_zeros(width) if rounding.center is None else rounding.center,
+                known_scales=rounding.backward,
+                chunk_size=_count_columns(len(weight), rows.device),
+            )
+            if rounding.center is not None:
+                result.add_(kernels.total(rows, [1], keepdim=True) * rounding.center)
+            weight_gradient = None if inputs is None else products.matmul(rows.T, inputs.reshape(-1, width))
+            return result.view(*gradient.shape[:-1], width), weight_gradient, None, None
+
+
+def _count_columns(num_terms: int, device: torch.device) -> int:
+    """Return the columns of a block in a product with this many terms. No block of 4 bits is divided."""
+    columns = max_decoded_elements(device.type) // min(num_terms, products.MAX_TERMS)
+    return max(1, columns // NF4_BLOCK) * NF4_BLOCK
+
+
+def _decode_block(weight: Tensor, scales: Tensor | None, rows: slice, columns: slice) -> Tensor:
+    """Return a block of a matrix [out, in], in bf16 or fp32."""
+    if scales is None:
+        block = weight[rows, columns]
+        return block if block.dtype == torch.bfloat16 else block.float()
+    size = 2 * weight.shape[1] // scales.shape[1]
+    codes = weight[rows, columns.start // 2 : columns.stop // 2]
+    return dequantize(codes, scales[rows, columns.start // size : columns.stop // size])
 
 
 def _chunks(weight: Tensor, width: int) -> list[slice]:

@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 from sentinel_market.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.data.tokenization.encoder import Encoder
 from sentinel_market.utils.errors import ConfigError
-from tests.support.models import write_model
+from tests.support.models import ALL_CONFIGS, write_model
 from tests.unit.client.support import PORTABLE, chat_rows, network, quote
 
 ROWS = chat_rows(40)
@@ -53,8 +53,6 @@ def test_experts_count_in_full_for_memory_and_by_their_share_for_compute(tmp_pat
         ("qwen3.5", {"target_modules": ["q_proj"], "stages": 4}, "stage 0 of 4"),
         ("gemma-4-e2b", {"stages": 2}, "--stages 1"),
         ("mixtral", {"method": "full"}, "--method lora"),
-        ("mixtral", {"compute_class": "portable", "local": True}, "--compute-class native"),
-        ("mixtral", {"rules": network(classes=(PORTABLE,))}, "native class"),
         ("mixtral", {"target_modules": ["gate"]}, "'gate'.*q_proj.*experts"),
         ("llama-3.2", {"target_modules": ["experts"]}, "'experts'"),
         ("llama-3.2", {"target_modules": ["q_proj"], "method": "full"}, "--method lora"),
@@ -66,6 +64,27 @@ def test_experts_count_in_full_for_memory_and_by_their_share_for_compute(tmp_pat
 def test_what_a_model_cannot_do_is_refused(tmp_path: Path, family: str, options: dict[str, Any], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         quote(write_base(tmp_path, family), **{"rows": ROWS} | options)
+
+
+@pytest.mark.parametrize(
+    ("options", "way_out"),
+    [
+        ({"compute_class": "portable", "local": True}, "--compute-class native"),
+        ({"rules": network(classes=(PORTABLE,))}, "native class"),
+    ],
+)
+@pytest.mark.parametrize(("settings", "named"), [({"hidden_act": "mish"}, "mish"), ({"head_dim": 4098}, "wider")])
+def test_a_model_outside_the_portable_class_is_refused_with_the_reason(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    settings: dict[str, Any],
+    named: str,
+    options: dict[str, Any],
+    way_out: str,
+) -> None:
+    monkeypatch.setitem(ALL_CONFIGS, "qwen3", ALL_CONFIGS["qwen3"] | settings)
+    with pytest.raises(ConfigError, match=f"{named}.*{way_out}"):
+        quote(write_base(tmp_path, "qwen3"), rows=ROWS, **options)
 
 
 def test_a_model_without_weights_is_not_advised_to_use_lora(tmp_path: Path) -> None:

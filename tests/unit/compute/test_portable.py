@@ -10,26 +10,37 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.compute import kernels
+from lab.harness.arithmetic import rounded_products
 from sentinel_market.compute.portable import UnsupportedOperationError, portable_arithmetic
+from sentinel_market.training.objectives.losses import cross_entropy
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.verification.vectors import OPERATIONS, StepCase, load_vectors, normals, run_operation
+from tests.unit.compute.support import relative_error, same_bits
 
 STEPS = load_vectors()["steps"]
+# These round their operands to codes.
+PRODUCTS = ("mm", "bmm", "addmm", "attention", "solve_triangular")
 
 
-def same_bits(first: Tensor, second: Tensor) -> bool:
-    return torch.equal(first.view(torch.int32), second.view(torch.int32))
-
-
-@pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in ("attention", "topk")])
 def test_an_operation_and_its_gradient_are_close_to_fp64(name: str) -> None:
     x = normals("x", 263, 263) * 3
     with portable_arithmetic():
         results = run_operation(name, x)
     for result, expected in zip(results, run_operation(name, x.double()), strict=True):
-        typical = float(expected.abs().nanmean())
-        torch.testing.assert_close(result.double(), expected, rtol=2e-5, atol=5e-5 * typical, equal_nan=True)
+        if name in PRODUCTS:
+            assert relative_error(result, expected) < 0.02
+        else:
+            tolerance = 5e-5 * float(expected.abs().nanmean())
+            torch.testing.assert_close(result.double(), expected, rtol=2e-5, atol=tolerance, equal_nan=True)
+
+
+def test_topk_takes_the_lowest_index_among_equal_scores() -> None:
+    scores = torch.tensor([-1.0, -0.0, 2.0, 0.0, 2.0, *[0.0] * 100], requires_grad=True)
+    with portable_arithmetic():
+        values, indices = scores.topk(4)
+        values.sum().backward()
+    assert indices.tolist() == [2, 4, 1, 3] and scores.grad.nonzero().flatten().tolist() == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(
@@ -48,22 +59,13 @@ def test_the_order_of_the_terms_changes_no_bit(length: int) -> None:
     """The terms are as large as their grid allows, and all but the smallest cancel. So any rounded sum would show."""
     half = (1.999 - normals("a", 2, length // 2).abs() / 16) * (1 + (torch.arange(length // 2) % 7 == 0) * -0.99999)
     a = torch.cat([half, torch.full((2, length % 2), 1e-3), -half], dim=1)
-    b = a.abs().T.contiguous()
     order = torch.randperm(length)
     with portable_arithmetic():
-        assert same_bits(a @ b, a[:, order] @ b[order])
         assert same_bits(a.sum(dim=1), a[:, order].sum(dim=1))
 
 
-def test_the_chunks_of_a_product_change_no_bit(monkeypatch: pytest.MonkeyPatch) -> None:
-    a, b = normals("a", 5, 40), normals("b", 40, 33)
-    whole = kernels.matmul(a, b)
-    monkeypatch.setattr(kernels, "_PRODUCT_CHUNK", 100)
-    assert same_bits(kernels.matmul(a, b), whole)
-
-
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.parametrize("name", [name for name in OPERATIONS if name != "attention"])
 def test_what_is_not_finite_in_fp32_is_not_finite_here(name: str, value: float) -> None:
     x = normals("x", 263, 263)
     x[0, 0] = value
@@ -72,25 +74,14 @@ def test_what_is_not_finite_in_fp32_is_not_finite_here(name: str, value: float) 
     assert not result[~OPERATIONS[name](x).isfinite()].isfinite().any()
 
 
-@pytest.mark.parametrize("columns", [1, 5])
-def test_a_product_with_zeros_keeps_nan_and_has_no_negative_zero(columns: int) -> None:
-    a = torch.tensor([[math.nan, 1.0], [-1.0, -2.0]])
-    with portable_arithmetic():
-        result = a @ torch.zeros(2, columns)
-    assert result[0].isnan().all() and same_bits(result[1], torch.zeros(columns))
-
-
-def test_attention_gives_zeros_where_all_is_masked() -> None:
-    x = normals("x", 1, 3, 4)
-    with portable_arithmetic():
-        result = functional.scaled_dot_product_attention(x, x, x, torch.ones(3, 3, dtype=torch.bool).tril(-1))
-    assert not result[0, 0].any() and result[0, 1:].all()
-
-
 REFUSED: dict[str, Callable[[Tensor], object]] = {
     "erfinv": torch.erfinv,
-    "cumsum": lambda x: x.cumsum(0),
-    "topk": lambda x: x.topk(2),
+    "cumprod": lambda x: x.cumprod(0),
+    "topk": lambda x: x.topk(2, largest=False),
+    "max.dim": lambda x: x.max(0),
+    "attention": lambda x: functional.scaled_dot_product_attention(x[None, None], x[None, None], x[None, None]),
+    "convolution": lambda x: functional.conv1d(x[None], x[:, :, None]),
+    "solve_triangular": lambda x: torch.linalg.solve_triangular(x, x, upper=False),
     "amax": lambda x: x.amax(0),
     "rand": lambda x: torch.rand(3),
     "normal_": lambda x: x.normal_(),
@@ -107,7 +98,7 @@ REFUSED: dict[str, Callable[[Tensor], object]] = {
     "mm": lambda x: x.double() @ x.double(),
     "sum": lambda x: x.sum(dtype=torch.float64),
     "scatter.src": lambda x: x.scatter(0, torch.zeros(4, 4, dtype=torch.int64), x),
-    "scatter_add": lambda x: x.scatter_add(0, torch.zeros(4, 4, dtype=torch.int64), x),
+    "scatter_add": lambda x: x.scatter_add(0, torch.zeros(2, 4, dtype=torch.int64), x),
     "index_copy": lambda x: x.index_copy(0, torch.zeros(4, dtype=torch.int64), x),
 }
 
@@ -121,24 +112,25 @@ def test_an_operation_without_a_portable_form_is_refused(name: str) -> None:
 @pytest.mark.parametrize("name", STEPS)
 def test_a_step_is_close_to_fp32(name: str) -> None:
     case = StepCase(**STEPS[name])
-    stages = case.build_stages(portable=True)
-    results = case.run(stages)
-    for stage in stages:
-        stage.portable = False
-    tolerance = 1e-3 if name == "large vocabulary" else 1e-4  # A longer sum leaves fewer bits for each term.
-    for result, expected in zip(results, case.run(stages), strict=True):
-        assert (result - expected).norm() < tolerance * expected.norm()
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("objective", ["cross_entropy", "dpo"])
-@pytest.mark.parametrize("name", [name for name, case in STEPS.items() if case.keys() == {"model"}])
-def test_adapters_of_each_family_are_close_to_fp32(name: str, objective: str) -> None:
-    settings = {"method": "lora", "stored_type": "bfloat16", "stages": 1 if objective == "dpo" else 2}
-    case = StepCase(**STEPS[name], **settings, objective=objective, checkpoint_activations=True)
-    results, references = (case.run(case.build_stages(portable=portable)) for portable in (True, False))
+    results = case.run(case.build_stages(portable=True))
+    with rounded_products(torch.float32):
+        references = case.run(case.build_stages(portable=False))
+    # A router or an indexer that chooses otherwise for one token moves the gradient of so small a batch.
+    tolerance = 0.25 if any("expert" in key or "indexer" in key for key in case.model) else 0.05
     for result, expected in zip(results, references, strict=True):
-        assert (result - expected).norm() < 1e-4 * expected.norm()
+        assert relative_error(result, expected) < tolerance
+
+
+def test_the_gradient_of_a_head_with_a_large_mean_is_accurate() -> None:
+    """Each probability is too small for a code of its own, but together they cancel the mean of the target's row."""
+    (stage,) = StepCase(**STEPS["large vocabulary"], method="lora").build_stages(portable=True)
+    head = stage.transformer.lm_head.weight
+    head.data = head.data + 1
+    hidden, targets = (normals("hidden", 6, 16) / 2).requires_grad_(), torch.arange(6).unsqueeze(1)
+    with portable_arithmetic():
+        (gradient,) = torch.autograd.grad(cross_entropy(stage.compute_logits(hidden), targets).sum(), hidden)
+    (expected,) = torch.autograd.grad(cross_entropy(hidden @ head.T, targets).sum(), hidden)
+    assert relative_error(gradient, expected) < 0.03
 
 
 def test_activation_checkpointing_changes_no_bit() -> None:

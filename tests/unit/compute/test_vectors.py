@@ -64,9 +64,8 @@ def test_other_kernels_and_thread_counts_give_the_known_digests(kernels: str, th
     assert f"{limits.get('ATEN_CPU_CAPABILITY', '').upper()} kernels, threads: {threads}\n" in result.stdout
 
 
-def test_each_portable_family_has_a_vector() -> None:
-    families = {model_type for model_type, family in FAMILIES.items() if family.is_portable}
-    assert {case["model"]["model_type"] for case in VECTORS["steps"].values()} == families
+def test_each_family_has_a_vector() -> None:
+    assert {case["model"]["model_type"] for case in VECTORS["steps"].values()} == FAMILIES.keys()
 
 
 def test_each_rule_has_a_vector(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -273,19 +273,14 @@ def test_only_capped_attention_keeps_its_scores(family: str, scores: int) -> Non
     assert kept_attention_scores(model) == scores
 
 
-@pytest.mark.parametrize("family", ["llama-3.2", "gpt-2"])
-def test_the_portable_class_keeps_the_scores_of_every_family(family: str) -> None:
-    model = with_architecture(ModelSection(name="base", method="full", seq_len=16), ALL_CONFIGS[family])
-    assert kept_attention_scores(model, portable=True) == 4 * 16
-
-
 @pytest.mark.parametrize(
     "architecture",
-    ["", "[]", "[" * 30_000, "9" * 5000, "{}", '{"n_head": "4"}', '{"n_head": -4}', '{"n_head": 1' + "0" * 400 + "}"],
-    ids=lambda architecture: architecture[:16],
+    ["", "[]", "[" * 30_000, "9" * 5000, "{}"]
+    + [f'{{"num_attention_heads": {heads}, "model_type": "gpt_oss"}}' for heads in ('"4"', "-4", "1" + "0" * 400)],
+    ids=lambda architecture: architecture[:28],
 )
 def test_the_scores_of_a_hostile_architecture_are_counted_without_an_error(architecture: str) -> None:
-    assert kept_attention_scores(ModelSection(name="base", seq_len=16, architecture=architecture), portable=True) == 0
+    assert kept_attention_scores(ModelSection(name="base", seq_len=16, architecture=architecture)) == 0
 
 
 @pytest.mark.parametrize("family", ["qwen3.5", "qwen4"])

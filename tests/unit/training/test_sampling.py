@@ -12,7 +12,6 @@ import torch
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.config.job import ModelSection
 from sentinel_market.models.architecture import cache_sizes
-from sentinel_market.models.checks import runs_portable
 from sentinel_market.training.completions import PADDING
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.sampling import draw_tokens
@@ -49,13 +48,13 @@ def test_each_family_samples_with_the_probabilities_of_training(
         # With two heads, a quarter of the scores of sparse attention are 0, and a cache breaks such ties differently.
         monkeypatch.setitem(ALL_CONFIGS[family], "indexer_n_heads", 16)
     section = load_test_model(write_model(tmp_path, family, dtype=torch.bfloat16))
-    for portable in {False, runs_portable(section)}:
+    for portable, tolerance in ((False, 1e-3), (True, 2e-2)):
         model = load_model(section, portable=portable)
         tokens, probabilities = model.sample(PROMPTS, CONFIG, 0)
         for row, ids in enumerate(tokens):
             completion = ids[ids != PADDING].tolist()
             expected = predict(model, PROMPTS[row // 4], completion)[range(len(completion)), completion]
-            torch.testing.assert_close(probabilities[row, : len(completion)], expected, rtol=1e-3, atol=0)
+            torch.testing.assert_close(probabilities[row, : len(completion)], expected, rtol=tolerance, atol=0)
 
     cache = StageModel(section).transformer(torch.ones((1, section.seq_len), dtype=torch.int64), use_cache=True)
     keys = [getattr(layer, "keys", None) for layer in cache.past_key_values.layers]

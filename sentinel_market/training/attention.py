@@ -1,0 +1,125 @@
+"""The attention functions that a stage registers with `transformers`. Neither builds a mask of a whole row.
+
+The native one calls `sdpa` once for each packed document, which can then use FlashAttention. The portable one is
+`compute.attention`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from transformers import AttentionInterface, AttentionMaskInterface
+from transformers.integrations.sdpa_attention import sdpa_attention_forward
+from transformers.masking_utils import sdpa_mask
+
+from sentinel_market.compute.attention import CausalMask, attend
+from sentinel_market.data.corpus import position_ids
+
+_NATIVE: Final = "sentinel_documents"
+_PORTABLE: Final = "sentinel_portable"
+
+
+def use_own_attention(network: Any, *, portable: bool, is_recurrent: bool) -> None:
+    """Replace the attention of a model. A native one keeps its own if it cannot use `sdpa`, or is never packed."""
+    config = network.config
+    if portable:
+        config._attn_implementation = _PORTABLE
+    elif config._attn_implementation == "sdpa" and not is_recurrent:
+        config._attn_implementation = _NATIVE
+    if hasattr(network.base_model, "_maybe_slice_kv_shared_inputs"):
+        # Gemma 4 slices its masks to the tokens whose logits are needed. In a stage, those are all.
+        network.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
+
+
+def _make_causal_mask(
+    *,
+    batch_size: int,
+    q_length: int,
+    kv_length: int,
+    kv_offset: int,
+    mask_function: Callable[..., Tensor],
+    attention_mask: Tensor | None,
+    device: torch.device,
+    local_size: int | None = None,
+    **_: object,
+) -> CausalMask:
+    """Describe the mask that `transformers` asks for. A document starts at each token that cannot see the one before.
+
+    Args:
+        attention_mask: bool, shape [B, tokens so far]. It is false for padding, of which each token is a document.
+        local_size: The size of a sliding window.
+    """
+    rows = torch.arange(batch_size, device=device).unsqueeze(1)
+    later = torch.arange(kv_offset + 1, kv_offset + kv_length, device=device).unsqueeze(0)
+    continues = mask_function(rows, 0, later, later - 1).expand(batch_size, -1)
+    if attention_mask is not None:
+        continues = continues & attention_mask[rows, later - 1]
+    starts = torch.cat([torch.ones((batch_size, 1), dtype=torch.bool), ~continues.cpu()], dim=1)
+    indices = torch.arange(kv_length)
+    document_starts = indices - position_ids(starts)
+    first_keys = document_starts if local_size is None else document_starts.maximum(indices - local_size + 1)
+    return CausalMask(document_starts, first_keys[:, -q_length:])
+
+
+def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
+    """Sampling pads its rows and does not pack them, so it gets the mask of `sdpa`."""
+    if arguments["attention_mask"] is not None or arguments["q_length"] != arguments["kv_length"]:
+        return sdpa_mask(**arguments)
+    return _make_causal_mask(**arguments)
+
+
+def _attend_natively(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask | Tensor | None, **options: Any
+) -> tuple[Tensor, None]:
+    """Return the attention [B, Q, H, D] of queries [B, H, Q, D], computed for each document on its own."""
+    if not isinstance(mask, CausalMask):
+        return sdpa_attention_forward(module, query, key, value, mask, **options)
+    if not mask.first_keys.any():
+        return sdpa_attention_forward(module, query, key, value, None, **options)
+
+    batch_size, num_heads, length, _ = query.shape
+    row_starts = length * torch.arange(batch_size).unsqueeze(1)
+    bounds = [*(mask.document_starts + row_starts).unique_consecutive().tolist(), batch_size * length]
+    lengths = [stop - start for start, stop in pairwise(bounds)]
+    # The rows are joined and split again, because the gradient of each slice would be as large as the whole.
+    documents = [x.transpose(1, 2).flatten(end_dim=1).split(lengths) for x in (query, key, value)]
+    first_keys = (mask.first_keys - mask.document_starts).flatten().split(lengths)
+    outputs = []
+    for *tensors, firsts in zip(*documents, first_keys, strict=True):
+        window = None
+        if firsts[-1]:  # The document is longer than a sliding window.
+            indices = torch.arange(len(firsts), device=query.device)
+            distances = indices.unsqueeze(1) - indices
+            window = ((distances >= 0) & (distances < len(firsts) - int(firsts[-1])))[None, None]
+        own_query, own_key, own_value = (x.unsqueeze(0).transpose(1, 2) for x in tensors)
+        outputs.append(sdpa_attention_forward(module, own_query, own_key, own_value, window, **options)[0])
+    return torch.cat(outputs, dim=1).view(batch_size, length, num_heads, -1), None
+
+
+def _attend_portably(
+    _module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: CausalMask | Tensor,
+    *,
+    scaling: float,
+    softcap: float | None = None,
+    s_aux: Tensor | None = None,
+    **_: object,
+) -> tuple[Tensor, None]:
+    """Return the attention [B, Q, H, D] of queries [B, H, Q, D]. `s_aux` is the sinks of gpt-oss."""
+    if isinstance(mask, Tensor):  # Qwen4 selects the keys of each query, and gives an additive mask [B, 1, Q, K].
+        zeros = torch.zeros((len(key), key.shape[2]), dtype=torch.int64)
+        mask = CausalMask(zeros, zeros[:, : query.shape[2]], selected=mask.squeeze(1) == 0)
+    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux), None
+
+
+AttentionInterface.register(_NATIVE, _attend_natively)
+AttentionMaskInterface.register(_NATIVE, _make_native_mask)
+AttentionInterface.register(_PORTABLE, _attend_portably)
+AttentionMaskInterface.register(_PORTABLE, _make_causal_mask)

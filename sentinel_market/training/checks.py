@@ -1,0 +1,55 @@
+"""Checks that a job can be trained, before any weights are downloaded or any money is locked.
+
+The client calls them before it computes a job's price, and workers and verifiers for a job that they have received.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import torch
+
+from sentinel_market.compute.portable import UnsupportedOperationError
+from sentinel_market.compute.products import MAX_TERMS
+from sentinel_market.config.job import JobSpec, ModelSection
+from sentinel_market.config.objectives import OBJECTIVES
+from sentinel_market.models.architecture import get_meta_model, shrink_model
+from sentinel_market.models.checks import require_trainable
+from sentinel_market.models.families import get_family
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.config import TrainingConfig
+from sentinel_market.training.model import StageModel
+from sentinel_market.utils.errors import ConfigError
+
+
+def require_trainable_job(spec: JobSpec) -> None:
+    """Raise ConfigError unless the job's model can be trained with the job's stages, compute class and objective."""
+    model, objective = spec.model, spec.training.objective
+    require_trainable(model, spec.parallelism.stages)
+    if spec.compute_class.kind == "portable" and (feature := find_unportable_feature(model)):
+        raise ConfigError(f"the portable class cannot compute {feature} in {model.name}; use --compute-class native")
+    if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
+        raise ConfigError(
+            f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
+            "the two; train on the chosen answers with --objective cross_entropy, or choose another model"
+        )
+
+
+def find_unportable_feature(model: ModelSection) -> str:
+    """Return what keeps a trainable model out of the portable class, such as a rare activation function, or ""."""
+    for module in get_meta_model(model).modules():
+        if max(getattr(module, name, 0) for name in ("head_dim", "head_size")) > MAX_TERMS:
+            return f"attention heads that are wider than {MAX_TERMS}"
+    return _try_portable_step(shrink_model(model))
+
+
+@lru_cache(maxsize=16)
+def _try_portable_step(model: ModelSection) -> str:
+    stage = StageModel(model, portable=True)
+    stage.load_weights(stage.initial_weights(0))
+    tokens = torch.arange(2).unsqueeze(0)
+    try:
+        stage.run_microbatch(Microbatch(tokens, tokens), TrainingConfig(steps=1, learning_rate=1.0), tokens.numel())
+    except UnsupportedOperationError as error:
+        return error.operation
+    return ""
