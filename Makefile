@@ -28,7 +28,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo bench bench-programs test test-unit test-contracts test-python test-services wheel
-.PHONY: docs test-docs test-slow hooks reference
+.PHONY: docs test-docs test-slow test-ptx triton hooks reference
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
@@ -80,6 +80,12 @@ $(VENV)/.docs: $(VENV)/.dev requirements/docs.lock
 	@$(PIP) --no-deps -r requirements/docs.lock
 	@touch $@
 
+# It stays off the import path, because torch behaves differently once it can import it.
+$(VENV)/.triton: $(VENV)/.made requirements/triton.lock
+	@echo "Installing Triton into $(VENV)/triton: 200 MB."
+	@$(PIP) --no-deps --upgrade --target $(VENV)/triton -r requirements/triton.lock
+	@touch $@
+
 node_modules/.installed: $(VENV)/.runtime package.json package-lock.json .npmrc
 	@echo "Installing the contracts' tools (Hardhat, Anvil, the Solidity compiler, OpenZeppelin) and uPlot: about 70 MB to download, 210 MB on disk."
 	@$(BIN)/npm ci --no-audit --no-fund --loglevel=error
@@ -114,6 +120,8 @@ setup-dev: ## the same, the test tools, and the contracts' tests compiled
 	@$(COMPILE_SOURCES)
 
 contracts: artifacts/.compiled ## compile the contracts
+
+triton: $(VENV)/.triton ## Triton, with which tests and benchmarks generate GPU kernels without a GPU
 
 hooks: setup-dev ## run the quick checks before each commit
 	@$(BIN)/pre-commit install
@@ -166,6 +174,9 @@ test-docs: setup-dev ## run the commands of all pages, and the examples, on a ti
 
 test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Chromium, llama.cpp and Ollama; it names those that are not installed
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
+
+test-ptx: setup-dev triton ## compile the kernels of the portable class for an NVIDIA GPU, and check their instructions
+	@$(BIN)/python -m pytest -rfE -n 2 -m ptx tests/unit/compute/test_ptx.py $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py
