@@ -28,6 +28,8 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ["CUDA_VISIBLE_DEVICES"] = ""
 # This process and all that it starts are in one compute class, so a test can compute what a job must give.
 os.environ.update(with_deterministic_settings(os.environ), OMP_NUM_THREADS="1")
+# Compiling the portable class's kernels takes minutes, and changes no bit.
+os.environ["TORCH_COMPILE_DISABLE"] = "1"
 
 # A test's threads and processes wake each other very often. As batch work, they do not also interrupt each other.
 with suppress(AttributeError, OSError):  # not Linux, or a sandbox that refuses it

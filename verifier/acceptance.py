@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shutil
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.compute.device import Devices
@@ -27,6 +27,7 @@ from sentinel_market.runtime import rank
 from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
 from sentinel_market.runtime.job_process import choose_rank_devices
 from sentinel_market.runtime.policy import JobPolicy, ModelPolicy, require_public_model
+from sentinel_market.runtime.self_test import require_implementation
 from sentinel_market.training.checks import require_trainable_job
 from sentinel_market.training.job import read_corpus, require_valid_reference
 from sentinel_market.training.memory import PROGRAM_BYTES
@@ -90,9 +91,11 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     devices, stopping = participant.devices, participant.stopping
     with closing(ChildProcess(stopping=stopping)) as child:
         if not policy.listed_classes:  # Only a probe of the device can tell whether it has the job's class.
-            call_all(
-                [child], rank.enter_class, spec.compute_class, devices.name, timeout=START_SECONDS, stopping=stopping
-            )
+            implementation = None
+            if spec.compute_class.kind == "portable":  # An inspection needs no compiled kernels.
+                implementation = replace(require_implementation(devices.name, stopping), compiled=False)
+            entry = (spec.compute_class, devices.name, implementation)
+            call_all([child], rank.enter_class, *entry, timeout=START_SECONDS, stopping=stopping)
         arguments = (spec, data, devices, policy.machine, policy.for_models(job.submitter))
         try:
             return call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)[0]

@@ -1,214 +1,223 @@
-"""`sentinel doctor --device`: does a device repeat a step to the bit, and how fast is it?
+"""`sentinel doctor --device`: does a device compute what jobs compute, to the bit, and how fast?
 
-The step runs in job processes, as a worker's does. Its tokens and weights are the same on every machine, so all
-machines of one compute class must print the same digest for the same model.
+The portable class must give the known digests. A native class has none, so two processes must agree, and its digests
+can be compared between machines. All models are generated, so nothing is downloaded.
 """
 
 from __future__ import annotations
 
+import getpass
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any, Final
+from functools import cache
+from typing import Final, Literal
 
-import torch
-
+from sentinel_market import __version__
 from sentinel_market.compute.classes import class_fields, portable_class
-from sentinel_market.compute.device import Devices, find_backend
-from sentinel_market.config.job import (
-    ComputeClass,
-    DataSection,
-    JobSpec,
-    ModelSection,
-    Precision,
-    RoundsSection,
-    TrainingSection,
+from sentinel_market.compute.device import Devices, is_cpu
+from sentinel_market.compute.fusion import Implementation
+from sentinel_market.config.job import ComputeClass, Precision
+from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
+from sentinel_market.runtime.job_process import native_class
+from sentinel_market.runtime.measurement import choose_timed_model, measure_native_flops, measure_portable_flops
+from sentinel_market.runtime.self_test import (
+    COMPILE_SECONDS,
+    JOB_VECTORS,
+    enter_implementation,
+    prepare_child,
+    run_self_test,
 )
-from sentinel_market.models.architecture import lora_config, max_seq_len
-from sentinel_market.models.base_model import has_weights, resolve_model, store_weights
-from sentinel_market.models.initialization import seeded_normals
-from sentinel_market.runtime.isolation import START_SECONDS, run_isolated
-from sentinel_market.runtime.job_process import JobProcess, native_class
-from sentinel_market.training.batches import Batch, Microbatch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.job import training_config
-from sentinel_market.training.precision import DTYPES, autocast
-from sentinel_market.training.step import train_step
-from sentinel_market.training.tensors import NonFiniteError
-from sentinel_market.utils.errors import ConfigError, ProcessFailedError
-from sentinel_market.verification.claims import digest_update
+from sentinel_market.training.model import StageModel
+from sentinel_market.utils.errors import SentinelError
+from sentinel_market.verification import vectors
 
-# These are the microbatches of a step and the tokens of each. Some CPUs are very slow in bf16.
-# The portable step is the same on every device, so that a GPU's digest can be compared with a CPU's.
-_STEP_ON_GPU: Final = (16, 1024)
-_SMALL_STEP: Final = (1, 64)
-_WEIGHT_STD: Final = 0.01
+Arithmetic = Literal["fp32", "bf16", "portable"]
+"""A precision of the native class, or the portable class."""
+
+LARGE_STEP: Final = "large step"
+"""This step fills the device, so it reaches the kernels that real models use. A burn-in repeats it."""
+_PATH: Final = re.compile(r"(?<![\w.])/[^\s'\"(),;]+")
 
 
 @dataclass(frozen=True, kw_only=True)
-class DeviceSetup:
-    """What decides the digests: the device's two classes, the fields of the native one, and the model."""
+class Check:
+    """The outcome of one computation.
 
-    device: str
+    Attributes:
+        name: That of a test vector, or `LARGE_STEP`.
+        digest: The result of its first run.
+        num_runs: How often it has run, in all processes.
+        problem: Why it has failed, or None.
+    """
+
+    arithmetic: Arithmetic
+    name: str
+    digest: str = ""
+    num_runs: int = 0
+    problem: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeviceReport:
+    """All that the command has found. It names no person, no path and no key.
+
+    Attributes:
+        fields: The facts that define the native class.
+        implementation: That of the portable class, or None if the device has failed the self-test.
+        self_test: The self-test's outcome in words.
+        flops: The FLOP/s in each arithmetic. After a failed check, none is measured.
+    """
+
+    ok: bool
+    version: str
     native: ComputeClass
     fields: dict[str, str]
     portable: ComputeClass
-    model: ModelSection
-    model_folder: Path
+    implementation: Implementation | None
+    self_test: str
+    flops: dict[Arithmetic, int]
+    checks: list[Check]
 
 
-@dataclass(frozen=True, kw_only=True)
-class StepCheck:
-    """The outcome of repeating one step.
+def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
+    """Repeat the self-test, run all checks, and measure the speed. That takes minutes.
 
-    Attributes:
-        name: A precision of the native class, or `portable`.
-        digests: The digest of the first run, and the first one that differs from it, if any does.
-        num_runs: How often the step has run, in two processes.
-        error: Why the step could not be computed.
-        tokens_per_second: The speed of a worker's step, with the optimizer.
-        peft_tokens_per_second: The same for `peft` with `torch.optim.AdamW`, or None if that has failed.
-    """
-
-    name: str
-    digests: tuple[str, ...] = ()
-    num_runs: int = 0
-    error: str | None = None
-    tokens_per_second: float | None = None
-    peft_tokens_per_second: float | None = None
-
-    @property
-    def passed(self) -> bool:
-        """Whether all runs have given the same digest."""
-        return len(self.digests) == 1
-
-
-def inspect_device(device: str, model_name: str) -> DeviceSetup:
-    """Identify the device's classes, and download the model.
+    Args:
+        burn_in_seconds: The large steps share this time for further runs. The first that differs ends the burn-in.
 
     Raises:
-        UserError: The device or the model cannot be used.
+        UserError: The device cannot be used.
     """
     native = native_class(Devices(device))
-    model, folder = resolve_model(ModelSection(name=model_name))
-    if not has_weights(model):
-        raise ConfigError(f"{model_name} has no weights; name a trained model with --model")
-    return DeviceSetup(
-        device=device,
+    self_test = run_self_test(device, again=True)
+    arithmetics: list[Arithmetic] = ["fp32"] if is_cpu(device) else ["fp32", "bf16"]  # Some CPUs are slow in bf16.
+    if self_test.implementation is not None:
+        arithmetics.append("portable")
+    checks: list[Check] = []
+    for arithmetic in arithmetics:
+        seconds = 0.0 if any(check.problem for check in checks) else burn_in_seconds / len(arithmetics)
+        checks += _run_checks(device, arithmetic, self_test.implementation, burn_in_seconds=seconds)
+
+    passed = not any(check.problem for check in checks)
+    flops: dict[Arithmetic, int] = {}
+    if passed:
+        for arithmetic in arithmetics:
+            if arithmetic == "portable":
+                flops[arithmetic] = measure_portable_flops(device)
+            else:
+                flops[arithmetic] = measure_native_flops(Devices(device), arithmetic)
+    return DeviceReport(
+        ok=passed and (self_test.implementation is not None or native.kind == "mps"),
+        version=__version__,
         native=native,
         fields=run_isolated(class_fields, device, timeout=START_SECONDS, builds_models=False),
         portable=portable_class(),
-        model=store_weights(replace(model, seq_len=1)),
-        model_folder=folder,
+        implementation=self_test.implementation,
+        self_test=anonymize(self_test.describe()),
+        flops=flops,
+        checks=checks,
     )
 
 
-def check_steps(setup: DeviceSetup, *, burn_in_seconds: float = 0.0) -> Iterator[StepCheck]:
-    """Repeat a LoRA step in each precision of the native class, and in the portable class.
+def anonymize(text: str) -> str:
+    """Return an error's message without absolute paths and the user's name."""
+    text = _PATH.sub("PATH", text)
+    with suppress(KeyError, OSError):  # A container's user may have no name.
+        text = re.sub(rf"\b{re.escape(getpass.getuser())}\b", "USER", text)
+    return text
 
-    Args:
-        burn_in_seconds: The steps share this time for further runs. The first digest that differs ends a burn-in.
-    """
-    specs = {str(precision): _make_spec(setup.model, setup.native, precision) for precision in DTYPES}
-    if find_backend(setup.device).has_fp64:
-        specs["portable"] = _make_spec(setup.model, setup.portable, "fp32")
-    for name, spec in specs.items():
+
+def _run_checks(
+    device: str, arithmetic: Arithmetic, implementation: Implementation | None, *, burn_in_seconds: float
+) -> Iterator[Check]:
+    """Run each computation in one process, and compare it with its known digest or with a second process."""
+    known: dict[str, str] = vectors.load_vectors()["digests"] if arithmetic == "portable" else {}
+    names: Sequence[str] = list(known) or JOB_VECTORS
+    with ExitStack() as children:
+        tested = children.enter_context(closing(_Runner(device, arithmetic, implementation)))
+        # In the portable class, the second process has the plainest implementation.
+        second = children.enter_context(closing(_Runner(device, arithmetic, Implementation())))
+        for name in (*names, LARGE_STEP):
+            check = Check(arithmetic=arithmetic, name=name)
+            try:
+                check = replace(check, digest=tested.compute(name), num_runs=1)
+                if name not in known:
+                    check = _repeat(check, second.compute, seconds=0.0)
+                elif check.digest != known[name]:
+                    check = replace(check, problem=f"the known digest is {known[name][:16]}")
+                if name == LARGE_STEP and check.problem is None:
+                    second.close()
+                    check = _repeat(check, tested.compute, seconds=burn_in_seconds)
+            except SentinelError as error:
+                check = replace(check, problem=anonymize(str(error)))
+            yield check
+
+
+def _repeat(check: Check, compute: Callable[[str], str], *, seconds: float) -> Check:
+    """Run a computation again, at least once, until the time is over or its digest differs."""
+    deadline = time.monotonic() + seconds
+    while True:
+        check = replace(check, num_runs=check.num_runs + 1)
+        if (digest := compute(check.name)) != check.digest:
+            return replace(check, problem=f"run {check.num_runs:,} gave {digest[:16]}")
+        if time.monotonic() >= deadline:
+            return check
+
+
+class _Runner:
+    """A child process that computes in one arithmetic. It starts when it is needed, and again after a failure."""
+
+    def __init__(self, device: str, arithmetic: Arithmetic, implementation: Implementation | None) -> None:
+        self._device = device
+        self._arithmetic = arithmetic
+        self._implementation = implementation if arithmetic == "portable" else None
+        self._child: ChildProcess | None = None
+
+    def compute(self, name: str) -> str:
+        """Return the digest of a computation. Raises the errors of `call_all`."""
         try:
-            check = _check_step(name, spec, setup, burn_in_seconds / len(specs))
-        except (ConfigError, NonFiniteError, ProcessFailedError) as error:
-            check = StepCheck(name=name, error=str(error))
-        yield check
-        if burn_in_seconds and len(check.digests) > 1:
-            return
+            if self._child is None:
+                self._child = ChildProcess()
+                call_all([self._child], _prepare, self._device, self._implementation, timeout=COMPILE_SECONDS)
+            return call_all([self._child], _compute, name, self._device, self._arithmetic, timeout=START_SECONDS)[0]
+        except SentinelError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        if self._child is not None:
+            self._child.close()
+        self._child = None
 
 
-def _make_spec(model: ModelSection, compute_class: ComputeClass, precision: Precision) -> JobSpec:
-    """Return a job of one step. Its gradient is not quantized, so that the digest covers every bit."""
-    batch_size, length = _STEP_ON_GPU if compute_class.is_gpu else _SMALL_STEP
-    return JobSpec(
-        name="doctor",
-        model=replace(model, seq_len=min(length, max_seq_len(model))),
-        data=DataSection(digest="0" * 64, size=1),
-        training=TrainingSection(
-            steps=1, batch_size=batch_size, microbatch_size=1, bits=32, precision=precision, learning_rate=1e-4
-        ),
-        rounds=RoundsSection(steps=1),
-        compute_class=compute_class,
+def _prepare(device: str, implementation: Implementation | None) -> None:
+    prepare_child(device)
+    if implementation is not None:
+        enter_implementation(device, implementation)
+
+
+def _compute(name: str, device: str, arithmetic: Arithmetic) -> str:
+    precision: Precision = "fp32" if arithmetic == "portable" else arithmetic
+    if name == LARGE_STEP:
+        case, stages = _build_large_step(device, precision, portable=arithmetic == "portable")
+        return case.compute_digest(stages, precision)
+    with vectors.temporary_store():
+        if arithmetic == "portable":
+            return next(digest for found, digest in vectors.compute_digests([name], device) if found == name)
+        case = vectors.StepCase(**vectors.load_vectors()["steps"][name.removeprefix("steps/")])
+        return case.compute_digest(case.build_stages(portable=False, device=device, precision=precision), precision)
+
+
+@cache
+def _build_large_step(
+    device: str, precision: Precision, *, portable: bool
+) -> tuple[vectors.StepCase, list[StageModel]]:
+    settings, num_sequences, length = choose_timed_model(device)
+    case = vectors.StepCase(
+        model=settings, method="lora", stored_type="bfloat16", microbatches=num_sequences // 2, seq_len=length
     )
-
-
-def _make_batch(spec: JobSpec) -> Batch:
-    shape = (spec.training.batch_size, 1, spec.model.seq_len + 1)
-    numbers = torch.from_numpy(seeded_normals(0, "tokens", torch.Size(shape).numel()))
-    rows = (numbers * 2**16).long().view(shape) % spec.model.vocab_size
-    return Batch(tuple(Microbatch(row[:, :-1], row[:, 1:]) for row in rows), rows[..., 1:].numel())
-
-
-def _check_step(name: str, spec: JobSpec, setup: DeviceSetup, burn_in_seconds: float) -> StepCheck:
-    """Run the step once in one process, and at least twice in another. The first run of a process loads the kernels."""
-    ((digest, _),) = _run_steps(spec, setup.device, min_runs=1, seconds=0.0)
-    durations = []
-    for other_digest, seconds in _run_steps(spec, setup.device, min_runs=2, seconds=burn_in_seconds):
-        durations.append(seconds)
-        if other_digest != digest:
-            return StepCheck(name=name, digests=(digest, other_digest), num_runs=1 + len(durations))
-
-    num_tokens = _make_batch(spec).num_targets
-    try:
-        peft_speed = num_tokens / run_isolated(
-            _time_peft, spec, setup.model_folder, setup.device, timeout=START_SECONDS
-        )
-    except ProcessFailedError:  # It needs more memory than a worker.
-        peft_speed = None
-    return StepCheck(
-        name=name,
-        digests=(digest,),
-        num_runs=1 + len(durations),
-        tokens_per_second=num_tokens * len(durations[1:]) / sum(durations[1:]),
-        peft_tokens_per_second=peft_speed,
-    )
-
-
-def _run_steps(spec: JobSpec, device: str, *, min_runs: int, seconds: float) -> Iterator[tuple[str, float]]:
-    """Repeat the step in a new job process for this long, and yield the digest and the seconds of each run."""
-    batch, config = _make_batch(spec), training_config(spec)
-    with JobProcess(spec, [0], Devices(device), role="worker") as process:
-        (stage,) = process.stages
-        # A job starts with LoRA's B matrices at zero, which would leave the A matrices without a gradient.
-        weights = torch.from_numpy(_WEIGHT_STD * seeded_normals(0, "weights", stage.size)).float()
-        weights[stage.padding_mask] = 0
-        zeros = torch.zeros_like(weights)
-        state = Checkpoint(weights=weights, first_moment=zeros, second_moment=zeros, step=0)
-        deadline = time.monotonic() + seconds
-        num_runs = 0
-        while num_runs < min_runs or time.monotonic() < deadline:
-            start = time.perf_counter()
-            _, update = train_step(stage, state, batch, config=config, position=0)
-            yield digest_update(update), time.perf_counter() - start
-            num_runs += 1
-
-
-def _time_peft(spec: JobSpec, folder: Path, device: str) -> float:
-    """In a child process, which has only a class's environment variables, time a plain `peft` loop's second step."""
-    from peft import get_peft_model
-    from transformers import AutoModelForCausalLM
-    from transformers.utils.logging import disable_progress_bar
-
-    disable_progress_bar()  # type: ignore[no-untyped-call]
-    precision = spec.training.precision
-    base = AutoModelForCausalLM.from_pretrained(folder, dtype=DTYPES[precision], trust_remote_code=False)
-    model: Any = get_peft_model(base, lora_config(spec.model)).to(device)
-    optimizer = torch.optim.AdamW([parameter for parameter in model.parameters() if parameter.requires_grad])
-    batch = _make_batch(spec)
-    for _ in range(2):
-        start = time.perf_counter()
-        optimizer.zero_grad()
-        for microbatch in batch.microbatches:
-            tokens = microbatch.tokens.to(device)
-            with autocast(tokens.device, precision):
-                loss = model(tokens, labels=tokens, use_cache=False).loss
-            loss.backward()
-        optimizer.step()
-        loss.item()  # This waits for the device.
-    return time.perf_counter() - start
+    with vectors.temporary_store():
+        return case, case.build_stages(portable=portable, device=device, precision=precision)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import platform
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
 
 import torch
 from torch.nn import functional
 
+from sentinel_market.compute.classes import VECTORS_FILE
 from sentinel_market.training.batches import load_batch
 from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.training.codecs.gradients import quantize_gradient
@@ -21,7 +20,7 @@ from sentinel_market.training.model import StageModel
 from sentinel_market.training.step import compute_gradient
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.startup import speed_up_imports
-from sentinel_market.verification.vectors import VECTORS_FILE, compute_digests, load_vectors
+from sentinel_market.verification.vectors import compute_digests, load_vectors, temporary_store
 
 
 def compare_with_fp32(steps: int) -> None:
@@ -58,8 +57,7 @@ def check_vectors(prefixes: Sequence[str], *, write: bool) -> bool:
     print(f"{platform.machine()}, torch {torch.__version__}, {kernels} kernels, threads: {torch.get_num_threads()}")
     vectors = load_vectors()
     known, is_equal = vectors["digests"], []
-    with tempfile.TemporaryDirectory() as cache:
-        os.environ["XDG_CACHE_HOME"] = cache  # The tiny base models stay out of the user's store.
+    with temporary_store():
         for name, digest in compute_digests(prefixes):
             is_equal.append(digest == known.get(name))
             print(f"{'equal  ' if is_equal[-1] else 'DIFFERS'} {digest[:16]} {name}", flush=True)

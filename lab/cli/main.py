@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Final, NoReturn
 
 import click
@@ -28,4 +29,5 @@ def main() -> NoReturn:
     """Run the command line of this process."""
     repeat_lost_interrupts()
     speed_up_imports()
+    os.environ.setdefault("TORCH_COMPILE_DISABLE", "1")  # Compiling would take longer than the lab's jobs.
     cli.main()

@@ -218,6 +218,7 @@ class LocalNetwork:
         environment = with_deterministic_settings(environment_without_settings())
         environment.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
         environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # Large tensors then take few page faults.
+        environment.setdefault("TORCH_COMPILE_DISABLE", "1")  # Compiling would take longer than the lab's jobs.
         supervisor = Supervisor(self.get_log_file("fork-server"), environment, preload=_PRELOAD)
         self.supervisor = self._cleanup.enter_context(closing(supervisor))
         rpc_port = self._rpc_port or find_free_port()

@@ -1,24 +1,24 @@
 """`sentinel doctor`: prints a table of checks, and a fix for each one that fails.
 
-The checks are in `membership/diagnostics.py`. With `--device`, it runs `worker/device_check.py` instead, which repeats
-a training step in two processes, and reports the device's compute classes, the step's digests and its speed.
+The checks are in `membership/diagnostics.py`. With `--device`, it runs `worker/device_check.py` instead, and writes its
+report to a file.
 """
 
 from __future__ import annotations
 
-from pathlib import Path
+import json
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from sentinel_market.cli.common import CommandContext, command
-from sentinel_market.cli.output import format_table
+from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.utils.errors import UserError
+from sentinel_market.utils.files import write_atomically
 
 if TYPE_CHECKING:
-    from worker.device_check import DeviceSetup, StepCheck
+    from worker.device_check import DeviceReport
 
-DEVICE_CHECK_MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _SHOWN_DIGITS: Final = 16
 
 
@@ -28,26 +28,23 @@ _SHOWN_DIGITS: Final = 16
 )
 @click.argument("name", required=False)
 @click.option("--job", "number", type=int, help="Check that this machine can serve the job.")
-@click.option("--device", help="Check only this device, such as cuda: its compute class, determinism and throughput.")
-@click.option("--model", default=DEVICE_CHECK_MODEL, show_default=True, help="The model that --device trains.")
+@click.option("--device", help="Check only this device, such as cuda, and write a report on its bits and its speed.")
 @click.option(
     "--burn-in",
     "minutes",
     type=click.FloatRange(min=0),
     default=0,
     metavar="MINUTES",
-    help="With --device, repeat the steps for this long, and fail at the first digest that differs.",
+    help="With --device, repeat a large step for this long, and fail at the first digest that differs.",
 )
-def doctor(
-    context: CommandContext, name: str | None, *, number: int | None, device: str | None, model: str, minutes: float
-) -> int:
+def doctor(context: CommandContext, name: str | None, *, number: int | None, device: str | None, minutes: float) -> int:
     """Diagnose this machine, the network and optionally the identity NAME. Exits with code 2 on a problem."""
     from sentinel_market.membership.diagnostics import run_checks
 
     if device is not None:
         if name is not None or number is not None:
             raise UserError("--device checks only the device; run doctor again for NAME or --job")
-        return _report_on_device(context, device, model, minutes)
+        return _report_on_device(context, device, minutes)
     if minutes:
         raise UserError(f"--burn-in {minutes:g} needs a device; add --device cuda or --device cpu")
     checks = run_checks(context.settings, name=name, job_number=number)
@@ -59,59 +56,58 @@ def doctor(
     return 2 if fixes else 0
 
 
-def _report_on_device(context: CommandContext, device: str, model: str, burn_in_minutes: float) -> int:
-    from worker.device_check import check_steps, inspect_device
+def _report_on_device(context: CommandContext, device: str, burn_in_minutes: float) -> int:
+    from worker.device_check import check_device
 
-    setup = inspect_device(device, model)
     duration = f"{burn_in_minutes:g} minutes and a few more" if burn_in_minutes else "a few minutes"
-    click.echo(f"Repeating a training step on {device} in each precision. That takes {duration}.", err=True)
-    checks = list(check_steps(setup, burn_in_seconds=60 * burn_in_minutes))
-    passed = all(check.passed for check in checks)
-    result = {
-        "ok": passed,
-        "native": setup.native,
-        "fields": setup.fields,
-        "portable": setup.portable,
-        "model": {"name": Path(model).name, "digest": setup.model.digest},
-        "checks": checks,
-    }
-    context.print_result(result, _describe_device(setup, checks))
-    return 0 if passed else 2
+    click.echo(f"Running each kind of training step on {device}. That takes {duration}.", err=True)
+    report = check_device(device, burn_in_seconds=60 * burn_in_minutes)
+    path = context.settings.home / f"device-report-{device.replace(':', '-')}.json"
+    write_atomically(path, json.dumps(to_json(report), indent=2) + "\n")
+    context.print_result(
+        report, f"{_describe_device(report)}\nThe report is in {path}. It has no paths, user names or keys."
+    )
+    return 0 if report.ok else 2
 
 
-def _describe_device(setup: DeviceSetup, checks: list[StepCheck]) -> str:
+def _describe_device(report: DeviceReport) -> str:
     from sentinel_market.compute.device import BACKENDS
 
-    backend = BACKENDS[setup.native.kind]
+    backend = BACKENDS[report.native.kind]
     mark = "" if backend.is_tested else f" ({backend.label}, untested)"
+    speeds = [f"{flops / 1e9:,.0f} GFLOP/s {name}" for name, flops in report.flops.items()]
+    summary = {"Self-test": report.self_test, "Speed": ", ".join(speeds) or "not measured"}
     lines = [
-        f"Native class: {setup.native.name}{mark}",
-        *(f"  {name}: {value}" for name, value in {"id": setup.native.id, **setup.fields}.items()),
-        f"Portable class: {setup.portable.id}",
-        f"Model: {Path(setup.model.name).name} ({setup.model.digest[:_SHOWN_DIGITS]})",
+        f"Native class: {report.native.name}{mark}",
+        *(f"  {name}: {value}" for name, value in {"id": report.native.id, **report.fields}.items()),
+        f"Portable class: {report.portable.id}",
         "",
-        format_table(("", "STEP", "DIGEST", "RUNS IN TWO PROCESSES", "THROUGHPUT"), list(map(_format_row, checks))),
+        format_fields(summary),
+        "",
+        format_table(("", "CLASS", "COMPUTATION", "DIGEST", "RESULT"), _format_checks(report)),
         "",
     ]
-    lines += [f"The {check.name} step cannot run here: {check.error}" for check in checks if check.error]
-    if differing := [check.name for check in checks if len(check.digests) > 1]:
-        lines.append(
-            f"This device does not repeat its steps ({', '.join(differing)}), so it would fail audits and could be "
-            "slashed. Do not stake with it; check its cooling, its clock rates and its memory."
-        )
+    if report.ok:
+        lines.append("Every machine of the same native class must print the same digests.")
     else:
-        lines.append("Every machine of the same class must print the same digests for this model.")
+        lines.append(
+            "This device could fail audits, so do not stake with it. Check its cooling, its clock rates and its "
+            "memory, and please attach the report to an issue."
+        )
     return "\n".join(lines)
 
 
-def _format_row(check: StepCheck) -> tuple[str, ...]:
-    if check.error:
-        return "FAIL", check.name, "", "", ""
-    first, *others = (digest[:_SHOWN_DIGITS] for digest in check.digests)
-    if others:
-        return "FAIL", check.name, first, f"run {check.num_runs} gave {others[0]}", ""
-    assert check.tokens_per_second is not None
-    speed = f"{check.tokens_per_second:,.1f} tokens/s"
-    if check.peft_tokens_per_second is not None:
-        speed += f", {check.tokens_per_second / check.peft_tokens_per_second:.2f} of plain peft"
-    return "ok", check.name, first, f"all {check.num_runs:,} equal", speed
+def _format_checks(report: DeviceReport) -> list[tuple[str, ...]]:
+    """Return a row for each check. Those that have given their known digests share one."""
+    rows: list[tuple[str, ...]] = []
+    num_known = 0
+    for check in report.checks:
+        if check.problem is None and check.num_runs == 1:
+            num_known += 1
+            continue
+        status, result = ("FAIL", check.problem) if check.problem else ("ok", f"{check.num_runs:,} equal runs")
+        name = "portable" if check.arithmetic == "portable" else f"native, {check.arithmetic}"
+        rows.append((status, name, check.name, check.digest[:_SHOWN_DIGITS], result))
+    if num_known:
+        rows.append(("ok", "portable", f"{num_known} test vectors", "", "equal to the known digests"))
+    return rows

@@ -36,6 +36,7 @@ from sentinel_market.result.pull import prepare_base, write_files
 from sentinel_market.result.receipt import BEST_FOLDER, JobSources, LocalRecord, ResultReceipt, read_receipt
 from sentinel_market.result.records import HeldOutPoint
 from sentinel_market.runtime import rank
+from sentinel_market.runtime.self_test import enter_implementation, require_implementation
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.job import held_out_batch, job_batch, read_corpus, training_config
 from sentinel_market.training.model import StageModel
@@ -309,6 +310,9 @@ def _build_stages(spec: JobSpec, quote: Quote) -> list[StageModel]:
     """Build all stages on the device. They stream their layers if the free or the quoted memory requires it."""
     device, num_stages = quote.options.local_device, spec.parallelism.stages
     quoted = local_run_memory(spec, quote.workload.machines).gpu_bytes
+    if spec.compute_class.kind == "portable":
+        with class_settings(spec.compute_class.threads):
+            enter_implementation(device, require_implementation(device))
     # A verifier's estimate is the one that counts all stages.
     role: rank.Role = "worker" if num_stages == 1 else "verifier"
     group = rank.require_memory(spec, device, role=role, max_device_bytes=quoted).group

@@ -1,8 +1,11 @@
 """Compute classes: everything about a machine that decides the bits of a training step.
 
-A class is the device, the versions of the libraries, and the settings of `apply_settings`. Its id hashes these fields
-with the result of a short probe. Neither is enough alone: the fields miss what we have not thought of, and a probe
-misses what shows only in some models, such as the number of threads.
+A native class is the device, the versions of the libraries, and the settings of `apply_settings`. Its id hashes these
+fields with the result of a short probe. Neither is enough alone: the fields miss what we have not thought of, and a
+probe misses what shows only in some models, such as the number of threads.
+
+The portable class's id hashes the versions and the known digests, so no device has a say in it. A device belongs to
+the class if it reproduces those digests (see `runtime.self_test`).
 
 For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. It has never run on one.
 """
@@ -12,10 +15,11 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from importlib import metadata
+from pathlib import Path
 from typing import Final
 
 import blake3
@@ -26,8 +30,9 @@ from torch.nn import functional
 from sentinel_market import NUMERICS_VERSION
 from sentinel_market.compute.device import find_backend, is_cpu, require_device
 from sentinel_market.config.job import ComputeClass
-from sentinel_market.utils.errors import ConfigError
 
+VECTORS_FILE: Final = Path(__file__).with_name("vectors.json")
+"""The known digests of `verification.vectors`."""
 _LIBRARIES: Final = ("transformers", "peft", "tokenizers")
 _SELF_TUNING_PACKAGES: Final = ("fla", "causal_conv1d")
 """For recurrent layers, transformers takes the kernels of these packages if they can be imported."""
@@ -45,6 +50,8 @@ def apply_settings(threads: int = 0) -> None:
     torch.set_flush_denormal(False)
     torch.set_float32_matmul_precision("highest")
     torch.backends.cuda.matmul.allow_bf16_reduced_precision_reduction = False
+    torch.backends.cuda.matmul.allow_fp16_reduced_precision_reduction = False
+    torch.backends.cuda.matmul.allow_fp16_accumulation = False
     torch.backends.cuda.enable_cudnn_sdp(False)  # Its backward pass is not deterministic.
     torch.backends.cudnn.enabled = False  # It chooses a convolution's algorithm by the memory that is free.
     sys.modules.update(dict.fromkeys(_SELF_TUNING_PACKAGES))  # type: ignore[arg-type]
@@ -70,21 +77,14 @@ def class_settings(threads: int) -> Iterator[None]:
         sys.modules.update(own_modules)
 
 
-def identify_class(device: str, *, portable: bool = False, tensor_parallel: int = 1) -> ComputeClass:
-    """Return the class of this process. For a native class, call `apply_settings` first.
+def identify_class(device: str, *, tensor_parallel: int = 1) -> ComputeClass:
+    """Return the native class of this process. Call `apply_settings` first.
 
     Raises:
-        ConfigError: The device has no such class.
+        ConfigError: The device has no class.
     """
-    fields = class_fields(device, portable=portable)
-    if portable:
-        probe = ""
-    else:
-        probe = _run_probe(device, [torch.float32, torch.bfloat16])
-    class_id = blake3.blake3(json.dumps([fields, tensor_parallel, probe], sort_keys=True).encode()).hexdigest()
-    if portable:
-        return ComputeClass(id=class_id, name="portable", kind="portable")
-
+    fields = class_fields(device)
+    class_id = _hash(fields, tensor_parallel, _run_probe(device))
     name = fields["device"].encode("ascii", "replace").decode()[:60]
     if tensor_parallel > 1:
         name = f"{name}, tensor parallel {tensor_parallel}"
@@ -104,26 +104,30 @@ def probe_native_class(device: str, threads: int, tensor_parallel: int) -> Compu
 
 @cache
 def portable_class() -> ComputeClass:
-    """Return the portable class of this release. It needs no settings, so any process may call this."""
-    return identify_class("cpu", portable=True)
+    """Return the portable class of this release. It computes nothing, so any process may call this."""
+    class_id = _hash(portable_fields(), json.loads(VECTORS_FILE.read_bytes())["digests"])
+    return ComputeClass(id=class_id, name="portable", kind="portable")
 
 
-def class_fields(device: str, *, portable: bool = False) -> dict[str, str]:
-    """Return the facts that a class's id hashes. They name no person and no path. Raises ConfigError."""
-    backend = find_backend(device)
-    if portable and not backend.has_fp64:
-        raise ConfigError(f"--device {device} lacks the fp64 that the portable class needs; use --device cpu")
-    fields = {"numerics": str(NUMERICS_VERSION), **{name: metadata.version(name) for name in _LIBRARIES}}
-    if portable:
-        return fields | {"torch": torch.__version__.partition("+")[0]}  # The builds for CPU and CUDA are one class.
-    fields["torch"] = str(torch.__version__)
-    return backend.class_fields(device) | fields
+def class_fields(device: str) -> dict[str, str]:
+    """Return the facts that a native class's id hashes. They name no person and no path. Raises ConfigError."""
+    return find_backend(device).class_fields(device) | portable_fields() | {"torch": str(torch.__version__)}
 
 
-def _run_probe(device: str, dtypes: Sequence[torch.dtype]) -> str:
+def portable_fields() -> dict[str, str]:
+    """Return the versions that the portable class's id hashes. The builds of torch for CPU and CUDA are one class."""
+    versions = {name: metadata.version(name) for name in _LIBRARIES}
+    return {"numerics": str(NUMERICS_VERSION), **versions, "torch": torch.__version__.partition("+")[0]}
+
+
+def _hash(*parts: object) -> str:
+    return blake3.blake3(json.dumps(parts, sort_keys=True).encode()).hexdigest()
+
+
+def _run_probe(device: str) -> str:
     """Return the digest of a forward and a backward pass through the kernels that a transformer layer uses most."""
     hasher = blake3.blake3()
-    for dtype in dtypes:
+    for dtype in (torch.float32, torch.bfloat16):
         inputs = _probe_values("inputs", (1, 67, 512)).to(device, dtype).requires_grad_()
         weight = _probe_values("weight", (512, 512)).to(device, dtype).requires_grad_()
         with torch.enable_grad():

@@ -45,7 +45,7 @@ class Backend(ABC):
         label: Its name for people.
         device_type: Its name in torch, and in `--device`.
         is_tested: Whether this project's tests have ever run on it.
-        has_fp64: Whether it computes in fp64, which the portable class needs.
+        flushes_subnormals: Whether it takes subnormal numbers for zero, which keeps it out of the portable class.
         collectives: The backend of torch.distributed for several devices, or None if a program can use only one.
     """
 
@@ -53,7 +53,7 @@ class Backend(ABC):
     label: str
     device_type: str
     is_tested = False
-    has_fp64 = True
+    flushes_subnormals = False
     collectives: str | None = None
 
     @abstractmethod
@@ -70,6 +70,14 @@ class Backend(ABC):
 
     def select(self, device: str) -> None:  # noqa: B027
         """Make a device the current one of this process, if torch has such a notion for it."""
+
+    def has_tensor_cores(self, device: str) -> bool:
+        """Return whether the self-test should try fp16 products with fp32 accumulation."""
+        return False
+
+    def identify_unit(self, device: str) -> str:
+        """Return the serial number and the exact driver version, which a class ignores. Do not publish them."""
+        return ""
 
 
 class _Cpu(Backend):
@@ -140,6 +148,17 @@ class _Cuda(Backend):
 
         torch.cuda.set_device(torch.ones(1, device=device).device)
 
+    def has_tensor_cores(self, device: str) -> bool:
+        return True
+
+    def identify_unit(self, device: str) -> str:
+        import torch
+
+        driver = platform.release()  # AMD's driver is a part of the kernel.
+        with suppress(OSError):
+            driver = Path("/proc/driver/nvidia/version").read_text()
+        return f"{getattr(torch.cuda.get_device_properties(device), 'uuid', device)} {driver}"
+
     def _vendor_fields(self, gpu: Any) -> dict[str, str]:
         driver = ctypes.c_int(0)  # The newest CUDA version that a driver supports identifies its branch.
         with suppress(OSError):
@@ -153,6 +172,12 @@ class _Rocm(_Cuda):
     kind = "rocm"
     label = "AMD ROCm"
 
+    def has_tensor_cores(self, device: str) -> bool:
+        import torch
+
+        # The matrix cores of RDNA3 keep too few bits of a sum.
+        return not torch.cuda.get_device_properties(device).gcnArchName.startswith("gfx11")
+
     def _vendor_fields(self, gpu: Any) -> dict[str, str]:
         import torch
 
@@ -164,7 +189,7 @@ class _Mps(Backend):
     kind = "mps"
     label = "Apple MPS"
     device_type = "mps"
-    has_fp64 = False
+    flushes_subnormals = True
 
     def is_available(self) -> bool:
         import torch
@@ -285,9 +310,14 @@ def with_deterministic_settings(environment: Mapping[str, str]) -> dict[str, str
         # The number of threads must not follow the machine's load.
         "MKL_DYNAMIC": "FALSE",
         "OMP_DYNAMIC": "FALSE",
-        "ONEDNN_DEFAULT_FPMATH_MODE": "STRICT",
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
+        # No library may emulate fp32 products with TF32 or bf16.
+        "ONEDNN_DEFAULT_FPMATH_MODE": "STRICT",
+        "MKL_BLAS_COMPUTE_MODE": "STANDARD",
         "NVIDIA_TF32_OVERRIDE": "0",
+        "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE": "0",
+        "CUBLAS_EMULATE_SINGLE_PRECISION": "0",
+        "HIPBLASLT_ALLOW_TF32": "0",
     }
 
 

@@ -15,7 +15,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -73,12 +73,18 @@ class Implementation:
 KERNELS: Final[dict[str, Kernel[..., Any]]] = {}
 """All kernels by name. Importing `compute.attention` fills it."""
 _implementation = Implementation()
+_device_type: str | None = None
 
 
-def use_implementation(implementation: Implementation) -> None:
-    """Choose the implementation of this process. Call it again after changing torch's settings or threads."""
-    global _implementation  # noqa: PLW0603
+def use_implementation(implementation: Implementation, device: str | None = None) -> None:
+    """Choose the implementation of this process. Call it again after changing torch's settings or threads.
+
+    Args:
+        device: The one on which it was tested. On other kinds of device, such as a GPU's host, kernels stay eager.
+    """
+    global _implementation, _device_type  # noqa: PLW0603
     _implementation = implementation
+    _device_type = None if device is None else torch.device(device).type
     for kernel in KERNELS.values():
         kernel.forget_graphs()
 
@@ -116,6 +122,8 @@ class Kernel(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         if torch.compiler.is_compiling() or not _implementation.compiled:
+            return self.function(*args, **kwargs)
+        if _device_type not in (None, cast(Tensor, args[0]).device.type):
             return self.function(*args, **kwargs)
         if (signature := _signature(args)) not in self._seen:
             self._seen.add(signature)

@@ -30,7 +30,7 @@ from sentinel_market.models.catalog import CATALOG_JSON, LENGTH_BYTES, TENSOR_NA
 from sentinel_market.models.folder import describe_folder
 from sentinel_market.models.tensor_names import assemble_parameter
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import cache_folder, write_atomically
 
 Chunks = Generator[bytes, None, None]
 """The content of a file, piece by piece."""
@@ -82,7 +82,7 @@ class Conversion:
 
 def store_folder() -> Path:
     """Return where this machine keeps its base models. Anything in it may be deleted while no job runs."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sentinel" / "bases"
+    return cache_folder() / "bases"
 
 
 def tensor_path(digest: str, name: str) -> Path:

@@ -6,5 +6,6 @@ and uploads its own (`outbox`). `catch_up` rebuilds a recorded checkpoint from t
 
 Before a job, `discovery` and `policy` find it and decide whether to take it. `job_process.JobProcess` then builds its
 model in a child process (`isolation`), which runs the functions of `rank`.
+In the portable class, it uses the implementation that has passed `self_test`.
 Between jobs, `maintenance` collects the pay.
 """

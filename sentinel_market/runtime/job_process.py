@@ -21,13 +21,14 @@ from typing import Final, Self, TypeVar
 from torch import Tensor
 
 from sentinel_market.compute.classes import portable_class, probe_native_class
-from sentinel_market.compute.device import BACKENDS, Devices
+from sentinel_market.compute.device import Devices
 from sentinel_market.config.job import ComputeClass, JobSpec
 from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.models.layout import ParameterSpec
 from sentinel_market.runtime import rank
 from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
 from sentinel_market.runtime.policy import ModelPolicy
+from sentinel_market.runtime.self_test import COMPILE_SECONDS, require_implementation, run_self_test
 from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.gradient import MicrobatchOutput
@@ -185,6 +186,9 @@ class JobProcess:
     def _start(self) -> list[tuple[ParameterSpec, ...]]:
         """Start the children, and build the stages. Return the trained parameters of each stage."""
         spec = self.spec
+        implementation = None
+        if spec.compute_class.kind == "portable":
+            implementation = require_implementation(self.rank_devices[0], self.stopping)
         for device in self.rank_devices:
             try:
                 child = ChildProcess(stopping=self.stopping)
@@ -193,7 +197,7 @@ class JobProcess:
                 raise
             self._children.append(child)
             [(self.compute_class, self._class_fields)] = self._call(
-                [child], rank.enter_class, spec.compute_class, device
+                [child], rank.enter_class, spec.compute_class, device, implementation, timeout=COMPILE_SECONDS
             )
         first = self._children[:1]
         [self.memory_plan] = self._call(first, rank.admit_job, spec, self._policy, self._role, len(self._children))
@@ -255,10 +259,12 @@ def native_class(devices: Devices, threads: int | None = None) -> ComputeClass:
     return _probe_devices(devices, threads)
 
 
-def list_classes(devices: Devices) -> tuple[ComputeClass, ...]:
-    """Return the classes that these devices offer, with the native one first. Raises ConfigError."""
+def list_classes(devices: Devices, stopping: threading.Event | None = None) -> tuple[ComputeClass, ...]:
+    """Return the classes that these devices offer, with the native one first. Raises the errors of `run_self_test`."""
     native = native_class(devices)
-    return (native, portable_class()) if devices.count == 1 and BACKENDS[native.kind].has_fp64 else (native,)
+    if devices.count > 1 or run_self_test(devices.name, stopping).implementation is None:
+        return (native,)
+    return native, portable_class()
 
 
 def require_working_devices(devices: Devices, listed: Sequence[ComputeClass] = ()) -> None:

@@ -15,22 +15,25 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from functools import cache
+from typing import Any, Final, TypeVar
 
 import torch
 
-from sentinel_market.compute.classes import apply_settings
+from sentinel_market.compute.classes import apply_settings, portable_class
 from sentinel_market.compute.device import Devices, find_backend, free_device_memory, is_cpu
+from sentinel_market.compute.fusion import Implementation
 from sentinel_market.config.job import ModelSection, Precision
 from sentinel_market.costs.hardware import CPU_SLOWDOWN_IN_16_BITS
 from sentinel_market.costs.workload import forward_flops
 from sentinel_market.models.architecture import with_architecture
 from sentinel_market.models.store import list_downloaded_models, store_folder
 from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
-from sentinel_market.runtime.isolation import START_SECONDS, run_isolated
+from sentinel_market.runtime.isolation import run_isolated
 from sentinel_market.runtime.job_process import list_classes
 from sentinel_market.runtime.participant import Participant
 from sentinel_market.runtime.policy import DEFAULT_MAX_DISK_BYTES
+from sentinel_market.runtime.self_test import COMPILE_SECONDS, enter_implementation, prepare_child, run_self_test
 from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
@@ -40,6 +43,9 @@ from sentinel_market.transport.client import CoordinatorClient
 from sentinel_market.utils.errors import ConfigError, MalformedError, ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.memory import free_memory
+from sentinel_market.verification.vectors import StepCase, temporary_store
+
+T = TypeVar("T")
 
 # These are the width of the timed model, and the sequences and the tokens of its microbatch.
 _SIZES_ON_CPU: Final = (512, 2, 128)
@@ -49,13 +55,16 @@ _SMALL_UPLOAD_BYTES: Final = 256 << 10
 _UPLOAD_SECONDS: Final = 2.0
 _DISK_TEST_BYTES: Final = 64 << 20
 _PASSES_OF_FULL_TRAINING: Final = 3
+_PASSES_OF_LORA: Final = 2
 _MIN_UPLINK: Final = 1000  # The unit is bit/s.
 
 
 def measure_machine(
     participant: Participant, *, reuse: bool = False, max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES
 ) -> Machine:
-    """Measure this machine. That takes a few seconds. For the upload test, the account needs the minimum stake.
+    """Measure this machine. For the upload test, the account needs the minimum stake.
+
+    That takes seconds, or minutes if the self-test has to compile.
 
     Args:
         reuse: Keep the speeds of an earlier measurement of the same device. A verifier's price for a job follows from
@@ -67,21 +76,20 @@ def measure_machine(
         CoordinatorUnavailableError: The coordinator does not take the upload.
     """
     devices = participant.devices
-    classes = list_classes(devices)
+    classes = list_classes(devices, participant.stopping)
     path = participant.directory / "machine.json"
     earlier = None
     if reuse:
         with suppress(OSError, MalformedError):
             earlier = Machine.from_bytes(path.read_bytes())
 
-    try:
-        name, free_on_gpu, fp32_flops, half_flops = run_isolated(_measure_devices, devices, timeout=START_SECONDS)
-    except ProcessFailedError as error:
-        raise ConfigError(
-            f"--device {devices.name} cannot train a small model ({error}); run `sentinel doctor`"
-        ) from None
+    name, free_on_gpu, fp32_flops, half_flops = _measure_in_child(devices.name, _measure_devices, devices)
     if earlier is not None and earlier.device == name:
         fp32_flops, half_flops = earlier.fp32_flops, earlier.half_flops
+    portable_flops = 0
+    if portable_class() in classes:
+        kept_flops = earlier.portable_flops if earlier is not None and earlier.device == name else 0
+        portable_flops = kept_flops or measure_portable_flops(devices.name)
     store_folder().mkdir(parents=True, exist_ok=True)
     # Earlier downloads are deleted when a job needs their room.
     disk_bytes = shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
@@ -94,7 +102,7 @@ def measure_machine(
         disk_bytes=min(disk_bytes, max_disk_bytes),
         fp32_flops=fp32_flops,
         half_flops=half_flops,
-        portable_flops=fp32_flops // 2 if any(item.kind == "portable" for item in classes) else 0,
+        portable_flops=portable_flops,
         uplink=_measure_uplink(participant.coordinator),
         round_trip_ms=min(MAX_ROUND_TRIP_MS, round(1000 * round_trip)),
         disk_speed=measure_disk_speed() if earlier is None else earlier.disk_speed,
@@ -119,6 +127,49 @@ def measure_speeds(device: str) -> tuple[int, int]:
     if is_cpu(device):  # Some CPUs take minutes for a pass in bf16, so it is not measured.
         return fp32_flops, fp32_flops // CPU_SLOWDOWN_IN_16_BITS
     return fp32_flops, _measure_flops(device, "bf16")
+
+
+@cache
+def measure_portable_flops(device: str) -> int:
+    """Return the FLOP/s of LoRA on a frozen base in the portable class, or 0 if the device fails the self-test.
+
+    It needs no stake, and is measured once a process, in a child.
+
+    Raises:
+        ConfigError: The device cannot train.
+    """
+    if (implementation := run_self_test(device).implementation) is None:
+        return 0
+    return _measure_in_child(device, _measure_portable_flops, device, implementation)
+
+
+def measure_native_flops(devices: Devices, precision: Precision) -> int:
+    """Return the FLOP/s of these devices with their own kernels. It needs no stake. Raises ConfigError."""
+    return devices.count * _measure_in_child(devices.name, _measure_native_flops, devices.name, precision)
+
+
+def _measure_in_child(device: str, function: Callable[..., T], *args: object) -> T:
+    try:
+        return run_isolated(function, *args, timeout=COMPILE_SECONDS)
+    except ProcessFailedError as error:
+        raise ConfigError(
+            f"--device {device} cannot train a small model ({error}); run `sentinel doctor --device {device}`"
+        ) from None
+
+
+def _measure_native_flops(device: str, precision: Precision) -> int:
+    prepare_child(device)
+    return _measure_flops(device, precision)
+
+
+def _measure_portable_flops(device: str, implementation: Implementation) -> int:
+    prepare_child(device)
+    enter_implementation(device, implementation)
+    settings, num_sequences, length = choose_timed_model(device)
+    case = StepCase(model=settings, method="lora", stored_type="bfloat16", seq_len=length)
+    with temporary_store():
+        (model,) = case.build_stages(portable=True, device=device)
+        return _time_passes(model, num_sequences, "fp32", num_passes=_PASSES_OF_LORA)
 
 
 def measure_disk_speed() -> int:
@@ -158,8 +209,8 @@ def _describe_devices(device: str, count: int) -> str:
     return name.encode("ascii", "replace").decode()[:64]
 
 
-def _measure_flops(device: str, precision: Precision) -> int:
-    """Return the FLOP/s in the forward and backward pass of a small Llama. FLOPs are counted as in a job's quote."""
+def choose_timed_model(device: str) -> tuple[dict[str, Any], int, int]:
+    """Return the `config.json` of a small Llama, and the sequences and the tokens of a batch that fills the device."""
     width, num_sequences, length = _SIZES_ON_CPU if is_cpu(device) else _SIZES_ON_GPU
     settings = {
         "model_type": "llama",
@@ -169,14 +220,25 @@ def _measure_flops(device: str, precision: Precision) -> int:
         "num_attention_heads": width // 64,
         "vocab_size": 1024,
     }
+    return settings, num_sequences, length
+
+
+def _measure_flops(device: str, precision: Precision) -> int:
+    settings, num_sequences, length = choose_timed_model(device)
     section = with_architecture(ModelSection(name="measurement", method="full", seq_len=length), settings)
+    model = StageModel(section, device=device, precision=precision)
+    return _time_passes(model, num_sequences, precision, num_passes=_PASSES_OF_FULL_TRAINING)
+
+
+def _time_passes(model: StageModel, num_sequences: int, precision: Precision, *, num_passes: int) -> int:
+    """Return the FLOP/s in a forward and a backward pass, which a quote counts as `num_passes` forward passes."""
+    section, length = model.section, model.section.seq_len
     config = TrainingConfig(steps=1, learning_rate=1e-4, batch_size=num_sequences, precision=precision)
     tokens, targets = torch.randint(section.vocab_size, (2, num_sequences, length))
-    model = StageModel(section, device=device, precision=precision)
     model.load_weights(model.initial_weights(config.seed))
     # The losses return to the CPU, so a pass ends only when the device has finished.
     seconds = _time_fastest_run(lambda: model.run_microbatch(Microbatch(tokens, targets), config, targets.numel()))
-    return round(num_sequences * _PASSES_OF_FULL_TRAINING * forward_flops(section, length) / seconds)
+    return round(num_sequences * num_passes * forward_flops(section, length) / seconds)
 
 
 def _time_fastest_run(task: Callable[[], object], repeats: int = _REPEATS) -> float:

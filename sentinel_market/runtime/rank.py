@@ -14,14 +14,22 @@ from typing import Literal, NamedTuple
 import torch.distributed as dist
 from torch import Tensor
 
-from sentinel_market.compute.classes import apply_settings, class_fields, identify_class
+from sentinel_market.compute.classes import (
+    apply_settings,
+    class_fields,
+    identify_class,
+    portable_class,
+    portable_fields,
+)
 from sentinel_market.compute.device import find_backend, free_device_memory, is_cpu, require_device
+from sentinel_market.compute.fusion import Implementation
 from sentinel_market.config.job import ComputeClass, JobSpec
 from sentinel_market.models.architecture import require_valid_architecture
 from sentinel_market.models.base_model import require_base_model
 from sentinel_market.models.layout import ParameterSpec
 from sentinel_market.runtime.isolation import limit_memory
 from sentinel_market.runtime.policy import ModelPolicy, require_public_model
+from sentinel_market.runtime.self_test import enter_implementation
 from sentinel_market.training import memory
 from sentinel_market.training.batches import Microbatch
 from sentinel_market.training.checks import require_trainable_job
@@ -41,8 +49,13 @@ _device = "cpu"
 _stages: dict[int, StageModel] = {}
 
 
-def enter_class(wanted: ComputeClass, device: str) -> tuple[ComputeClass, dict[str, str]]:
+def enter_class(
+    wanted: ComputeClass, device: str, implementation: Implementation | None
+) -> tuple[ComputeClass, dict[str, str]]:
     """Apply the settings of a class, and return the class that this process is in then, with its fields.
+
+    Args:
+        implementation: For the portable class, the one that has passed the self-test. Its kernels are compiled here.
 
     Raises:
         ConfigError: The process is in another class.
@@ -58,16 +71,20 @@ def enter_class(wanted: ComputeClass, device: str) -> tuple[ComputeClass, dict[s
     except ConfigError as error:
         raise ProcessFailedError(str(error)) from None  # The program then tests its device.
     find_backend(device).select(device)
-    if is_cpu(device):
-        limit_memory()
-    portable = wanted.kind == "portable"
-    own = identify_class(device, portable=portable, tensor_parallel=wanted.tensor_parallel)
+    if implementation is None:
+        own, fields = identify_class(device, tensor_parallel=wanted.tensor_parallel), class_fields(device)
+    else:
+        own, fields = portable_class(), portable_fields()
     if own != wanted:
         raise ConfigError(
             f"it needs the compute class {wanted}, and --device {device} is {own}; use a machine of that class, "
             "with the same release of this program"
         )
-    return own, class_fields(device, portable=portable)
+    if implementation is not None:
+        enter_implementation(device, implementation)
+    if is_cpu(device):
+        limit_memory()  # This comes last, because a compiler would inherit the limit.
+    return own, fields
 
 
 def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: int) -> MemoryPlan:

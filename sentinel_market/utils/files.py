@@ -29,6 +29,11 @@ _ERRNO_OF_SQLITE: Final = {
 }
 
 
+def cache_folder() -> Path:
+    """Return the folder for files that outlive a reboot, and that can be downloaded or computed again."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sentinel"
+
+
 def describe_os_error(error: OSError, path: Path | None = None) -> str:
     """Return a sentence with the problem and how to fix it. `path` is used if the error names no file."""
     where = error.filename or path

@@ -1,6 +1,6 @@
 """Test vectors: computations whose digests must be the same on every machine.
 
-`vectors.json` holds the known digests in three groups. `operations` are single operators in the portable
+`compute/vectors.json` holds the known digests in three groups. `operations` are single operators in the portable
 arithmetic, `steps` are whole training steps in it, and `host` is what every compute class computes on the CPU. All
 inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
 """
@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from sentinel_market.compute.attention import CausalMask, attend
+from sentinel_market.compute.classes import VECTORS_FILE
 from sentinel_market.compute.portable import portable_arithmetic
 from sentinel_market.config.boundaries import Direction
 from sentinel_market.config.graders import Grader
@@ -43,8 +46,6 @@ from sentinel_market.training.optimizer import adamw_step_
 from sentinel_market.training.step import compute_gradient, forward_stage, with_activations, with_output_gradients
 from sentinel_market.training.streaming import StreamedStage
 from sentinel_market.training.tensors import digest_tensors
-
-VECTORS_FILE: Final = Path(__file__).with_suffix(".json")
 
 # torch gives a tensor of this shape to several threads, and no width of a vector divides its rows.
 _OPERAND_SHAPE: Final = (263, 263)
@@ -215,13 +216,14 @@ class StepCase:
             results += stages[0].sample(_PROMPTS, replace(config, sampling=_SAMPLING), 0)
         return results
 
+    def compute_digest(self, stages: Sequence[StageModel], precision: Precision) -> str:
+        """Return the digest of the results of `run` in a precision."""
+        return _digest(self.run(stages, replace(_CONFIG, objective=self.objective, precision=precision)))
 
-def _step_results(
-    settings: Mapping[str, Any], device: str, *, portable: bool = True, precision: Precision = "fp32"
-) -> list[Tensor]:
+
+def _step_results(settings: Mapping[str, Any], device: str) -> list[Tensor]:
     case = StepCase(**settings)
-    stages = case.build_stages(portable=portable, device=device, precision=precision)
-    return case.run(stages, replace(_CONFIG, objective=case.objective, precision=precision))
+    return case.run(case.build_stages(portable=True, device=device))
 
 
 def _gradient(name: str = "gradient") -> Tensor:
@@ -306,6 +308,18 @@ _HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
 }
 
 
+@contextmanager
+def temporary_store() -> Iterator[None]:
+    """Keep the base models of `StepCase` out of the user's store. This holds for the whole process."""
+    own_cache = os.environ.get("XDG_CACHE_HOME", "")
+    with tempfile.TemporaryDirectory() as cache:
+        os.environ["XDG_CACHE_HOME"] = cache
+        try:
+            yield
+        finally:
+            os.environ["XDG_CACHE_HOME"] = own_cache
+
+
 def load_vectors() -> dict[str, Any]:
     """Return the vectors' file: the settings of each `StepCase` under `steps`, and all known `digests`."""
     vectors: dict[str, Any] = json.loads(VECTORS_FILE.read_text(encoding="utf-8"))
@@ -326,12 +340,6 @@ def compute_digests(prefixes: Sequence[str] = (), device: str = "cpu") -> Iterat
     for name, compute in computations.items():
         if not prefixes or name.startswith(tuple(prefixes)):
             yield name, _digest(compute())
-
-
-def compute_native_digest(name: str, device: str, precision: Precision) -> str:
-    """Return the digest of a vector of `steps` with the device's own kernels. It holds within one native class."""
-    settings = load_vectors()["steps"][name.removeprefix("steps/")]
-    return _digest(_step_results(settings, device, portable=False, precision=precision))
 
 
 def _digest(tensors: Iterable[Tensor]) -> str:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import re
 import signal
-import subprocess
-import sys
 import time
 from contextlib import ExitStack
 from dataclasses import replace
@@ -16,31 +14,12 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from sentinel_market.config.settings import environment_without_settings
-from tests.support.command_line import PASSWORD, CommandLine
+from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
 from tests.support.localnet import UNIT
 from tests.support.shared_network import run_shared_network
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 DATA = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
-
-
-class BackgroundCommand(subprocess.Popen[bytes]):
-    """A command in a terminal of its own. It can read one "y", so a second question would end it."""
-
-    def __init__(self, log: Path, arguments: list[str], *, module: str = "sentinel_market", **settings: str) -> None:
-        self.log = log
-        environment = environment_without_settings() | {"OMP_NUM_THREADS": "1", **settings}
-        answers = log.with_suffix(".answers")
-        answers.write_text("y\n")
-        with log.open("w") as output, answers.open() as stdin:
-            command = [sys.executable, "-m", module, *arguments]
-            super().__init__(command, cwd=log.parent, env=environment, stdin=stdin, stdout=output, stderr=output)
-
-    def wait_for(self, text: str) -> None:
-        while text not in self.log.read_text():
-            assert self.poll() is None, self.log.read_text()
-            time.sleep(0.2)
 
 
 def test_one_command_for_each_role(tmp_path: Path) -> None:

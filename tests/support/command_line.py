@@ -1,8 +1,11 @@
-"""Runs `sentinel` in this process, as a person with one home would."""
+"""Runs `sentinel` in this process or in the background, as a person with one home would."""
 
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,6 +13,7 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from sentinel_market.cli.main import cli
+from sentinel_market.config.settings import environment_without_settings
 
 PASSWORD = "pw"
 
@@ -26,3 +30,21 @@ class CommandLine:
 
     def json(self, *args: object, code: int = 0) -> Any:
         return json.loads(self(*args, "--json", code=code).stdout)
+
+
+class BackgroundCommand(subprocess.Popen[bytes]):
+    """A command in a terminal of its own. It can read one "y", so a second question would end it."""
+
+    def __init__(self, log: Path, arguments: list[str], *, module: str = "sentinel_market", **settings: str) -> None:
+        self.log = log
+        environment = environment_without_settings() | {"OMP_NUM_THREADS": "1", **settings}
+        answers = log.with_suffix(".answers")
+        answers.write_text("y\n")
+        with log.open("w") as output, answers.open() as stdin:
+            command = [sys.executable, "-m", module, *arguments]
+            super().__init__(command, cwd=log.parent, env=environment, stdin=stdin, stdout=output, stderr=output)
+
+    def wait_for(self, text: str) -> None:
+        while text not in self.log.read_text():
+            assert self.poll() is None, self.log.read_text()
+            time.sleep(0.2)

@@ -15,7 +15,8 @@ from sentinel_market.config.job import ComputeClass
 from sentinel_market.costs.hardware import JobMachines
 from sentinel_market.protocol.listing import MAX_BYTES, MAX_RATE, Machine
 from sentinel_market.runtime.job_process import native_class
-from sentinel_market.runtime.measurement import measure_speeds
+from sentinel_market.runtime.measurement import measure_portable_flops, measure_speeds
+from sentinel_market.runtime.self_test import require_implementation
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
 
@@ -32,6 +33,7 @@ def local_class(options: Options, num_slots: int, *, in_process: bool) -> Comput
         ConfigError: The options name a class that this machine lacks.
     """
     if options.compute_class == PORTABLE:
+        require_implementation(options.local_device)
         return portable_class()
     if in_process:
         own = _identify_own_class(options.local_device, torch.get_num_threads())
@@ -51,8 +53,12 @@ def _identify_own_class(device: str, threads: int) -> ComputeClass:
         return identify_class(device)
 
 
-def local_machines(device: str, num_slots: int, *, disk_speed: int = MAX_RATE) -> JobMachines:
-    """Return this machine with its free memory, and a slot's share of its speed. That is measured once a process."""
+def local_machines(device: str, num_slots: int, *, portable: bool, disk_speed: int = MAX_RATE) -> JobMachines:
+    """Return this machine with its free memory, and a slot's share of its speed. That is measured once a process.
+
+    Args:
+        portable: Whether the job is in the portable class. Otherwise that speed is not measured, and is 0.
+    """
     if device not in _speeds_by_device:
         _speeds_by_device[device] = measure_speeds(device)
     fp32_flops, half_flops = _speeds_by_device[device]
@@ -63,7 +69,7 @@ def local_machines(device: str, num_slots: int, *, disk_speed: int = MAX_RATE) -
         disk_bytes=MAX_BYTES,
         fp32_flops=fp32_flops // num_slots,
         half_flops=half_flops // num_slots,
-        portable_flops=fp32_flops // 2 // num_slots,
+        portable_flops=measure_portable_flops(device) // num_slots if portable else 0,
         uplink=MAX_RATE,
         disk_speed=disk_speed,
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -118,7 +119,10 @@ def _plan_locally(request: JobRequest) -> JobPlan | _Refusal:
     num_slots = 1 if in_process else parallelism.stages * parallelism.replicas
     compute_class = local_class(options, num_slots, in_process=in_process)
     accounts = eligible_verifiers(request)[: pricing.count_verifiers(options)]
-    machines = local_machines(options.local_device, num_slots)
+    describe_machines = partial(
+        local_machines, options.local_device, num_slots, portable=compute_class.kind == "portable"
+    )
+    machines = describe_machines()
     specs = list(_draft_specs(request, parallelism, compute_class, machines=machines))
     estimate_memory = local_run_memory if in_process else local_memory
     # Streaming computes each layer twice, so smaller microbatches are tried first.
@@ -131,7 +135,7 @@ def _plan_locally(request: JobRequest) -> JobPlan | _Refusal:
         if shortage is None:
             if workload.worker_streaming or workload.verifier_streaming:  # Few jobs need this measurement.
                 disk_speed = measure_disk_speed() // num_slots
-                workload = job_workload(spec, local_machines(options.local_device, num_slots, disk_speed=disk_speed))
+                workload = job_workload(spec, describe_machines(disk_speed=disk_speed))
             return JobPlan(workload=workload, spec=spec, verifier_accounts=accounts)
     assert shortage is not None
     parties = "" if in_process else "for the workers and the verifier together, "

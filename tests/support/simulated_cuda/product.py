@@ -53,7 +53,6 @@ def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_e
 
 PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
     "sentinel_market.runtime.measurement": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
-    "worker.device_check": partial(_set_constants, _STEP_ON_GPU=(2, 32)),
     "sentinel_market.models.store": partial(
         _replace_without_values,
         add_base_model=lambda _folder, expected_digest="": expected_digest or "0" * 64,

@@ -1,86 +1,84 @@
-"""`sentinel doctor --device` needs no network and no key."""
+"""`sentinel doctor --device` needs no network, no download and no key."""
 
 from __future__ import annotations
 
+import getpass
+import json
+from collections import Counter
 from collections.abc import Callable
-from functools import partial
-from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
-import torch
-from torch import Tensor
 
 from sentinel_market.compute.classes import portable_class
-from sentinel_market.runtime.job_process import JobProcess, RemoteStage
+from sentinel_market.compute.fusion import Implementation
+from sentinel_market.runtime.isolation import fork_launcher
+from sentinel_market.runtime.self_test import JOB_VECTORS, SelfTest
 from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.verification.vectors import load_vectors
 from tests.support.command_line import CommandLine
-from tests.support.models import cpu_class, write_model
+from tests.support.models import cpu_class
+from tests.support.simulated_cuda import Gpu, call_on_gpu
 from worker import device_check
 
-
-@pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write_model(tmp_path_factory.mktemp("model"))
+KNOWN = load_vectors()["digests"]
 
 
-def watch_gradients(monkeypatch: pytest.MonkeyPatch, hook: Callable[[RemoteStage, Tensor, int], None]) -> None:
-    """Call `hook` with the stage, the gradient and the number of each run, counted from 1 over all precisions."""
-    runs = count(1)
-
-    class WatchedStage(RemoteStage):
-        def accumulated_gradient(self) -> Tensor:
-            gradient = super().accumulated_gradient()
-            hook(self, gradient, next(runs))
-            return gradient
-
-    monkeypatch.setattr(device_check, "JobProcess", partial(JobProcess, stage_class=WatchedStage))
+def run_doctor(home: Path, device: str) -> Any:
+    if device == "cuda":
+        fork_launcher()
+    return CommandLine(home).json("doctor", "--device", device)
 
 
-def flip_bit(gradient: Tensor) -> None:
-    gradient.view(torch.int32)[0] ^= 4  # Clipping could round away the last bit.
+@pytest.mark.parametrize(
+    "device", [pytest.param("cuda", marks=pytest.mark.slow), pytest.param("cpu", marks=pytest.mark.soak)]
+)
+def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path) -> None:
+    report = run_doctor(tmp_path, device) if device == "cpu" else call_on_gpu(Gpu(), run_doctor, tmp_path, device)
+
+    precisions = ["fp32", "bf16"] if device == "cuda" else ["fp32"]
+    expected = [(precision, name) for precision in precisions for name in (*JOB_VECTORS, "large step")]
+    expected += [("portable", name) for name in (*KNOWN, "large step")]
+    assert [(check["arithmetic"], check["name"]) for check in report["checks"]] == expected
+    assert len({check["digest"] for check in report["checks"]}) == len(expected)
+    assert list(report["flops"]) == [*precisions, "portable"] and all(report["flops"].values())
+    assert (report["native"]["kind"], report["portable"]["id"]) == (device, portable_class().id)
+    assert report["implementation"]["tensor_cores"] == (device == "cuda")
+    assert json.loads((tmp_path / f"device-report-{device}.json").read_text()) == report
 
 
-def test_a_sound_device_repeats_each_step_in_two_processes(
-    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    processes = set()
+def script_device(monkeypatch: pytest.MonkeyPatch, fault: Callable[[str, int], str | None]) -> None:
+    """Give each computation its right digest, unless `fault` returns another for its label and its run."""
+    runs: Counter[str] = Counter()
 
-    def require_whole_gradient(stage: RemoteStage, gradient: Tensor, _: int) -> None:
-        processes.add(stage.process)
-        assert all(spec.view(gradient).any() for spec in stage.specs)
+    def compute(runner: device_check._Runner, name: str) -> str:
+        label = f"{runner._arithmetic} {name}"
+        runs[label] += 1
+        return fault(label, runs[label]) or KNOWN.get(name, "0" * 64)
 
-    watch_gradients(monkeypatch, require_whole_gradient)
-    report = CommandLine(tmp_path).json("doctor", "--device", "cpu", "--model", model)
-
-    assert (report["native"]["id"], report["portable"]["id"]) == (cpu_class().id, portable_class().id)
-    assert report["fields"]["threads"] == "1"
-    checks = {check["name"]: check for check in report["checks"]}
-    assert list(checks) == ["fp32", "bf16", "portable"] and len(processes) == 6
-    assert len({digest for check in checks.values() for digest in check["digests"]}) == 3
-    assert all(check["tokens_per_second"] > 0 < check["peft_tokens_per_second"] for check in checks.values())
-    assert str(model.parent) not in str(report)
+    monkeypatch.setattr(device_check._Runner, "compute", compute)
+    monkeypatch.setattr(device_check, "run_self_test", lambda *_, **__: SelfTest(Implementation()))
 
 
-def test_a_step_that_differs_or_crashes_fails(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def break_device(_: RemoteStage, gradient: Tensor, run: int) -> None:
-        if run == 2:
-            flip_bit(gradient)
-        if run > 2:
-            raise ProcessFailedError("no such kernel")
+def test_a_step_that_differs_or_crashes_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fault(label: str, run: int) -> str | None:
+        if label == "portable operations/exp":
+            raise ProcessFailedError(f"no kernel in {tmp_path}/cache for {getpass.getuser()}")
+        return "f" * 64 if (label, run) in (("fp32 steps/sampling", 2), ("portable steps/qwen3", 1)) else None
 
-    watch_gradients(monkeypatch, break_device)
-    output = CommandLine(tmp_path)("doctor", "--device", "cpu", "--model", model, code=2).stdout
+    script_device(monkeypatch, fault)
+    output = CommandLine(tmp_path)("doctor", "--device", "cpu", code=2).stdout
 
-    assert output.count("FAIL") == 3 and "run 2 gave" in output and "no such kernel" in output
-    assert cpu_class().id in output
+    assert output.count("FAIL") == 3 and "run 2 gave" in output and KNOWN["steps/qwen3"][:16] in output
+    assert cpu_class().id in output and "bf16" not in output.partition("DIGEST")[2]
+    assert "no kernel in PATH for USER" in (tmp_path / "device-report-cpu.json").read_text()
 
 
-def test_a_burn_in_ends_at_the_first_flipped_bit(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch_gradients(monkeypatch, lambda _, gradient, run: flip_bit(gradient) if run == 7 else None)
-    output = CommandLine(tmp_path)("doctor", "--device", "cpu", "--model", model, "--burn-in", "10", code=2).stdout
+def test_a_burn_in_ends_at_the_first_flipped_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script_device(monkeypatch, lambda label, run: "f" * 64 if (label, run) == ("fp32 large step", 7) else None)
 
-    assert "run 7 gave" in output and "bf16" not in output.partition("DIGEST")[2]
+    assert "run 7 gave" in CommandLine(tmp_path)("doctor", "--device", "cpu", "--burn-in", "60", code=2).stdout
 
 
 @pytest.mark.parametrize("option", [("--device", "cuda:99"), ("--burn-in", "5")])

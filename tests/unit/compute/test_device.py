@@ -17,7 +17,6 @@ from sentinel_market.client import Options
 from sentinel_market.compute import classes
 from sentinel_market.compute.device import (
     BACKENDS,
-    Devices,
     choose_device,
     describe_untested,
     find_backend,
@@ -27,7 +26,7 @@ from sentinel_market.compute.device import (
 from sentinel_market.config.job import ClassKind
 from sentinel_market.costs.hardware import usual_hourly_price
 from sentinel_market.local.share_options import ShareOptions
-from sentinel_market.runtime import job_process
+from sentinel_market.runtime import self_test
 from sentinel_market.runtime.isolation import run_isolated
 from sentinel_market.utils.errors import ConfigError
 
@@ -64,9 +63,14 @@ def test_a_gpu_is_an_untested_class_of_its_own_and_is_priced_as_a_gpu(
     assert not native.is_slashable([], test_token=True) and native.is_slashable([native.id], test_token=False)
     assert usual_hourly_price(free_device_memory(device) or 0) > usual_hourly_price(0)
 
-    monkeypatch.setattr(job_process, "native_class", lambda _: native)
-    monkeypatch.setattr(job_process, "portable_class", lambda: "portable")
-    assert ("portable" in job_process.list_classes(Devices(device))) == (kind != "mps")
+
+def test_rdna3_is_not_tried_with_tensor_cores_and_mps_not_at_all(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(self_test, "prepare_child", lambda _: None)
+    for architecture, has_tensor_cores in (("gfx942", True), ("gfx1100", kind == "cuda")):
+        monkeypatch.setattr(GPU, "gcnArchName", architecture)
+        _, candidates = self_test._inspect_device(choose_device())
+        expected = [True, False] if has_tensor_cores else [False]
+        assert [candidate.tensor_cores for candidate in candidates] == ([] if kind == "mps" else expected)
 
 
 def test_a_machine_without_a_gpu_uses_its_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
