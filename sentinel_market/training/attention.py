@@ -13,23 +13,24 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from transformers import AttentionInterface, AttentionMaskInterface
-from transformers.integrations.sdpa_attention import sdpa_attention_forward
+from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
 from transformers.masking_utils import sdpa_mask
 
 from sentinel_market.compute.attention import CausalMask, attend
 from sentinel_market.data.corpus import position_ids
 
 _NATIVE: Final = "sentinel_documents"
+_UNPACKED: Final = "sentinel_rows"
 _PORTABLE: Final = "sentinel_portable"
 
 
 def use_own_attention(network: Any, *, portable: bool, is_recurrent: bool) -> None:
-    """Replace the attention of a model. A native one keeps its own if it cannot use `sdpa`, or is never packed."""
+    """Replace the attention of a model. A native one keeps its own if it cannot use `sdpa`."""
     config = network.config
     if portable:
         config._attn_implementation = _PORTABLE
-    elif config._attn_implementation == "sdpa" and not is_recurrent:
-        config._attn_implementation = _NATIVE
+    elif config._attn_implementation == "sdpa":
+        config._attn_implementation = _UNPACKED if is_recurrent else _NATIVE
     if hasattr(network.base_model, "_maybe_slice_kv_shared_inputs"):
         # Gemma 4 slices its masks to the tokens whose logits are needed. In a stage, those are all.
         network.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
@@ -77,9 +78,9 @@ def _attend_natively(
 ) -> tuple[Tensor, None]:
     """Return the attention [B, Q, H, D] of queries [B, H, Q, D], computed for each document on its own."""
     if not isinstance(mask, CausalMask):
-        return sdpa_attention_forward(module, query, key, value, mask, **options)
+        return _call_sdpa(module, query, key, value, mask, **options)
     if not mask.first_keys.any():
-        return sdpa_attention_forward(module, query, key, value, None, **options)
+        return _call_sdpa(module, query, key, value, None, **options)
 
     batch_size, num_heads, length, _ = query.shape
     row_starts = length * torch.arange(batch_size).unsqueeze(1)
@@ -92,12 +93,21 @@ def _attend_natively(
     for *tensors, firsts in zip(*documents, first_keys, strict=True):
         window = None
         if firsts[-1]:  # The document is longer than a sliding window.
-            indices = torch.arange(len(firsts), device=query.device)
-            distances = indices.unsqueeze(1) - indices
-            window = ((distances >= 0) & (distances < len(firsts) - int(firsts[-1])))[None, None]
+            window = torch.ones((1, 1, len(firsts), len(firsts)), dtype=torch.bool, device=query.device)
+            window.tril_().triu_(int(firsts[-1]) + 1 - len(firsts))
         own_query, own_key, own_value = (x.unsqueeze(0).transpose(1, 2) for x in tensors)
-        outputs.append(sdpa_attention_forward(module, own_query, own_key, own_value, window, **options)[0])
+        outputs.append(_call_sdpa(module, own_query, own_key, own_value, window, **options)[0])
     return torch.cat(outputs, dim=1).view(batch_size, length, num_heads, -1), None
+
+
+def _call_sdpa(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
+) -> tuple[Tensor, None]:
+    """Call `sdpa` so that it keeps no scores. In fp32, CUDA has no fused kernel for heads that share their keys."""
+    is_fp32_on_cuda = query.is_cuda and not torch.is_autocast_enabled("cuda")
+    if is_fp32_on_cuda and query.shape[2] > 1 and use_gqa_in_sdpa(mask, key, value):
+        key, value = (repeat_kv(x, query.shape[1] // x.shape[1]) for x in (key, value))
+    return sdpa_attention_forward(module, query, key, value, mask, **options)
 
 
 def _attend_portably(
@@ -121,5 +131,7 @@ def _attend_portably(
 
 AttentionInterface.register(_NATIVE, _attend_natively)
 AttentionMaskInterface.register(_NATIVE, _make_native_mask)
+AttentionInterface.register(_UNPACKED, _call_sdpa)  # The rows of a recurrent model are never packed.
+AttentionMaskInterface.register(_UNPACKED, sdpa_mask)
 AttentionInterface.register(_PORTABLE, _attend_portably)
 AttentionMaskInterface.register(_PORTABLE, _make_causal_mask)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from sentinel_market.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.config.job import JobSpec, ModelSection, Precision
 from sentinel_market.config.objectives import OBJECTIVES
 from sentinel_market.models.architecture import (
@@ -42,8 +43,8 @@ _GROUP_STATE_COPIES: Final = 6
 _FLOAT_BYTES: Final = 4
 # Under autocast the residual stream and the norms stay fp32, and all else has 16 bits.
 _MIXED_BYTES: Final = 3
-# A GPU decodes a chunk of 4-bit weights at once, through an index, a value in fp32, and the result.
-_DECODING_BYTES: Final = 10
+# A weight of 4 bits is decoded through an index and a value in fp32. The portable class then rounds a copy of it.
+_DECODING_BYTES: Final = 12
 # A stage that would keep more activations than this computes each layer again in its backward pass.
 _MAX_KEPT_BYTES: Final = 1 << 30
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
@@ -56,6 +57,11 @@ _DISTRIBUTION_COPIES: Final = 7
 _HIDDEN_STATE_COPIES: Final = 12
 # A family without fused attention keeps its scores about this many times. This is reasoned, and was not measured.
 _SCORE_COPIES: Final = 3
+# Portable attention keeps this many tensors of the size of its queries, and holds this many tiles of scores at a time.
+_QUERY_COPIES: Final = 5
+_TILE_COPIES: Final = 8
+# The portable class keeps a scale for each row and each column of a frozen matrix: at most a byte for so many weights.
+_WEIGHTS_PER_SCALE_BYTE: Final = 128
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
 _RECURRENT_COPIES: Final = 24
 # Flat vectors of a worker: the module, its gradient and masks, two checkpoints, and an update on its way.
@@ -167,7 +173,9 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     # Autocast keeps a copy of the trained weights in 16 bits. A CPU also holds the vector from which they are loaded.
     trained = flat_size(model, 0, 1) * (_FLOAT_BYTES * (1 + on_cpu) + 2 * (precision != "fp32"))
     sized = replace(model, seq_len=length)
-    batch = rows * (_sampled_row_bytes(sized) + length * _token_bytes(sized, precision, portable=False))
+    # Each token of a padded batch has a row of the attention mask.
+    token = _token_bytes(sized, precision, portable=False) + _FLOAT_BYTES * length
+    batch = rows * (_sampled_row_bytes(sized) + length * token)
     runtime = PROGRAM_BYTES if on_cpu else GPU_RUNTIME_BYTES
     return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + batch
 
@@ -216,21 +224,26 @@ def _pass_bytes(spec: JobSpec, stage: int, device_type: str, *, group: int = RES
     model, precision = spec.model, spec.training.precision
     tokens = _microbatch_tokens(spec)
     layers = _num_layers(spec, stage)
+    portable = spec.compute_class.kind == "portable"
     activations = layers * _layer_bytes(spec, precision)
     if group != RESIDENT:
         # Each microbatch of the group keeps a few hidden states, and at most two attention masks.
-        waiting = _FLOAT_BYTES * group * tokens * (_GROUP_STATE_COPIES * model.dim + 2 * model.seq_len)
+        waiting = (
+            _FLOAT_BYTES * group * tokens * (_GROUP_STATE_COPIES * model.dim + 2 * _mask_row(model, portable=portable))
+        )
         activations = 2 * _layer_bytes(spec, precision) + waiting
     elif needs_activation_checkpointing(spec, stage):
         # Only the input of each layer is kept. Two layers are counted in full for the recomputation.
         activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
-    cast_weights = _decoding_bytes(model, device_type, portable=spec.compute_class.kind == "portable")
+    workspace = _decoding_bytes(model, device_type, portable=portable)
+    if portable:
+        workspace += _tile_bytes(spec) + model.num_layers * model.layer_weights // _WEIGHTS_PER_SCALE_BYTE
     if OBJECTIVES[spec.training.objective].uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
-        return activations + cast_weights
+        return activations + workspace
     logits = _FLOAT_BYTES * _LOGIT_COPIES * min(tokens * model.vocab_size, MAX_LOGITS)
-    return cast_weights + max(activations + logits, _sampling_bytes(spec, precision))
+    return workspace + max(activations + logits, _sampling_bytes(spec, precision))
 
 
 def _decoding_bytes(model: ModelSection, device_type: str, *, portable: bool) -> int:
@@ -240,13 +253,24 @@ def _decoding_bytes(model: ModelSection, device_type: str, *, portable: bool) ->
     return num_weights * (_DECODING_BYTES if has_temporaries else _FLOAT_BYTES)
 
 
+def _tile_bytes(spec: JobSpec) -> int:
+    """Return the peak of the scores in portable attention."""
+    model = spec.model
+    rows = _microbatch_tokens(spec) // model.seq_len
+    num_heads = read_size(model, "num_attention_heads") or read_size(model, "n_head")
+    num_key_heads = read_size(model, "num_key_value_heads") or num_heads
+    queries = rows * min(num_heads * model.seq_len, num_key_heads * MAX_TERMS)
+    return _FLOAT_BYTES * _TILE_COPIES * queries * min(model.seq_len, MAX_TOKENS)
+
+
 def _sampling_bytes(spec: JobSpec, precision: Precision) -> int:
     """Return the peak of sampling a step's completions, which ends before its passes begin. The cache may be fp32."""
     if spec.training.sampling is None:
         return 0
     rows = spec.training.batch_size
     # A pass over the prompts has the tokens of a microbatch, or one token of each row.
-    prefill = _layer_bytes(spec, precision) * math.ceil(rows / _microbatch_tokens(spec))
+    mask = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.seq_len
+    prefill = (_layer_bytes(spec, precision) + mask) * math.ceil(rows / _microbatch_tokens(spec))
     return rows * _sampled_row_bytes(spec.model) + prefill
 
 
@@ -265,16 +289,27 @@ def _layer_bytes(spec: JobSpec, precision: Precision) -> int:
 
 
 def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -> int:
-    mask_row = model.seq_len
+    """Return the share of one token in `_layer_bytes`."""
     num_residual_streams = read_size(model, "hc_count") or 1
     hidden_states = _HIDDEN_STATE_COPIES * num_residual_streams * model.dim
     mlp_values = 3 * model.layer_active_weights // (2 * model.dim)  # The matrices' size gives their width.
-    scores = 0 if portable else _SCORE_COPIES * kept_attention_scores(model)
-    numbers_per_token = mask_row + hidden_states + mlp_values + scores
+    if portable:
+        query_width = read_size(model, "num_attention_heads") * read_size(model, "head_dim")
+        attention = _QUERY_COPIES * max(model.dim, query_width)
+    else:
+        attention = _SCORE_COPIES * kept_attention_scores(model)
+    numbers_per_token = _mask_row(model, portable=portable) + hidden_states + mlp_values + attention
     bytes_per_number = _FLOAT_BYTES if precision == "fp32" else _MIXED_BYTES
     recurrent_width = read_size(model, "linear_num_value_heads") * read_size(model, "linear_value_head_dim")
     recurrent_bytes = _FLOAT_BYTES * _RECURRENT_COPIES * recurrent_width
     return bytes_per_number * numbers_per_token + recurrent_bytes
+
+
+def _mask_row(model: ModelSection, *, portable: bool) -> int:
+    """Return the length of a token's row in the attention mask, or 0 if attention needs no mask."""
+    has_native_mask = read_size(model, "sliding_window") or kept_attention_scores(model)
+    selects_keys = read_size(model, "indexer_budget")
+    return model.seq_len if selects_keys or (has_native_mask and not portable) else 0
 
 
 def _boundary_bytes(spec: JobSpec) -> int:
