@@ -63,9 +63,10 @@ def _report_on_device(context: CommandContext, device: str, burn_in_minutes: flo
     click.echo(f"Running each kind of training step on {device}. That takes {duration}.", err=True)
     report = check_device(device, burn_in_seconds=60 * burn_in_minutes)
     path = context.settings.home / f"device-report-{device.replace(':', '-')}.json"
-    write_atomically(path, json.dumps(to_json(report), indent=2) + "\n")
+    content = to_json(report)
+    write_atomically(path, json.dumps(content, indent=2) + "\n")
     context.print_result(
-        report, f"{_describe_device(report)}\nThe report is in {path}. It has no paths, user names or keys."
+        content, f"{_describe_device(report)}\nThe report is in {path}. It has no paths, user names or keys."
     )
     return 0 if report.ok else 2
 

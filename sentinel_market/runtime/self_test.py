@@ -311,7 +311,7 @@ def _check_kernels(device: str, implementation: Implementation) -> str | None:
     fusion.use_implementation(replace(implementation, compiled=False))
     expected = {name: _run_examples(kernel, device) for name, kernel in fusion.KERNELS.items()}
     fusion.use_implementation(implementation, device)
-    for name, kernel in fusion.KERNELS.items():
+    for name, kernel in reversed(fusion.KERNELS.items()):  # Those of attention are the likeliest to differ.
         try:
             for arguments in kernel.examples(device):
                 kernel.compile(arguments)
@@ -328,5 +328,6 @@ def _run_examples(kernel: fusion.Kernel[..., Any], device: str) -> str:
     for arguments in kernel.examples(device):
         results = kernel(*arguments)
         for result in results if isinstance(results, tuple) else [results]:
-            hasher.update(result.masked_fill(result.isnan(), math.nan).cpu().numpy().tobytes())
+            if result is not None:
+                hasher.update(result.masked_fill(result.isnan(), math.nan).cpu().numpy().tobytes())
     return hasher.hexdigest()

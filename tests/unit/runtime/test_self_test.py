@@ -44,7 +44,7 @@ def _untested_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_worst_case_codes_reach_the_bound_and_stay_within_it(length: int) -> None:
     codes = worst_case_codes(length)
     assert codes.abs().max() <= 2**11
-    assert (codes * codes).sum(dim=1).unique().tolist() == [2**24 - 1]
+    assert set((codes * codes).sum(dim=1).tolist()) == {2**24 - 1}
     assert not torch.equal(codes.bfloat16().long(), codes)
 
 
