@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
-from typing import Any, Final
+from functools import cache, partial
+from typing import Any, Final, NoReturn
 
 import torch
 from torch import Tensor
@@ -44,13 +44,17 @@ def portable_arithmetic() -> Iterator[None]:
         yield
 
 
+def _refuse(operation: object) -> NoReturn:
+    error = UnsupportedOperationError(
+        f"the portable class cannot compute {operation}; choose another model or another compute class"
+    )
+    error.operation = str(operation)
+    raise error
+
+
 def _require(condition: bool, operation: object) -> None:
     if not condition:
-        error = UnsupportedOperationError(
-            f"the portable class cannot compute {operation}; choose another model or another compute class"
-        )
-        error.operation = str(operation)
-        raise error
+        _refuse(operation)
 
 
 def _add(x: Tensor, other: Tensor | float, alpha: float = 1) -> Tensor:
@@ -246,34 +250,50 @@ _KNOWN_OPTIONS: Final = frozenset({"alpha", "beta", "approximate", "upper", "lef
 
 
 class _PortableMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """No model is compiled under this mode, so each operator can do without torch's wrapper against that."""
+        return False
+
     def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        name, _, overload = func.__name__.partition(".")
-        if func.is_view or name in _MOVES or func.__name__ in _MOVES:
-            return func(*args, **kwargs)
+        return _choose_handler(func)(*args, **(kwargs or {}))
 
-        dtypes = _float_types([*args, *kwargs.values()])
-        if name in _CASTS:
-            source, result = args[1 if name == "copy_" else 0], func(*args, **kwargs)
-            # Processors differ in how they convert NaN to an integer, and subnormal numbers to 16 bits.
-            is_defined = result.dtype in (source.dtype, torch.float32, torch.float64, torch.bool)
-            _require(is_defined or not dtypes, f"a cast from {source.dtype} to {result.dtype}")
-            return result
-        _require(dtypes <= {torch.float32}, f"{func} in another type than fp32")
-        if name in _PRODUCTS or (name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1):
-            return func(*args, **kwargs)
-        if not dtypes and func.__name__ != "div.Tensor":  # The quotient of integers is a float.
-            result = func(*args, **kwargs)
-            _require(not _float_types([result]), func)  # Such as `rand` or `linspace`.
-            return result
 
-        base_name = name.removesuffix("_")
-        rule = _RULES.get(base_name) or _RULES.get(f"{base_name}.{overload}")
-        options = {key: value for key, value in kwargs.items() if (key, value) != ("dtype", torch.float32)}
-        _require(rule is not None and options.keys() <= _KNOWN_OPTIONS, func)
-        assert rule is not None
-        result = rule(*args, **options)
-        return result if name == base_name else args[0].copy_(result)
+@cache
+def _choose_handler(func: Any) -> Callable[..., Any]:
+    """Return the function that runs an aten operator. A GPU waits for Python, so this is decided only once."""
+    name = func.overloadpacket.__name__
+    if func.is_view or name in _MOVES or func.__name__ in _MOVES:
+        return func  # type: ignore[no-any-return]
+    return partial(_run_cast if name in _CASTS else _run_arithmetic, func, name)
+
+
+def _run_cast(func: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+    source, result = args[1 if name == "copy_" else 0], func(*args, **kwargs)
+    # Processors differ in how they convert NaN to an integer, and subnormal numbers to 16 bits.
+    if result.dtype not in (source.dtype, torch.float32, torch.float64, torch.bool):
+        _require(not _float_types(args), f"a cast from {source.dtype} to {result.dtype}")
+    return result
+
+
+def _run_arithmetic(func: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+    dtypes = _float_types([*args, *kwargs.values()])
+    if dtypes - {torch.float32}:
+        _refuse(f"{func} in another type than fp32")
+    if name in _PRODUCTS or (name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1):
+        return func(*args, **kwargs)
+    if not dtypes and func.__name__ != "div.Tensor":  # The quotient of integers is a float.
+        result = func(*args, **kwargs)
+        _require(not _float_types([result]), func)  # Such as `rand` or `linspace`.
+        return result
+
+    base_name = name.removesuffix("_")
+    rule = _RULES.get(base_name) or _RULES.get(f"{base_name}.{func._overloadname}")
+    options = {key: value for key, value in kwargs.items() if (key, value) != ("dtype", torch.float32)}
+    if rule is None or not options.keys() <= _KNOWN_OPTIONS:
+        _refuse(func)
+    result = rule(*args, **options)
+    return result if name == base_name else args[0].copy_(result)
 
 
 def _float_types(values: Any) -> set[torch.dtype]:

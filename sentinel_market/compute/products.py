@@ -130,6 +130,8 @@ def matmul(a: Tensor, b: Tensor) -> Tensor:
         return (a * b).add_(0.0)  # The angles of rotary embeddings are such a product, and need all their digits.
     if b.stride(-1) != 1 and a.stride(-1) != 1:
         b = b.contiguous()  # There is no graph for two transposed operands.
+    if a.shape[-1] <= MAX_TERMS:
+        return multiply(_dense(a), _dense(b))
     return _add_in_order(
         multiply(_dense(a[..., terms]), _dense(b[:, terms])) for terms in split(a.shape[-1], MAX_TERMS)
     )
@@ -174,7 +176,9 @@ def matmul_stored(
 
 def _dense(x: Tensor) -> Tensor:
     """Return a tensor as a kernel takes it. A transposed one stays transposed."""
-    return x.contiguous() if x.stride(-1) == 1 else x.mT.contiguous().mT
+    if x.stride(-1) != 1:
+        return x.mT.contiguous().view(x.mT.shape).mT
+    return x.contiguous().view(x.shape)  # The view resets the strides of dimensions of size 1, which guards compare.
 
 
 def _add_in_order(parts: Iterator[Tensor]) -> Tensor:

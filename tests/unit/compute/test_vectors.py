@@ -45,7 +45,7 @@ MACHINES = [
 
 
 def test_this_process_gives_the_known_digests() -> None:
-    """After an intended change, raise `NUMERICS_VERSION` and run `python -m lab.bench.portable --vectors --write`."""
+    """After an intended change, raise `NUMERICS_VERSION` and run `python -m lab.bench.portable --write`."""
     assert dict(compute_digests()) == VECTORS["digests"]
 
 
@@ -53,7 +53,7 @@ def test_this_process_gives_the_known_digests() -> None:
 def test_other_kernels_and_thread_counts_give_the_known_digests(kernels: str, threads: int) -> None:
     limits = KERNELS[kernels] if platform.machine() == "x86_64" else {}
     result = subprocess.run(
-        [sys.executable, "-m", "lab.bench.portable", "--vectors", "--threads", str(threads)],
+        [sys.executable, "-m", "lab.bench.portable", "--threads", str(threads)],
         env=with_deterministic_settings(os.environ | limits),
         cwd=ROOT,
         capture_output=True,
