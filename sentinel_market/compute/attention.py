@@ -1,8 +1,9 @@
 """Causal attention in the portable class, with memory that is linear in the length of a row.
 
-It works on *tiles* of at most `MAX_TERMS` queries and `MAX_TOKENS` keys, skips those that the mask hides, and merges
-their results in order, like FlashAttention (Dao et al., arXiv 2205.14135). Queries, keys and values are each rounded on
-their own, so neither a later token nor another document changes a bit of a token's output.
+It works on *tiles* of queries and at most `MAX_TOKENS` keys, skips those that the mask hides, and merges their results
+in order, like FlashAttention (Dao et al., arXiv 2205.14135). Queries, keys and values are each rounded on their own, so
+neither a later token nor another document changes a bit of a token's output. The backward pass sums over the queries of
+a tile, so there it has at most `MAX_TERMS` of them. The forward pass takes twice as many, which saves calls.
 
 In shapes, N counts the key heads of all sequences, and R the queries of each: all query heads that share that key head,
 token by token. K counts the keys, and D is the width of a head.
@@ -112,7 +113,14 @@ class _Tile(NamedTuple):
 
 
 def _list_tiles(
-    query: Tensor, key: Tensor, value: Tensor, offsets: Tensor | None, *, mask: CausalMask, softcap: float | None
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    offsets: Tensor | None,
+    *,
+    mask: CausalMask,
+    softcap: float | None,
+    max_rows: int,
 ) -> Iterator[tuple[slice, slice, _Tile]]:
     """Yield the queries and the keys of each tile that the mask does not hide, and its inputs."""
     (num_heads, num_rows, _), num_keys, device = query.shape, key.shape[1], query.device
@@ -130,7 +138,7 @@ def _list_tiles(
         own_key, own_value = _cut(key, keys), _cut(value, keys)
         start = max(0, keys.start - num_earlier_keys) * group_size
         stop = int(earliest_keys.searchsorted(keys.stop)) * group_size
-        for part in split(stop - start, MAX_TERMS):
+        for part in split(stop - start, max_rows):
             rows = slice(start + part.start, start + part.stop)
             tile = _Tile(
                 query=_cut(query, rows),
@@ -164,12 +172,13 @@ class _Attention(torch.autograd.Function):
         mask: CausalMask,
         softcap: float | None,
     ) -> Tensor:
+        options: dict[str, Any] = {"mask": mask, "softcap": softcap}
         with _disable_current_modes():
             # The numerators and the denominators of the softmax are relative to the largest scores so far.
             output = query.new_zeros(query.shape)
             maxima = query.new_full(query.shape[:2], -math.inf) if sinks is None else sinks.clone()
             totals = query.new_full(query.shape[:2], 0 if sinks is None else 1)
-            for rows, _, tile in _list_tiles(query, key, value, offsets, mask=mask, softcap=softcap):
+            for rows, _, tile in _list_tiles(query, key, value, offsets, **options, max_rows=2 * MAX_TERMS):
                 own_output, own_totals, decay, maxima[:, rows] = _attend_tile(_cut(maxima, rows), *tile)
                 output[:, rows].mul_(decay.unsqueeze(-1)).add_(own_output)
                 totals[:, rows].mul_(decay).add_(own_totals)
@@ -177,7 +186,7 @@ class _Attention(torch.autograd.Function):
             maxima, totals = _or_zero(maxima), totals.masked_fill_(totals == 0, 1)
             output.div_(totals.unsqueeze(-1))
         context.save_for_backward(query, key, value, offsets, sinks, output, maxima, totals)
-        context.options = {"mask": mask, "softcap": softcap}
+        context.options = options
         return output
 
     @staticmethod
@@ -187,7 +196,7 @@ class _Attention(torch.autograd.Function):
             gradient = gradient / totals.unsqueeze(-1)  # This saves a division for each score.
             means = kernels.total(gradient * output, [-1])
             sums = [None if x is None else torch.zeros_like(x) for x in (query, key, value, offsets)]
-            for rows, keys, tile in _list_tiles(query, key, value, offsets, **context.options):
+            for rows, keys, tile in _list_tiles(query, key, value, offsets, **context.options, max_rows=MAX_TERMS):
                 parts = _differentiate_tile(_cut(gradient, rows), _cut(means, rows), _cut(maxima, rows), *tile)
                 for total, tokens, part in zip(sums, (rows, keys, keys, rows), parts, strict=True):
                     if total is not None:

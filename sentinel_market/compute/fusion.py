@@ -143,7 +143,8 @@ class Kernel(Generic[P, R]):
             shape_config.patch(use_duck_shape=False),  # type: ignore[attr-defined]  # Sizes are equal only if they must.
         ):
             try:
-                fused: Any = torch.compile(self.function, fullgraph=True, dynamic=True, options=INDUCTOR_OPTIONS)
+                options = INDUCTOR_OPTIONS | {"guard_filter_fn": _choose_guards}
+                fused: Any = torch.compile(self.function, fullgraph=True, dynamic=True, options=options)
                 fused(*_detach(example))
             except Exception as error:
                 reason = " ".join(str(error).split())[:200]
@@ -181,6 +182,11 @@ def example(device: str | torch.device, *shape: int, dtype: torch.dtype = torch.
 def constant(value: float, like: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
     """Return a number as a tensor of shape [1] on the device of `like`, without waiting for that device."""
     return torch.full((1,), value, dtype=dtype, device=like.device)
+
+
+def _choose_guards(guards: Sequence[Any]) -> list[bool]:
+    """Keep a graph from checking its constants and functions at each call. The implementation is the only variable."""
+    return [not guard.is_global or "_implementation" in guard.name for guard in guards]
 
 
 def _signature(args: tuple[Any, ...]) -> tuple[object, ...]:

@@ -158,10 +158,10 @@ def matmul_stored(
         return matmul_stored(a.repeat(2, 1), decode, center, known_scales=known_scales, chunk_size=chunk_size)[:1]
 
     def multiply_block(terms: slice, columns: slice) -> Tensor:
-        block = _dense(decode(terms, columns))
+        block, own_center = _dense(decode(terms, columns)), center[columns]
         if (key := (terms.start, columns.start)) not in known_scales:
-            known_scales[key] = find_scales(block - center[columns], 0).squeeze(0)
-        return _multiply_frozen(a[:, terms].contiguous(), block, center[columns], known_scales[key])
+            known_scales[key] = find_scales(block - own_center, 0).squeeze(0)
+        return _multiply_frozen(a[:, terms].contiguous(), block, own_center, known_scales[key])
 
     def multiply_chunk(columns: slice) -> Tensor:
         return _add_in_order(multiply_block(terms, columns) for terms in split(a.shape[1], MAX_TERMS))
