@@ -1,0 +1,107 @@
+"""A whole step of a tiny job on any device, built as a job's process builds it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import Tensor
+
+from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.compute.classes import portable_class
+from sentinel_market.config.job import JobSpec, ModelSection
+from sentinel_market.config.objectives import OBJECTIVES
+from sentinel_market.data.corpus import Corpus
+from sentinel_market.models.checks import require_trainable_job
+from sentinel_market.models.families import get_family
+from sentinel_market.models.initialization import seeded_normals
+from sentinel_market.runtime.rank import make_stage
+from sentinel_market.training import memory
+from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.training.gradient import present_tensors
+from sentinel_market.training.job import held_out_batch, job_batch, training_config
+from sentinel_market.training.step import evaluate, train_pipeline_step
+from tests.support.models import chats, make_job_spec, pairs, with_corpus
+
+
+@dataclass(frozen=True, kw_only=True)
+class TinyJob:
+    """A job with its data, and the way in which a machine holds its layers.
+
+    Attributes:
+        layers: `resident`, `checkpointed` or `streamed`.
+    """
+
+    spec: JobSpec
+    corpus: Corpus
+    layers: str
+    has_reference_adapter: bool
+
+    def run_step(self, device: str) -> dict[str, Tensor]:
+        """Train one step. Return what the last stage publishes, and the first moment of all stages, by name."""
+        spec, config = self.spec, training_config(self.spec)
+        group = 2 if self.layers == "streamed" else memory.RESIDENT
+        with patch.object(memory, "needs_activation_checkpointing", return_value=self.layers == "checkpointed"):
+            stages = [make_stage(spec, stage, device, group=group) for stage in range(spec.parallelism.stages)]
+        starts = [Checkpoint.initial(stage, spec.seed) for stage in stages]
+        # The noise moves the adapters away from zero, where half of their gradients vanish.
+        starts = [replace(start, weights=start.weights + _noise("weights", len(start.weights))) for start in starts]
+        batch = job_batch(spec, self.corpus, 0, 0)
+        if self.has_reference_adapter:
+            batch = replace(batch, reference_adapter=_noise("reference", len(starts[0].weights)))
+        ends, update = train_pipeline_step(stages, starts, batch, config=config, position=0)
+
+        results = {"first moment": torch.cat([end.first_moment for end in ends])}
+        for index, output in enumerate(update.outputs):
+            results |= {f"{name} {index}": tensor for name, tensor in present_tensors(output).items()}
+        if update.completions is not None:
+            results |= {f"sampled {name}": tensor for name, tensor in vars(update.completions).items()}
+        if spec.training.eval_sequences:
+            weights = [start.weights for start in starts]
+            metrics = evaluate(stages, weights, held_out_batch(spec, self.corpus), config=config)
+            results["held-out loss"] = torch.tensor(metrics.loss, dtype=torch.float64)
+        return results
+
+
+def make_tiny_job(
+    model: ModelSection,
+    *,
+    portable: bool,
+    layers: str = "resident",
+    has_reference_adapter: bool = False,
+    **settings: Any,
+) -> TinyJob:
+    """Return a job of one microbatch with an unquantized gradient. `settings` are those of `make_job_spec`.
+
+    Raises:
+        ConfigError: The quote would refuse the job.
+    """
+    settings = {"batch_size": 2, "microbatch_size": 2, "bits": 32, "eval_sequences": 0} | settings
+    objective = OBJECTIVES[settings.get("objective", "cross_entropy")]
+    if objective.uses_sampling:
+        corpus = digits_corpus()
+        settings |= {"sampling": replace(DIGITS_SAMPLING, max_tokens=3), "batch_size": DIGITS_SAMPLING.group_size}
+    else:
+        corpus = pairs() if objective.uses_pairs else chats()
+        if get_family(model).is_recurrent:  # Its rows are not packed.
+            corpus.train.tokens.copy_(torch.where(corpus.train.tokens < 0, ~corpus.train.tokens, corpus.train.tokens))
+    spec = with_corpus(make_job_spec(replace(model, seq_len=corpus.seq_len), **settings), corpus)
+    spec = (replace(spec, compute_class=portable_class()) if portable else spec).checked()
+    require_trainable_job(spec)
+    return TinyJob(spec=spec, corpus=corpus, layers=layers, has_reference_adapter=has_reference_adapter)
+
+
+def find_differences(expected: dict[str, Tensor], found: dict[str, Tensor]) -> list[str]:
+    """Return the names of the tensors whose bits differ. Unlike `torch.equal`, this tells -0 from 0."""
+    assert expected.keys() == found.keys()
+    return [name for name in expected if _to_bytes(expected[name]) != _to_bytes(found[name])]
+
+
+def _to_bytes(tensor: Tensor) -> bytes:
+    return tensor.flatten().contiguous().view(torch.uint8).numpy().tobytes()
+
+
+def _noise(name: str, size: int) -> Tensor:
+    return torch.from_numpy(seeded_normals(0, name, size)).float() / 32
