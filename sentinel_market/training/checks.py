@@ -40,13 +40,16 @@ def find_unportable_feature(model: ModelSection) -> str:
     for module in get_meta_model(model).modules():
         if max(getattr(module, name, 0) for name in ("head_dim", "head_size")) > MAX_TERMS:
             return f"attention heads that are wider than {MAX_TERMS}"
-    return _try_portable_step(shrink_model(model))
+    return _try_portable_step(shrink_model(model), trains_vectors=model.method == "full")
 
 
 @lru_cache(maxsize=16)
-def _try_portable_step(model: ModelSection) -> str:
+def _try_portable_step(model: ModelSection, *, trains_vectors: bool) -> str:
     stage = StageModel(model, portable=True)
     stage.load_weights(stage.initial_weights(0))
+    # The tiny copy trains all weights, and some that LoRA freezes have no portable gradient: Gemma 4's expert scales.
+    for parameter in stage.trained_parameters:
+        parameter.requires_grad_(trains_vectors or parameter.ndim > 1)
     tokens = torch.arange(2).unsqueeze(0)
     try:
         stage.run_microbatch(Microbatch(tokens, tokens), TrainingConfig(steps=1, learning_rate=1.0), tokens.numel())
