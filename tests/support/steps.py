@@ -11,19 +11,24 @@ from torch import Tensor
 
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.compute.classes import portable_class
+from sentinel_market.config.graders import Grader
 from sentinel_market.config.job import JobSpec, ModelSection
 from sentinel_market.config.objectives import OBJECTIVES
 from sentinel_market.data.corpus import Corpus
-from sentinel_market.models.checks import require_trainable_job
 from sentinel_market.models.families import get_family
 from sentinel_market.models.initialization import seeded_normals
 from sentinel_market.runtime.rank import make_stage
 from sentinel_market.training import memory
 from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.training.checks import require_trainable_job
 from sentinel_market.training.gradient import present_tensors
 from sentinel_market.training.job import held_out_batch, job_batch, training_config
 from sentinel_market.training.step import evaluate, train_pipeline_step
 from tests.support.models import chats, make_job_spec, pairs, with_corpus
+
+# With so many rewards, some completion of a group is better than another, and there is a gradient.
+_GRADERS = tuple(Grader(kind="contains", text=str(digit), weight=1 << digit) for digit in range(8))
+_SAMPLING = replace(DIGITS_SAMPLING, max_tokens=3, graders=_GRADERS)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,7 +87,7 @@ def make_tiny_job(
     objective = OBJECTIVES[settings.get("objective", "cross_entropy")]
     if objective.uses_sampling:
         corpus = digits_corpus()
-        settings |= {"sampling": replace(DIGITS_SAMPLING, max_tokens=3), "batch_size": DIGITS_SAMPLING.group_size}
+        settings |= {"sampling": _SAMPLING, "batch_size": _SAMPLING.group_size}
     else:
         corpus = pairs() if objective.uses_pairs else chats()
         if get_family(model).is_recurrent:  # Its rows are not packed.

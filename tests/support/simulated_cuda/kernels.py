@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 import torch
@@ -42,20 +42,31 @@ class _Kernel:
         self._operator = operator
         self._name: str = operator.overloadpacket.__name__
 
+    @cached_property
+    def _written(self) -> list[int | str]:
+        """The positions or keywords of the arguments that the operator writes."""
+        arguments = enumerate(self._operator._schema.arguments)
+        return [argument.name if argument.kwarg_only else index for index, argument in arguments if argument.is_write]
+
+    @cached_property
+    def _out_of_place(self) -> Any:
+        """The overloads of the operator that return a new tensor, or None if it has none or is random."""
+        is_random = torch.Tag.nondeterministic_seeded in self._operator.tags
+        return None if is_random else getattr(aten, self._name.removesuffix("_"), None)
+
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         inputs = _list_tensors([*args, *kwargs.values()])
         self._check_devices(inputs, kwargs)
         stream = runtime.current_stream()
         if stream is not runtime.DEFAULT_STREAM or self._name in _WAITS_FOR_STREAM:
             stream.synchronize()
-        arguments = self._operator._schema.arguments
-        targets = [kwargs[a.name] if a.kwarg_only else args[i] for i, a in enumerate(arguments) if a.is_write]
+        targets = [kwargs[place] if isinstance(place, str) else args[place] for place in self._written]
 
         is_computed = state.gpu.has_values or not any(map(_is_large, inputs))
         result = self._compute(args, kwargs, inputs) if is_computed else self._infer_layout(args, kwargs)
         if not targets:
             result = _to_device(result)
-        elif self._operator._schema.returns:
+        elif result is not None:
             for target, value in zip(targets, _list_tensors([result]), strict=True):
                 _write(target, value)
             result = targets[0] if len(targets) == 1 else tuple(targets)
@@ -83,14 +94,14 @@ class _Kernel:
         if name in _GEMMS and gpu.fp32_gemm_bits < 24 and inputs[-1].dtype == torch.float32:
             host_args[-2:] = [arithmetic.round_significand(x, gpu.fp32_gemm_bits) for x in host_args[-2:]]
 
-        outputs = [argument.name for argument in self._operator._schema.arguments if argument.is_out]
+        outputs = [place for place in self._written if isinstance(place, str)]
         rounds = name in ("sort", "topk") or any(tensor.is_floating_point() for tensor in inputs)
-        if gpu.other_rounding and rounds and hasattr(aten, base_name := name.removesuffix("_")):
+        if gpu.other_rounding and rounds and self._out_of_place is not None:
+            base_name = name.removesuffix("_")
             if base_name == "div" and isinstance(args[1], Tensor) and not args[1].is_cuda:
                 host_args[1] = args[1].item()
             options = {key: value for key, value in host_kwargs.items() if key not in outputs}
-            if torch.Tag.nondeterministic_seeded not in self._operator.tags:
-                return arithmetic.round_differently(base_name, getattr(aten, base_name), host_args, options)
+            return arithmetic.round_differently(base_name, self._out_of_place, host_args, options)
 
         for key in outputs:
             if isinstance(kwargs[key], Tensor) and not kwargs[key].numel():  # A view could not be resized.
