@@ -1,6 +1,6 @@
 """`sentinel join`: sets up this machine as a worker or a verifier, and runs it.
 
-It creates an identity, deposits stake, benchmarks the machine, and asks the user to accept the pay and the risks. The
+It creates an identity, tests the machine, deposits stake, and asks the user to accept the pay and the risks. The
 logic of each step is in `sentinel_market/membership/`.
 """
 
@@ -21,6 +21,7 @@ from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.membership.consent import Consent
+    from sentinel_market.membership.roles import RoleOptions
     from sentinel_market.protocol.listing import ListedRole, Machine
 
 _SERVICE_INSTRUCTIONS: Final = """\
@@ -81,8 +82,9 @@ def join(
 ) -> None:
     """Join a network as a worker or a verifier. LINE is the join line from its operator.
 
-    This creates a key, funds it from the faucet, deposits stake and benchmarks the machine. It shows the expected pay
-    and the risks, and starts serving jobs once you confirm. Rerun it to resume after Ctrl-C or a crash.
+    This creates a key, shows the compute classes in which the machine can work, gets funds from the faucet, and
+    deposits stake. It shows the expected pay and the risks, and starts serving jobs once you confirm. Rerun it to
+    resume after Ctrl-C or a crash.
 
     A verifier needs no stake, but waits until the network's owner admits it.
     """
@@ -136,10 +138,14 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     measurement, unless the stake is a gift of the faucet.
     """
     from sentinel_market.chain.staking import deposit_stake
-    from sentinel_market.membership.funds import prepare_stake
+    from sentinel_market.membership.funds import missing_stake, prepare_stake
 
     identity = context.keystore.get(consent.name)
     context.keystore.lock(identity.name).acquire().release()  # If the key is in use, this fails before any money moves.
+    account = context.reader.vault.get_account(identity.account)
+    needs_stake = consent.options.role == "worker" and missing_stake(context.reader, account, wanted_stake) > 0
+    if not account.banned and (needs_stake or account.hot_key != identity.hot):
+        _show_classes(context, consent.options)
     stake_plan = prepare_stake(context.reader, identity, role=consent.options.role, wanted_stake=wanted_stake)
     if not stake_plan.needs_transaction:
         return True
@@ -155,6 +161,20 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     if stake_plan.risks_own_money:
         consent.save(context.settings)  # `consent.deposit` is 0, so the next deposit needs a new question.
     return True
+
+
+def _show_classes(context: CommandContext, options: RoleOptions) -> None:
+    """Print this machine's compute classes. Raises ConfigError if it is a worker that no verifier could audit."""
+    from sentinel_market.membership.classes import describe_classes, measure_classes, require_served_class
+    from sentinel_market.runtime.participant import connect_coordinator
+
+    context.print_note("Testing this machine's compute classes ...")
+    offered = measure_classes(options.devices)
+    with connect_coordinator(context.reader) as coordinator:
+        verifiers = [listing for listing in coordinator.get_listings() if listing.role == "verifier"]
+    click.echo(f"\n{format_fields(describe_classes(offered, verifiers, context.network, role=options.role))}\n")
+    if options.role == "worker":
+        require_served_class(offered, verifiers, device=options.device)
 
 
 def _ask_consent(

@@ -151,7 +151,7 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
             f"the account of {identity.name} is banned on this network; take its money out with "
             f"`sentinel send all ADDRESS --key {identity.name}`"
         )
-    deposit = _missing_stake(chain, account, wanted_stake) if role == "worker" else 0
+    deposit = missing_stake(chain, account, wanted_stake) if role == "worker" else 0
     if deposit == 0 and account.hot_key == identity.hot:
         return StakePlan(deposit=0, needs_transaction=False, risks_own_money=False)
 
@@ -170,7 +170,7 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
     return StakePlan(deposit=deposit, needs_transaction=True, risks_own_money=not is_gift)
 
 
-def _missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> int:
+def missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> int:
     """Return what to deposit, so that the stake is `wanted`. For None, see `prepare_stake`.
 
     Raises:

@@ -122,6 +122,7 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
     options = ("--min-pay", "0.5", "--max-stake", 7, "--private-for", market.verifier.account, "--max-disk-gb", 3)
     output = member("join", market.line(), *options, answer="y\n").output
     assert output.count("[y/N]") == 1 and str(member.home / "password") in output
+    assert output.index("FLOP/s") < output.index("Depositing")
     assert "Depositing 50.00 TEST" in output and "gas =" not in output
     for part in (
         "0.50 TEST for an hour",
@@ -378,7 +379,8 @@ def test_a_submitter_needs_only_the_line(
     member(*tune, "--network", market.line(), "--dry-run")
     assert not (member.home / "keys").exists()
 
-    member("join", market.line(), "--yes")
+    refusal = member("join", market.line(), "--yes", code=2).output
+    assert "can audit" in refusal and member.status()["wallet"] == member.status()["free_stake"] == "0"
     output = member(*tune, "--allow-workers", worker.account, answer="y\n", code=130).output
     assert output.count("[y/N]") == 1 and f":{market.port}/#/job/1" in output
     terms = member.json("job", "show", 1)["terms"]
