@@ -150,6 +150,16 @@ def test_with_a_real_token_the_operator_must_name_the_portable_class() -> None:
     assert CPU.is_slashable((), test_token=False)
 
 
+def test_the_quote_says_what_a_slow_verifier_costs() -> None:
+    usual = quote_online(GPU_WORKER, VERIFIER, OTHER_VERIFIER, steps=100, batch_size=8)
+    training = usual.spec.training
+    speed = int(VERIFIER.machine.portable_flops * usual.workload.audit_seconds(training.batch_size) / 400)
+    verifiers = (listing(number, role="verifier", portable_flops=speed) for number in (98, 99))
+    slow = quote_online(GPU_WORKER, *verifiers, steps=100, batch_size=8)
+    assert slow.seconds > 10 * 400 > usual.seconds
+    assert all(part in summary_text(slow) for part in ("needs 7 minutes for a step", "not slashed", "3 evaluations"))
+
+
 def test_a_local_quote_is_never_posted_on_a_network() -> None:
     with pytest.raises(ConfigError, match="local run"):
         Client().tune(quote(local=True))
