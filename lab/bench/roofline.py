@@ -1,0 +1,88 @@
+"""What would the portable class cost on an RTX 4090, against native bf16? The model is Llama-3.1-8B with LoRA.
+
+The GPU's time is calculated from the kernels that inductor generates; see `lab.harness.step_count`. Python's time is
+measured on this CPU, with all sizes divided by 64: the same calls, with next to no arithmetic. A step takes the larger
+of the two. This needs `make triton`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from dataclasses import replace
+from typing import Final
+from unittest.mock import patch
+
+import torch
+
+from lab.harness.shapes import llama_config, llama_spec
+from lab.harness.step_count import count_steps
+from lab.harness.tables import print_table
+from sentinel_market.compute import attention, products
+from sentinel_market.compute.classes import apply_settings, portable_class
+from sentinel_market.compute.fusion import Implementation, use_implementation
+from sentinel_market.config.job import JobSpec
+from sentinel_market.training import memory
+from sentinel_market.training.base_weights import layers
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.job import training_config
+from sentinel_market.training.objectives import losses
+from sentinel_market.verification.vectors import StepCase, temporary_store
+
+_SHRINKAGE: Final = 64
+_REPEATS: Final = 5
+_LENGTHS: Final = (512, 2048, 8192)
+
+
+def time_python(spec: JobSpec) -> float:
+    """Return the CPU seconds of the calls in a forward and a backward pass over one microbatch of a job."""
+    checkpoints, precision = memory.needs_activation_checkpointing(spec, 0), spec.training.precision
+    config = llama_config("8B")
+    config |= {name: config[name] // _SHRINKAGE for name in ("hidden_size", "intermediate_size", "vocab_size")}
+    case = StepCase(model=config, method="lora", stored_type="bfloat16", checkpoint_activations=checkpoints)
+    with temporary_store():
+        (stage,) = case.build_stages(portable=spec.compute_class.kind == "portable", precision=precision)
+    tokens = torch.ones(spec.training.microbatch_size, spec.model.seq_len // _SHRINKAGE, dtype=torch.int64)
+    decoded_elements = layers.max_decoded_elements("cuda") // _SHRINKAGE**2
+    seconds = []
+    with (
+        patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
+        patch.object(attention, "MAX_TERMS", attention.MAX_TERMS // _SHRINKAGE),
+        patch.object(attention, "MAX_TOKENS", attention.MAX_TOKENS // _SHRINKAGE),
+        patch.object(losses, "MAX_LOGITS", losses.MAX_LOGITS // _SHRINKAGE**2),
+        patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
+        patch("sentinel_market.training.model.release_free_memory"),  # A GPU's layers skip it.
+    ):
+        for _ in range(_REPEATS):
+            start = time.process_time()
+            stage.run_microbatch(Microbatch(tokens, tokens), training_config(spec), tokens.numel())
+            seconds.append(time.process_time() - start)
+    return min(seconds)
+
+
+def main() -> None:
+    """Print the table in Markdown."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--lengths", type=int, nargs="+", default=_LENGTHS, help="the tokens of a sequence")
+    lengths = parser.parse_args().lengths
+    apply_settings(threads=1)
+    use_implementation(Implementation(compiled=True))
+    specs = []
+    for length in lengths:
+        native = llama_spec("8B", quantization="none", seq_len=length)
+        portable = replace(native, compute_class=portable_class(), training=replace(native.training, precision="fp32"))
+        specs += [native, portable]
+    rows, seconds = [], {}
+    for spec, count in zip(specs, count_steps([(spec, memory.RESIDENT) for spec in specs]), strict=True):
+        python = time_python(spec)
+        name = "portable" if spec.compute_class.kind == "portable" else "native"
+        seconds[name] = count.gpu
+        ratios = (f"{time / seconds['native']:.2f}" for time in (count.gpu, max(count.gpu, python, count.python)))
+        rows.append(
+            (f"{spec.model.seq_len:,}", name, f"{count.launches:,}", f"{count.gpu:.2f}", f"{python:.2f}", *ratios)
+        )
+    print_table(("tokens", "class", "kernels", "GPU s", "Python s", "GPU / native GPU", "larger / native GPU"), rows)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,126 @@
+"""Calculate the time of a step on an RTX 4090 from the kernels that it launches on the simulated CUDA device.
+
+The job's own stage runs at true size and without values, with one layer and with two. The other layers are
+extrapolated. Each kernel takes as long as its FLOPs or its bytes, whichever is slower. The GPU, Python and the loader
+of streamed layers are assumed to overlap perfectly. The simulated device is part of the tests, so use a checkout.
+The portable class is counted with the kernels that inductor generates, which needs `make triton` and some minutes.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+from unittest.mock import patch
+
+import torch
+
+from sentinel_market.compute.fusion import Implementation, use_implementation
+from sentinel_market.config.job import JobSpec
+from sentinel_market.models.architecture import with_architecture
+from sentinel_market.runtime.rank import make_stage
+from sentinel_market.training import memory
+from sentinel_market.training.batches import Microbatch
+from sentinel_market.training.job import training_config
+from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
+from tests.support.simulated_cuda.inductor import generate_triton, require_triton
+
+_HALF_FLOPS: Final = 0.85 * 165.2e12
+_FP32_FLOPS: Final = 0.85 * 82.6e12
+_ATTENTION_FLOPS: Final = 0.7 * 165.2e12
+_BANDWIDTH: Final = 0.85 * 1008e9
+_MIN_KERNEL_SECONDS: Final = 2e-6
+_LAUNCH_SECONDS: Final = 1e-5
+_HOST_BANDWIDTH: Final = 11e9
+"""Bytes a second between unpinned memory and the GPU, or through pinned memory with the copy into it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepCount:
+    """The passes of some microbatches through all layers. Times are in seconds.
+
+    Attributes:
+        sequences: The sequences in those microbatches.
+        gpu: The time of the kernels and of the copies that block them.
+        python: The time to launch the kernels.
+        loader: The time of the copies that run beside them.
+    """
+
+    sequences: int
+    launches: int
+    gpu: float
+    python: float
+    loader: float
+
+    @property
+    def seconds(self) -> float:
+        """The time of the passes."""
+        return max(self.gpu, self.python, self.loader)
+
+
+def count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
+    """Count one microbatch of full sequences for each job, or one group if its layers are streamed.
+
+    Args:
+        jobs: Each has the microbatches with which the layers are streamed, or `memory.RESIDENT`.
+    """
+    require_triton()
+    return call_on_gpu(Gpu(has_values=False, memory_gib=1024), _count_steps, jobs)
+
+
+def _count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
+    use_implementation(Implementation(tensor_cores=True, compiled=True), "cuda")
+    with generate_triton():
+        return [_count_step(spec, group) for spec, group in jobs]
+
+
+def _count_step(spec: JobSpec, group: int) -> StepCount:
+    checkpoints = memory.needs_activation_checkpointing(spec, 0)
+    with patch.object(memory, "needs_activation_checkpointing", return_value=checkpoints):
+        one, two = (_count_layers(spec, group, num_layers) for num_layers in (1, 2))
+    total = {name: one[name] + (spec.model.num_layers - 1) * (two[name] - one[name]) for name in two}
+    return StepCount(
+        sequences=max(1, group) * spec.training.microbatch_size,
+        launches=round(total["launches"]),
+        gpu=total["gpu"],
+        python=total["launches"] * _LAUNCH_SECONDS,
+        loader=total["loader"],
+    )
+
+
+def _count_layers(spec: JobSpec, group: int, num_layers: int) -> dict[str, float]:
+    config = json.loads(spec.model.architecture) | {"num_hidden_layers": num_layers}
+    config.pop("layer_types", None)
+    model = with_architecture(spec.model, config)
+    spec = replace(spec, model=model, parallelism=replace(spec.parallelism, stages=1))
+    stage = make_stage(spec, 0, "cuda", group=group)
+    tokens = torch.ones(spec.training.microbatch_size, model.seq_len, dtype=torch.int64)
+    for _ in range(1 + stage.portable):  # A first portable pass compiles, and finds the scales of the frozen matrices.
+        with trace_kernels() as launches:
+            stage.run_microbatches([Microbatch(tokens, tokens)] * max(1, group), training_config(spec), tokens.numel())
+    seconds = {"gpu": 0.0, "loader": 0.0}
+    for launch in launches:
+        seconds["loader" if launch.name.endswith("_async") else "gpu"] += _time_kernel(launch)
+    return seconds | {"launches": len(launches)}
+
+
+def _time_kernel(launch: Launch) -> float:
+    name, inputs, outputs = launch
+    read, written = (sum(operand.nbytes for operand in operands) for operands in (inputs, outputs))
+    if name.startswith(("to_device", "to_host")):
+        return written / _HOST_BANDWIDTH
+    if name in ("fill_", "zero_"):
+        read = 0
+    elif name in ("index", "index_select", "gather"):
+        read -= max(0, inputs[0].nbytes - written)
+    computing = 0.0
+    if name in ("mm", "addmm", "bmm"):
+        flops = 2 * math.prod(outputs[0].shape) * inputs[-1].shape[-2]
+        computing = flops / (_HALF_FLOPS if inputs[-1].dtype.itemsize == 2 else _FP32_FLOPS)
+    elif "attention" in name:
+        # The forward pass has two causal products, and the backward pass five. The first operand is like the query.
+        num_products = 5 if name.endswith("backward") else 2
+        computing = num_products * math.prod(inputs[0].shape) * inputs[2].shape[-2] / _ATTENTION_FLOPS
+    return max(computing, (read + written) / _BANDWIDTH, _MIN_KERNEL_SECONDS)
