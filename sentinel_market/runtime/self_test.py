@@ -141,6 +141,9 @@ def enter_implementation(device: str, implementation: Implementation) -> None:
 
 def prepare_child(device: str) -> None:
     """Give a child process the settings of a job's process. Raises ConfigError if the device does not work."""
+    from transformers.utils.logging import set_verbosity_error
+
+    set_verbosity_error()  # type: ignore[no-untyped-call]  # It would recommend kernels that no class may use.
     reuse_freed_memory()
     apply_settings()
     require_device(device)
