@@ -312,25 +312,27 @@ def _check_kernels(device: str, implementation: Implementation) -> str | None:
     if os.environ.get("TORCHINDUCTOR_CACHE_DIR", default_cache_dir()) == default_cache_dir():
         os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(_kernels_folder() / "inductor")
     fusion.use_implementation(replace(implementation, compiled=False))
-    expected = {name: _run_examples(kernel, device) for name, kernel in fusion.KERNELS.items()}
+    expected = {
+        name: [_run_kernel(kernel, example) for example in kernel.examples(device)]
+        for name, kernel in fusion.KERNELS.items()
+    }
     fusion.use_implementation(implementation, device)
     for name, kernel in reversed(fusion.KERNELS.items()):  # Those of attention are the likeliest to differ.
-        try:
-            for arguments in kernel.examples(device):
-                kernel.compile(arguments)
-        except fusion.CompileError as error:
-            return str(error)
-        if _run_examples(kernel, device) != expected[name]:
-            return f"the compiled kernel {name} gives wrong bits"
+        for example, digest in zip(kernel.examples(device), expected[name], strict=True):
+            try:
+                kernel.compile(example)
+            except fusion.CompileError as error:
+                return str(error)
+            if _run_kernel(kernel, example) != digest:
+                return f"the compiled kernel {name} gives wrong bits"
     return None
 
 
-def _run_examples(kernel: fusion.Kernel[..., Any], device: str) -> str:
-    """Return the digest of a kernel's results on its examples. All NaNs count as equal."""
+def _run_kernel(kernel: fusion.Kernel[..., Any], example: Sequence[Tensor | None]) -> str:
+    """Return the digest of a kernel's results. All NaNs count as equal."""
     hasher = blake3.blake3()
-    for arguments in kernel.examples(device):
-        results = kernel(*arguments)
-        for result in results if isinstance(results, tuple) else [results]:
-            if result is not None:
-                hasher.update(result.masked_fill(result.isnan(), math.nan).cpu().numpy().tobytes())
+    results = kernel(*example)
+    for result in results if isinstance(results, tuple) else [results]:
+        if result is not None:
+            hasher.update(result.masked_fill(result.isnan(), math.nan).cpu().numpy().tobytes())
     return hasher.hexdigest()

@@ -97,6 +97,7 @@ def run_with_compiler(compiler: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @needs_compiler
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this CPU has no multiply-add")
 def test_a_compiler_that_fuses_a_multiply_add_is_not_used(tmp_path: Path) -> None:
@@ -135,7 +136,7 @@ def test_a_process_that_cannot_compile_later_uses_eager_kernels(
 
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(self_test._kernels_folder()))
     monkeypatch.setattr(fusion.Kernel, "compile", fail)
-    monkeypatch.setattr(self_test, "_run_examples", lambda *_: "")
+    monkeypatch.setattr(self_test, "_run_kernel", lambda *_: "")
     with caplog.at_level(logging.WARNING):
         self_test.enter_implementation("cpu", COMPILED)
 
