@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 import torch
 
+from sentinel_market.compute import fusion
 from sentinel_market.compute.fusion import Implementation, use_implementation
 from sentinel_market.config.job import JobSpec
 from sentinel_market.models.architecture import with_architecture
@@ -72,7 +73,8 @@ def count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
 
 def _count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
     use_implementation(Implementation(tensor_cores=True, compiled=True), "cuda")
-    with generate_triton():
+    # A kernel that fails to compile only warns, and would be counted in its eager form.
+    with generate_triton(), patch.object(fusion.log, "warning", side_effect=RuntimeError("a kernel did not compile")):
         return [_count_step(spec, group) for spec, group in jobs]
 
 

@@ -26,6 +26,7 @@ from tests.support.simulated_cuda import state
 _TRITON_FOLDER: Final = Path(sys.prefix, "triton")
 _CARD: Final = {
     "name": "Simulated GPU",
+    "gcnArchName": "",  # Inductor's cache keys ask for it where torch has no version of CUDA.
     "major": 8,
     "minor": 9,
     "multi_processor_count": 128,

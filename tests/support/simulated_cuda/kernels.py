@@ -89,7 +89,7 @@ class _Kernel:
         gpu, name = state.gpu, self._name
         host_args = _to_host(args)
         host_kwargs = {key: _to_host(value) for key, value in kwargs.items()}
-        if self._operator._overloadname == "dtype" and name in _GEMMS:
+        if self._operator._overloadname.startswith("dtype") and name in _GEMMS:
             return _multiply_on_tensor_cores(*host_args)
         if name in _GEMMS and gpu.fp32_gemm_bits < 24 and inputs[-1].dtype == torch.float32:
             host_args[-2:] = [arithmetic.round_significand(x, gpu.fp32_gemm_bits) for x in host_args[-2:]]
@@ -112,6 +112,8 @@ class _Kernel:
 
     def _infer_layout(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Return the result on the meta device. Many meta kernels are written in Python, so they are cached."""
+        if self._operator._overloadname == "dtype_out":  # It has no meta kernel.
+            return _empty_like(kwargs["out"], "meta")
         key = (self._operator, _describe(args), _describe(list(kwargs.items())))
         if key not in _result_layouts:
             meta_args, meta_kwargs = tree_map_only(Tensor, partial(_empty_like, device="meta"), (args, kwargs))
@@ -291,7 +293,8 @@ def register() -> None:
         name, _, overload = full_name.partition(".")
         operator = getattr(getattr(aten, name), overload or "default")
         implement(operator, partial(operator.redispatch, cpu_keys) if name in _VIEWS else _Kernel(operator), "CUDA")
-    for operator in (aten.mm.dtype, aten.bmm.dtype, aten.convolution.default, aten.convolution_backward.default):
+    on_tensor_cores = (aten.mm.dtype, aten.mm.dtype_out, aten.bmm.dtype, aten.bmm.dtype_out)
+    for operator in (*on_tensor_cores, aten.convolution.default, aten.convolution_backward.default):
         implement(operator, _Kernel(operator), "CUDA")
     implement("copy_", _copy, "CUDA")
     implement("resize_", _resize, "CUDA")
