@@ -2,8 +2,8 @@
 
 It works on *tiles* of queries and at most `MAX_TOKENS` keys, skips those that the mask hides, and merges their results
 in order, like FlashAttention (Dao et al., arXiv 2205.14135). Queries, keys and values are each rounded on their own, so
-neither a later token nor another document changes a bit of a token's output. The backward pass sums over the queries of
-a tile, so there it has at most `MAX_TERMS` of them. The forward pass takes twice as many, which saves calls.
+neither a later token nor the content of another document changes a bit of a token's output. The backward pass sums over
+the queries of a tile, so there it has at most `MAX_TERMS` of them. The forward pass takes twice as many, to save calls.
 
 In shapes, N counts the key heads of all sequences, and R the queries of each: all query heads that share that key head,
 token by token. K counts the keys, and D is the width of a head.
@@ -65,6 +65,7 @@ def attend(
         sinks: One more score for each head, which takes probability and has no value: fp32, shape [H].
     """
     batch_size, num_heads, num_queries, width = query.shape
+    assert width <= MAX_TERMS  # `training.checks` refuses a model with wider heads.
     num_key_heads = key.shape[1]
     query = query.unflatten(1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
 
@@ -225,11 +226,12 @@ def _compute_scores(tile: _Tile) -> tuple[Tensor, Tensor | None]:
 def _example_tiles(device: str | torch.device) -> list[_Tile]:
     """Return a plain tile, one with selected keys, and one with capped scores."""
     heads, rows, keys, width = 9, 1030, 250, 72
+    indices = torch.arange(heads * rows, device=device).view(heads, rows)
     plain = _Tile(
         query=example(device, heads, rows, width) * 2.0**-5,
         key=example(device, heads, keys, width),
         value=example(device, heads, keys, width).flip(1),
-        first_keys=example(device, heads, rows) * 16,
+        first_keys=(indices * 37 % 128 - 64).float(),
         last_keys=torch.arange(rows, device=device).float(),
         key_indices=torch.arange(keys, device=device).float(),
         selected=None,

@@ -6,7 +6,7 @@ A kernel's eager form is its specification, and fusion never changes a bit. For 
 - No divisor is a constant. The compiler would multiply by its inverse.
 
 Such numbers are passed as tensors on the device. Each graph is compiled from a fixed example, with symbolic sizes,
-and a call that matches no graph runs eagerly. So a job runs only the code that the self-test has checked.
+and a call that matches no graph runs eagerly. So the self-test can check every graph that a job will run.
 """
 
 from __future__ import annotations
@@ -94,13 +94,6 @@ def get_implementation() -> Implementation:
     return _implementation
 
 
-def warm_up(device: str | torch.device) -> None:
-    """Compile all graphs for a device, or load them from inductor's cache. Raises CompileError."""
-    for kernel in KERNELS.values():
-        for example in kernel.examples(device):
-            kernel.compile(example)
-
-
 class Kernel(Generic[P, R]):
     """A function of tensors without autograd, which runs fused if the implementation of this process is compiled.
 
@@ -125,6 +118,7 @@ class Kernel(Generic[P, R]):
             return self.function(*args, **kwargs)
         if _device_type not in (None, cast(Tensor, args[0]).device.type):
             return self.function(*args, **kwargs)
+        assert not kwargs
         if (signature := _signature(args)) not in self._seen:
             self._seen.add(signature)
             self._compile_like(args)
@@ -174,9 +168,17 @@ def kernel(
 
 
 def example(device: str | torch.device, *shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Return numbers from -4 to 4 that are the same on every machine, as an argument of a kernel's example."""
+    """Return an argument for a kernel's example, which is the same on every machine.
+
+    Its numbers are from -4 to 4. In a tensor of several dimensions, the first rows each have one that is not finite,
+    and the last rows are subnormal, huge, and zeros of both signs. In a vector, single elements take their place.
+    """
     index = torch.arange(math.prod(shape))
-    return ((index * 40_503 % 65_521 * index % 16_777_213).float() * 2.0**-21 - 4).view(shape).to(device, dtype)
+    values = ((index * 40_503 % 65_521 * index % 16_777_213).float() * 2.0**-21 - 4).view(shape)
+    rows = values.view(-1, shape[-1] if len(shape) > 1 else 1)
+    rows[:3, 0] = torch.tensor([math.nan, math.inf, -math.inf])
+    rows[-4:] *= torch.tensor([[2.0**-130], [2.0**-105], [2.0**40], [0.0]])
+    return values.to(device, dtype)
 
 
 def constant(value: float, like: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:

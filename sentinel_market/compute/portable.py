@@ -5,7 +5,8 @@ moves or compares numbers, or is one operation that IEEE 754 rounds. Or it is re
 `products`. Or it is refused. So a model with an unknown operator fails, and its bits never depend on the machine.
 Attention and frozen matrices have autograd functions of their own, in `attention` and in `training.base_weights`.
 
-Only the bits of a NaN may differ between machines. They never reach a number that is not NaN.
+Operators on integers run as they are. Only the bits of a NaN may differ between machines. They never reach a number
+that is not NaN.
 """
 
 from __future__ import annotations
@@ -72,7 +73,11 @@ def _addmm(bias: Tensor, a: Tensor, b: Tensor, *, beta: float = 1, alpha: float 
 
 
 def _bmm(a: Tensor, b: Tensor) -> Tensor:
-    """A recurrent layer sums the tokens of a chunk with a lower triangular matrix. That sum must stay causal."""
+    """Multiply batches, and keep a causal sum causal.
+
+    A recurrent layer sums the tokens of a chunk with a lower triangular matrix, and nothing but its values tells that
+    product from others. They are equal on all machines, so all choose the same rounding.
+    """
     if a.shape[1:] == (_RECURRENT_CHUNK, _RECURRENT_CHUNK) and not a.triu(1).any():
         return products.multiply_tokens(a.contiguous(), b.contiguous())
     return products.matmul(a, b)
@@ -194,7 +199,7 @@ _MOVES: Final = frozenset(
     }
 )
 # In fp32, each of these is one operation of IEEE 754. Sums are that only without `alpha`.
-_PRODUCTS: Final = frozenset({"mul", "mul_", "neg", "abs", "reciprocal", "floor"})
+_IEEE_OPERATIONS: Final = frozenset({"mul", "mul_", "neg", "abs", "reciprocal", "floor"})
 _SUMS: Final = frozenset({"add", "add_", "sub", "sub_", "rsub"})
 _CASTS: Final = frozenset({"_to_copy", "copy_"})
 
@@ -280,7 +285,7 @@ def _run_arithmetic(func: Any, name: str, *args: Any, **kwargs: Any) -> Any:
     dtypes = _float_types([*args, *kwargs.values()])
     if dtypes - {torch.float32}:
         _refuse(f"{func} in another type than fp32")
-    if name in _PRODUCTS or (name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1):
+    if name in _IEEE_OPERATIONS or (name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1):
         return func(*args, **kwargs)
     if not dtypes and func.__name__ != "div.Tensor":  # The quotient of integers is a float.
         result = func(*args, **kwargs)

@@ -105,9 +105,8 @@ def multiply_tokens(weights: Tensor, values: Tensor) -> Tensor:
 
 def _frozen_operands(device: str | torch.device) -> list[tuple[Any, ...]]:
     inputs, center = example(device, 1040, 1100), example(device, 1030) * 2.0**-4
-    scales = center.abs() + 2.0**-3
     return [
-        (inputs, matrix, center, scales)
+        (inputs, matrix, center, find_scales(matrix - center, 0).squeeze(0))
         for dtype in (torch.bfloat16, torch.float32)
         for matrix in (example(device, 1100, 1030, dtype=dtype), example(device, 1030, 1100, dtype=dtype).mT)
     ]
@@ -145,7 +144,7 @@ def matmul_stored(
     known_scales: dict[tuple[int, int], Tensor],
     chunk_size: int,
 ) -> Tensor:
-    """Return [M, K] @ ([K, N] - center) with the bits of `matmul`, for a matrix that is decoded a block at a time.
+    """Return [M, K] @ ([K, N] - center) for a matrix that is decoded a block at a time. It rounds like `matmul`.
 
     Args:
         decode: Returns the block of these rows and columns, in bf16 or fp32.

@@ -1,7 +1,7 @@
-"""The attention functions that a stage registers with `transformers`. Neither builds a mask of a whole row.
+"""The attention functions that a stage registers with `transformers`. Neither masks documents densely.
 
-The native one calls `sdpa` once for each packed document, which can then use FlashAttention. The portable one is
-`compute.attention`.
+The native one calls `sdpa` once for each packed document, which can then use FlashAttention. Only a document that is
+longer than a sliding window gets a mask. The portable one is `compute.attention`.
 """
 
 from __future__ import annotations

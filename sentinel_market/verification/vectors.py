@@ -69,9 +69,9 @@ def _attend(x: Tensor) -> Tensor:
     """Attend within two documents, of which the second crosses the end of a tile."""
     starts = (torch.arange(len(x)) >= 100).long().unsqueeze(0) * 100
     query, key, value = (
-        part.unflatten(1, (-1, 32)).transpose(0, 1)[None] for part in x[:, :128].split([64, 32, 32], 1)
+        part.unflatten(1, (-1, 32)).transpose(0, 1)[None] for part in x[:, :256].split([128, 64, 64], 1)
     )
-    return attend(query, key, value, CausalMask(starts, starts), scaling=2.0**-5, sinks=x[-1, :2])
+    return attend(query, key, value, CausalMask(starts, starts), scaling=2.0**-5, sinks=x[-1, :4])
 
 
 OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
@@ -111,7 +111,7 @@ OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "scatter_add": lambda x: x.scatter_add(0, _indices(len(x), x).unsqueeze(1).expand_as(x), x),
     "convolution": lambda x: functional.conv1d(x[None], x[:, None, -4:], padding=3, groups=len(x)),
     "solve_triangular": lambda x: torch.linalg.solve_triangular(
-        x[:64, :64] / 32, x[:64], upper=False, unitriangular=True
+        x[:128, :64].view(2, 64, 64) / 32, x[:128].view(2, 64, -1), upper=False, unitriangular=True
     ),
 }
 """Functions of a square matrix that together use each rule of the portable arithmetic."""

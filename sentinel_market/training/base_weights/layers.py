@@ -2,6 +2,9 @@
 
 Such a layer decodes a chunk of its matrix at a time, in the forward pass and again in the backward pass. So a base
 model of 16 or 4 bits is never copied to fp32, and still gives the results of its fp32 copy.
+
+In the portable class, `_ExactLinear` also rounds each chunk for an exact product. Here `scales` always means those of
+a 4-bit format. The scales of that rounding are in `_Rounding`.
 """
 
 from __future__ import annotations
@@ -158,7 +161,7 @@ class _ExactLinear(torch.autograd.Function):
         with _disable_current_modes():
             outputs = products.matmul_stored(
                 inputs.reshape(-1, width),
-                lambda columns, rows: _decode_block(weight, scales, rows, columns).mT,
+                lambda ins, outs: _decode_block(weight, scales, outs, ins).mT,  # This is a block of the transpose.
                 inputs.new_zeros(len(weight)),
                 known_scales=rounding.forward,
                 chunk_size=_count_columns(width, inputs.device),
@@ -207,7 +210,7 @@ def _decode_block(weight: Tensor, scales: Tensor | None, rows: slice, columns: s
 
 def _chunks(weight: Tensor, width: int) -> list[slice]:
     size = max(1, max_decoded_elements(weight.device.type) // width)
-    return [slice(first, first + size) for first in range(0, len(weight), size)]
+    return list(products.split(len(weight), size))
 
 
 def _decode(weight: Tensor, scales: Tensor | None, rows: slice, dtype: torch.dtype) -> Tensor:
