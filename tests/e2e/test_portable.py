@@ -23,9 +23,8 @@ DATA = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
 STEPS = 4
 OLD_PROCESSOR = {
     "ATEN_CPU_CAPABILITY": "default",
-    "MKL_CBWR": "SSE4_2",
+    "MKL_CBWR": "AVX2",
     "ONEDNN_MAX_CPU_ISA": "SSE41",
-    "OMP_NUM_THREADS": "2",
 }
 
 
