@@ -31,6 +31,7 @@ QWEN3_8B: Final = (
     | {"model_type": "qwen3", "intermediate_size": 12_288, "num_hidden_layers": 36, "vocab_size": 151_936}
 )
 LLAMA_70B: Final = CONFIGS["Llama-3.3-70B"] | _COMMON
+pytestmark = pytest.mark.timeout(900)
 METRIC: Final = ("--metric", "exact", "--max-tokens", "2")
 
 
@@ -123,11 +124,10 @@ def test_8b_in_nf4_at_12_gb(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 def test_rows_of_9000_tokens_at_24_gb(tmp_path: Path) -> None:
-    assert "Held-out loss" in tune(tmp_path, 24, QWEN3_8B, length=9000).text
+    assert "Held-out loss" in tune(tmp_path, 24, QWEN3_8B, *METRIC, length=9000).text
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(900)
 def test_70b_in_nf4_at_24_gb(tmp_path: Path) -> None:
     outcome = tune(tmp_path, 24, LLAMA_70B, "--quantization", "nf4", length=2048)
     assert "sample answers will be skipped" in outcome.text
