@@ -41,7 +41,8 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
     expected = [(precision, name) for precision in precisions for name in (*JOB_VECTORS, "large step")]
     expected += [("portable", name) for name in (*KNOWN, "large step")]
     assert [(check["arithmetic"], check["name"]) for check in report["checks"]] == expected
-    assert len({check["digest"] for check in report["checks"]}) == len(expected)
+    own_digests = {check["digest"] for check in report["checks"]} - set(KNOWN.values())
+    assert len(own_digests) == len(expected) - len(KNOWN)
     assert list(report["flops"]) == [*precisions, "portable"] and all(report["flops"].values())
     assert (report["native"]["kind"], report["portable"]["id"]) == (device, portable_class().id)
     assert report["implementation"]["tensor_cores"] == (device == "cuda")
