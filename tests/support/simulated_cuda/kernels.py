@@ -127,6 +127,10 @@ class _Kernel:
         if self._name == "topk" and not _is_large(indices := result[1]):
             choices = args[0].shape[args[2] if len(args) > 2 else -1]
             _host_view(indices).copy_(torch.arange(indices.numel()).view(indices.shape) % choices)
+        elif self._name == "sort" and not _is_large(indices := result[1]):  # The portable `topk` sorts rows.
+            choices = indices.shape[-1]
+            positions = torch.arange(indices.numel()).view(indices.shape)
+            _host_view(indices).copy_((positions + positions // choices) % choices)
         elif self._name == "all":
             _host_view(result).fill_(True)
         elif self._name in _COMPARISONS and not _is_large(result):
