@@ -1,7 +1,7 @@
 """What does a fine-tune take on GPUs of 24 GB?
 
-Nothing is trained. The quote's own functions plan each job for listings that are calculated from a GPU's published
-speed. The base is published in 16 bits.
+Nothing is trained. The time of a step is calculated from the kernels that it launches; see `lab.harness.step_count`.
+The quote's own functions then plan and price the job for machines of that speed. The base is published in 16 bits.
 """
 
 from __future__ import annotations
@@ -12,26 +12,28 @@ from dataclasses import replace
 from typing import Any, Final
 
 from lab.harness.machines import MACHINES
+from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
-from sentinel_market.client.options import Options
+from sentinel_market.client.options import NATIVE, PORTABLE, Options
 from sentinel_market.client.quoting.bids import OnlineListings
 from sentinel_market.client.quoting.planner import plan_job
 from sentinel_market.client.quoting.pricing import plan_terms, total_cost
 from sentinel_market.client.quoting.request import LOCAL_RULES, DataShape, JobPlan, JobRequest, NetworkRules
 from sentinel_market.config.job import ComputeClass, DataSection, ModelSection, Quantization, StartSection, WeightFile
-from sentinel_market.costs.hardware import usual_hourly_price
-from sentinel_market.costs.workload import computing_share, stored_base_bytes
+from sentinel_market.costs.hardware import JobMachines, usual_hourly_price
+from sentinel_market.costs.workload import Workload, stored_base_bytes
 from sentinel_market.local.manifest_options import ManifestOptions
 from sentinel_market.models.architecture import with_architecture
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
-from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.training import memory
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
 NUM_TOKENS: Final = 10_000_000
 SEQ_LEN: Final = 2048
 _NO_DIGEST: Final = "0" * 64
 _NUM_WORKERS: Final = 4
+_FITTING_ROUNDS: Final = 50
 
 
 def _llama(width: int, mlp_width: int, *, layers: int, heads: int, **settings: Any) -> dict[str, Any]:
@@ -62,15 +64,13 @@ CONFIGS: Final = {
     "Qwen3-30B-A3B": _llama(2048, 6144, layers=48, heads=32, head_dim=128, vocab_size=151_936) | _QWEN3_EXPERTS,
     "Llama-3.3-70B": _llama(8192, 28_672, layers=80, heads=64),
 }
-ROWS: Final[tuple[tuple[str, Quantization, int | None], ...]] = (
-    ("Llama-3.1-8B", "none", None),
-    ("Qwen3-32B", "nf4", None),
-    ("Qwen3-30B-A3B", "nf4", None),
-    ("Llama-3.3-70B", "nf4", None),
-    ("Llama-3.3-70B", "nf4", 2),
-    ("Llama-3.3-70B", "none", None),
+ROWS: Final[tuple[tuple[str, Quantization], ...]] = (
+    ("Llama-3.1-8B", "none"),
+    ("Qwen3-32B", "nf4"),
+    ("Qwen3-30B-A3B", "nf4"),
+    ("Llama-3.3-70B", "nf4"),
 )
-"""The model, the form of its base, and the stages. With None the quote chooses them."""
+"""The model, and the form of its base."""
 
 
 def market_of(machine: Machine, verifier: Machine | None = None) -> NetworkRules:
@@ -122,44 +122,57 @@ def _in_units(amount: int) -> str:
     return f"{amount / 10**TEST_CURRENCY.decimals:.2f}"
 
 
-def _describe_plan(plan: JobPlan) -> tuple[str, ...]:
-    spec = plan.spec
-    return (
-        str(spec.parallelism.stages),
-        "yes" if plan.workload.worker_streaming else "no",
-        f"{spec.training.steps} of {spec.training.batch_size} in {spec.training.microbatch_size}s",
-        f"{computing_share(plan.workload, spec):.2f}",
-        f"{plan.seconds / 3600:.1f}",
-    )
+def _fit_machine(workload: Workload, num_sequences: int, seconds: float) -> Machine:
+    """Return the workload's worker at the speed for which the quote's formulas give this time."""
+    machine = workload.machines.worker
+    for _ in range(_FITTING_ROUNDS):
+        machines = JobMachines(local=False, worker=machine, verifier=machine)
+        factor = replace(workload, machines=machines).compute_seconds(num_sequences) / seconds
+        if math.isclose(factor, 1, rel_tol=1e-3):
+            return machine
+        speeds = ("fp32_flops", "half_flops", "portable_flops")
+        machine = machine.model_copy(update={name: round(getattr(machine, name) * factor) for name in speeds})
+    raise ValueError(f"at no speed does the quote give {seconds:.1f} s for {workload.model.name}")
 
 
-def _split_price(terms: Terms, fee_bps: int) -> tuple[str, ...]:
-    """Return the opening price of a job, and its parts for the workers, the verifier, the storage and the fee."""
-    total = total_cost(terms, terms.opening_price, fee_bps)
-    parts = [
-        terms.opening_price * terms.stages * terms.steps,
-        terms.verifier_price * terms.steps + terms.start_fee,
-        terms.storage_fee,
-    ]
-    return tuple(map(_in_units, (total, *parts, total - sum(parts))))
+def _get_group(plan: JobPlan) -> int:
+    streaming = plan.workload.worker_streaming
+    return streaming.group if streaming else memory.RESIDENT
+
+
+def _describe_job(request: JobRequest, plan: JobPlan, count: StepCount) -> list[str]:
+    """Return a row of the table."""
+    workload, model, group = plan.workload, plan.spec.model, _get_group(plan)
+    # The quote's time for Python covers more than the launches, such as the dispatch of the portable class.
+    python = max(1, group) * workload.num_passes * workload.launch_seconds(workload.machines.worker)
+    seconds = max(count.seconds, python)
+    row = [model.name, model.quantization, str(request.options.compute_class), "yes" if group else "no"]
+    row += [str(count.sequences), f"{count.launches:,}", f"{count.sequences * SEQ_LEN / seconds:,.0f}"]
+    row.append(f"{seconds / workload.compute_seconds(count.sequences):.2f}")
+    rules = market_of(_fit_machine(workload, count.sequences, seconds))
+    for audit in ("sample", "all"):
+        options = replace(request.options, audit=audit, microbatch_size=workload.microbatch_size)
+        fitted = plan_job(replace(request, options=options, rules=rules))
+        terms = plan_terms(fitted, options, rules)
+        row += [f"{fitted.seconds / 3600:.1f}", _in_units(total_cost(terms, terms.opening_price, rules.fee_bps))]
+    return row
 
 
 def main() -> None:
     """Print the table in Markdown."""
     argparse.ArgumentParser(description=__doc__).parse_args()
-    print(f"One pass over {NUM_TOKENS:,} tokens: LoRA of rank 16, {SEQ_LEN:,} tokens a sequence, bf16, 20 Mbit/s.")
-    print("Workers and one verifier with a GPU of 24 GB at 0.75 an hour. Calculated, and not run on a GPU.\n")
-    rows = []
-    for name, quantization, stages in ROWS:
-        for audit in ("sample", "all"):
-            request = make_job_request(name, quantization=quantization, stages=stages, audit=audit)
-            plan = plan_job(request)
-            price = _split_price(plan_terms(plan, request.options, request.rules), request.rules.fee_bps)
-            rows.append((name, quantization, audit, *_describe_plan(plan), *price))
-    plan_columns = ("stages", "streamed", "steps of sequences", "share of the speed", "hours")
-    print_table(
-        ("model", "quantization", "audit", *plan_columns, "price", "workers", "verifier", "storage", "fee"), rows
-    )
+    print(f"One pass over {NUM_TOKENS:,} tokens: LoRA of rank 16, {SEQ_LEN:,} tokens a sequence, 20 Mbit/s.")
+    print("A worker and a verifier with an RTX 4090 at 0.75 an hour. Calculated, and not run on a GPU.\n")
+    requests = [
+        make_job_request(name, quantization=quantization, compute_class=compute_class, stages=1)
+        for name, quantization in ROWS
+        for compute_class in (NATIVE, PORTABLE)
+    ]
+    plans = [plan_job(request) for request in requests]
+    counts = count_steps([(plan.spec, _get_group(plan)) for plan in plans])
+    columns = ("model", "quantization", "class", "streamed", "sequences", "kernels", "tokens/s", "count / formula")
+    prices = ("hours", "price", "hours, all audited", "price, all audited")
+    print_table((*columns, *prices), list(map(_describe_job, requests, plans, counts)))
 
 
 if __name__ == "__main__":
