@@ -46,9 +46,9 @@ def time_python(spec: JobSpec) -> float:
     decoded_elements = layers.max_decoded_elements("cuda") // _SHRINKAGE**2
     seconds = []
     with (
+        patch.object(attention, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
+        patch.object(attention, "MAX_TOKENS", products.MAX_TOKENS // _SHRINKAGE),
         patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
-        patch.object(attention, "MAX_TERMS", attention.MAX_TERMS // _SHRINKAGE),
-        patch.object(attention, "MAX_TOKENS", attention.MAX_TOKENS // _SHRINKAGE),
         patch.object(losses, "MAX_LOGITS", losses.MAX_LOGITS // _SHRINKAGE**2),
         patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
         patch("sentinel_market.training.model.release_free_memory"),  # A GPU's layers skip it.

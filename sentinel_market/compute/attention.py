@@ -67,7 +67,7 @@ def attend(
     batch_size, num_heads, num_queries, width = query.shape
     assert width <= MAX_TERMS  # `training.checks` refuses a model with wider heads.
     num_key_heads = key.shape[1]
-    query = query.unflatten(1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
+    query = torch.unflatten(query, 1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
 
     # Some models add a large bias to all keys, which would take most of their digits. Subtracting a document's first
     # key lowers all scores of a query by the same offset. That matters only to a cap and to a sink.
@@ -75,7 +75,7 @@ def attend(
     offsets = None
     if softcap is not None or sinks is not None:
         offsets = (query * anchors[:, :, -num_queries:].unsqueeze(3)).sum(-1).view(batch_size * num_key_heads, -1)
-    if sinks is not None:
+    if sinks is not None and offsets is not None:
         sinks = sinks.view(num_key_heads, -1).repeat(batch_size, num_queries)
         if softcap is None:
             sinks, offsets = sinks - offsets, None
@@ -200,7 +200,7 @@ class _Attention(torch.autograd.Function):
             for rows, keys, tile in _list_tiles(query, key, value, offsets, **context.options, max_rows=MAX_TERMS):
                 parts = _differentiate_tile(_cut(gradient, rows), _cut(means, rows), _cut(maxima, rows), *tile)
                 for total, tokens, part in zip(sums, (rows, keys, keys, rows), parts, strict=True):
-                    if total is not None:
+                    if total is not None and part is not None:
                         total[:, tokens].add_(part)
             sink_gradient = None if sinks is None else -kernels.exp(sinks - maxima) * means
         return *sums, sink_gradient, None, None

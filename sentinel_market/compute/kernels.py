@@ -86,7 +86,7 @@ def total_of_rows(x: Tensor, factor: Tensor | float) -> Tensor:
 def total(x: Tensor, dims: Sequence[int] | None = None, keepdim: bool = False) -> Tensor:
     """Return the sum over `dims`, or over all dimensions."""
     if not x.numel() or not x.ndim:
-        return x.sum(dims, keepdim=keepdim) + 0.0
+        return x.sum(list(dims or ()), keepdim=keepdim) + 0.0
     summed = sorted(dim % x.ndim for dim in dims or range(x.ndim))
     count = _count(x, summed)
     rows = x.movedim(summed, list(range(-len(summed), 0))).contiguous().view(-1, count)

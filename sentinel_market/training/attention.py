@@ -84,11 +84,11 @@ def _attend_natively(
 
     batch_size, num_heads, length, _ = query.shape
     row_starts = length * torch.arange(batch_size).unsqueeze(1)
-    bounds = [*(mask.document_starts + row_starts).unique_consecutive().tolist(), batch_size * length]
+    bounds = [*torch.unique_consecutive(mask.document_starts + row_starts).tolist(), batch_size * length]
     lengths = [stop - start for start, stop in pairwise(bounds)]
     # The rows are joined and split again, because the gradient of each slice would be as large as the whole.
-    documents = [x.transpose(1, 2).flatten(end_dim=1).split(lengths) for x in (query, key, value)]
-    first_keys = (mask.first_keys - mask.document_starts).flatten().split(lengths)
+    documents = [torch.split(x.transpose(1, 2).flatten(end_dim=1), lengths) for x in (query, key, value)]
+    first_keys = torch.split((mask.first_keys - mask.document_starts).flatten(), lengths)
     outputs = []
     for *tensors, firsts in zip(*documents, first_keys, strict=True):
         window = None
