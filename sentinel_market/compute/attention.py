@@ -226,12 +226,12 @@ def _compute_scores(tile: _Tile) -> tuple[Tensor, Tensor | None]:
 def _example_tiles(device: str | torch.device) -> list[_Tile]:
     """Return a plain tile, one with selected keys, and one with capped scores."""
     heads, rows, keys, width = 9, 1030, 250, 72
-    indices = torch.arange(heads * rows, device=device).view(heads, rows)
+    indices = torch.arange(heads * rows).view(heads, rows)
     plain = _Tile(
         query=example(device, heads, rows, width) * 2.0**-5,
         key=example(device, heads, keys, width),
         value=example(device, heads, keys, width).flip(1),
-        first_keys=(indices * 37 % 128 - 64).float(),
+        first_keys=(indices * 37 % 128 - 64).to(device, torch.float32),
         last_keys=torch.arange(rows, device=device).float(),
         key_indices=torch.arange(keys, device=device).float(),
         selected=None,
