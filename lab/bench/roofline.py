@@ -30,7 +30,7 @@ from sentinel_market.training.objectives import losses
 from sentinel_market.verification.vectors import StepCase, temporary_store
 
 _SHRINKAGE: Final = 64
-_REPEATS: Final = 5
+_REPEATS: Final = 3
 _LENGTHS: Final = (512, 2048, 8192)
 
 

@@ -119,8 +119,9 @@ def _time_kernel(launch: Launch) -> float:
         read -= max(0, inputs[0].nbytes - written)
     computing = 0.0
     if name in ("mm", "addmm", "bmm"):
-        flops = 2 * math.prod(outputs[0].shape) * inputs[-1].shape[-2]
-        computing = flops / (_HALF_FLOPS if inputs[-1].dtype.itemsize == 2 else _FP32_FLOPS)
+        right = inputs[2 if name == "addmm" else 1]  # An `out` tensor may follow it.
+        flops = 2 * math.prod(outputs[0].shape) * right.shape[-2]
+        computing = flops / (_HALF_FLOPS if right.dtype.itemsize == 2 else _FP32_FLOPS)
     elif "attention" in name:
         # The forward pass has two causal products, and the backward pass five. The first operand is like the query.
         num_products = 5 if name.endswith("backward") else 2
