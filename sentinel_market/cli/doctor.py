@@ -7,6 +7,7 @@ report to a file.
 from __future__ import annotations
 
 import json
+import math
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -41,6 +42,8 @@ def doctor(context: CommandContext, name: str | None, *, number: int | None, dev
     """Diagnose this machine, the network and optionally the identity NAME. Exits with code 2 on a problem."""
     from sentinel_market.membership.diagnostics import run_checks
 
+    if math.isnan(minutes):
+        raise UserError("--burn-in nan is no time; give a number of minutes")
     if device is not None:
         if name is not None or number is not None:
             raise UserError("--device checks only the device; run doctor again for NAME or --job")
@@ -64,10 +67,9 @@ def _report_on_device(context: CommandContext, device: str, burn_in_minutes: flo
     report = check_device(device, burn_in_seconds=60 * burn_in_minutes)
     path = context.settings.home / f"device-report-{device.replace(':', '-')}.json"
     content = to_json(report)
+    context.print_result(content, _describe_device(report))  # This comes first, because writing may fail.
     write_atomically(path, json.dumps(content, indent=2) + "\n")
-    context.print_result(
-        content, f"{_describe_device(report)}\nThe report is in {path}. It has no paths, user names or keys."
-    )
+    click.echo(f"The report is in {path}. It has no paths, user names or keys.", err=True)
     return 0 if report.ok else 2
 
 

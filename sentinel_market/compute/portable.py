@@ -158,6 +158,14 @@ def _index_copy(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
     return x.index_copy(dim, index, source)
 
 
+def _index_put(x: Tensor, indices: Sequence[Tensor | None], source: Tensor, accumulate: bool = False) -> Tensor:
+    """Qwen4 writes to its cache like this. Of two values for one place, a GPU would keep either."""
+    places = torch.ops.aten.index(torch.arange(x.numel(), device=x.device).view(x.shape), indices)
+    _require(not accumulate and torch.unique(places).numel() == places.numel(), "index_put with a repeated index")
+    result: Tensor = torch.ops.aten.index_put(x, indices, source)
+    return result
+
+
 def _scatter(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
     """This is the backward pass of `topk`. Of two values for one place, a GPU would keep either."""
     _require(bool(index.sort(dim).values.diff(dim=dim).all()), "scatter.src with a repeated index")
@@ -222,6 +230,7 @@ _RULES: Final[dict[str, Callable[..., Any]]] = {
     "mean": kernels.mean,
     "index_add": _index_add,
     "index_copy": _index_copy,
+    "index_put": _index_put,
     "scatter.src": _scatter,
     "scatter_add": _scatter_add,
     "embedding_dense_backward": _embedding_backward,

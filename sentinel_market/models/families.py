@@ -230,6 +230,8 @@ def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[
         yield "n-gram embeddings (ple_layer_ids)"
     if getattr(config, "hidden_size_per_layer_input", 0) and config.vocab_size_per_layer_input < config.vocab_size:
         yield "tokens without a per-layer embedding"
+    if FAMILIES[config.model_type].is_recurrent and config.linear_num_value_heads % config.linear_num_key_heads:
+        yield f"{config.linear_num_key_heads} key heads for {config.linear_num_value_heads} value heads"
 
     num_experts, num_active = count_experts(config)
     if num_active > num_experts:

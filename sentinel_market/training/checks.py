@@ -5,13 +5,16 @@ The client calls them before it computes a job's price, and workers and verifier
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import lru_cache
+from typing import Final
 
 import torch
 
 from sentinel_market.compute.portable import UnsupportedOperationError
 from sentinel_market.compute.products import MAX_TERMS
-from sentinel_market.config.job import JobSpec, ModelSection
+from sentinel_market.config.graders import Grader
+from sentinel_market.config.job import JobSpec, ModelSection, SamplingSection
 from sentinel_market.config.objectives import OBJECTIVES
 from sentinel_market.models.architecture import get_meta_model, shrink_model
 from sentinel_market.models.checks import require_trainable
@@ -21,13 +24,18 @@ from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.model import StageModel
 from sentinel_market.utils.errors import ConfigError
 
+_CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0)
+
 
 def require_trainable_job(spec: JobSpec) -> None:
     """Raise ConfigError unless the job's model can be trained with the job's stages, compute class and objective."""
     model, objective = spec.model, spec.training.objective
     require_trainable(model, spec.parallelism.stages)
-    if spec.compute_class.kind == "portable" and (feature := find_unportable_feature(model)):
+    is_portable = spec.compute_class.kind == "portable"
+    if is_portable and (feature := find_unportable_feature(model)):
         raise ConfigError(f"the portable class cannot compute {feature} in {model.name}; use --compute-class native")
+    if spec.training.sampling is not None and (failure := _try_sampling(shrink_model(model), portable=is_portable)):
+        raise ConfigError(f"{model.name} cannot sample with its config.json ({failure}); choose another model")
     if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
         raise ConfigError(
             f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
@@ -52,7 +60,23 @@ def _try_portable_step(model: ModelSection, *, trains_vectors: bool) -> str:
         parameter.requires_grad_(trains_vectors or parameter.ndim > 1)
     tokens = torch.arange(2).unsqueeze(0)
     try:
-        stage.run_microbatch(Microbatch(tokens, tokens), TrainingConfig(steps=1, learning_rate=1.0), tokens.numel())
+        stage.run_microbatch(Microbatch(tokens, tokens), _CONFIG, tokens.numel())
     except UnsupportedOperationError as error:
         return error.operation
+    except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
+        return f"these settings ({error!r:.150})"
+    return ""
+
+
+@lru_cache(maxsize=16)
+def _try_sampling(model: ModelSection, *, portable: bool) -> str:
+    """Return what fails with a KV cache and padded prompts, or ""."""
+    stage = StageModel(model, portable=portable)
+    stage.load_weights(stage.initial_weights(0))
+    never = (model.vocab_size,)
+    sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, graders=(Grader(kind="length"),))
+    try:
+        stage.sample([[1], [0, 1, 1]], replace(_CONFIG, sampling=sampling), None)
+    except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
+        return f"{error!r:.150}"
     return ""

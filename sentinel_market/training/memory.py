@@ -268,9 +268,9 @@ def _sampling_bytes(spec: JobSpec, precision: Precision) -> int:
     if spec.training.sampling is None:
         return 0
     rows = spec.training.batch_size
-    # A pass over the prompts has the tokens of a microbatch, or one token of each row.
+    # A pass over the prompts has the tokens of a microbatch, or two tokens of each row.
     mask = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.seq_len
-    prefill = (_layer_bytes(spec, precision) + mask) * math.ceil(rows / _microbatch_tokens(spec))
+    prefill = (_layer_bytes(spec, precision) + mask) * math.ceil(2 * rows / _microbatch_tokens(spec))
     return rows * _sampled_row_bytes(spec.model) + prefill
 
 

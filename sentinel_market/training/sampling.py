@@ -121,7 +121,8 @@ class _Decoder:
         tokens = pad_rows([prompt[::-1] for prompt in prompts]).flip(1).long().to(self._model.device)
         mask = (tokens != PADDING).long()
         # A pass reads no more tokens than a microbatch has, so it needs less memory than training.
-        width = max(1, self._config.microbatch_size * self._model.section.seq_len // len(prompts))
+        # It reads at least two of each prompt, because recurrent layers never take a single token for padding.
+        width = max(2, self._config.microbatch_size * self._model.section.seq_len // len(prompts))
         for start in range(0, tokens.shape[1], width):
             self._mask = mask[:, : start + width]
             activation = self._read(tokens[:, start : start + width].clamp(min=0))

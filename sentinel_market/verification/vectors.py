@@ -88,6 +88,7 @@ OPERATIONS: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "embedding": lambda x: functional.embedding(_indices(999, x), x, padding_idx=1),
     "gather": lambda x: x.gather(1, _indices(len(x), x).unsqueeze(1)),
     "index_copy": lambda x: x.detach().index_copy(0, torch.arange(9, device=x.device) * 2, x[-9:]),
+    "index_put": lambda x: x.detach().index_put((torch.arange(9, device=x.device) * 2,), x[-9:]),
     "pow": lambda x: x**3 * 7.0 ** x[0].detach() + (x * x + 1) ** -0.5,
     "sqrt": torch.sqrt,
     "rsqrt": torch.rsqrt,

@@ -99,6 +99,7 @@ REFUSED: dict[str, Callable[[Tensor], object]] = {
     "sum": lambda x: x.sum(dtype=torch.float64),
     "scatter.src": lambda x: x.scatter(0, torch.zeros(4, 4, dtype=torch.int64), x),
     "scatter_add": lambda x: x.scatter_add(0, torch.zeros(2, 4, dtype=torch.int64), x),
+    "index_put": lambda x: x.index_put((torch.zeros(4, dtype=torch.int64),), x),
     "index_copy": lambda x: x.index_copy(0, torch.zeros(4, dtype=torch.int64), x),
 }
 

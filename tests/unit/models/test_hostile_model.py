@@ -91,6 +91,7 @@ def test_a_model_that_is_built_but_cannot_compute_is_refused(family, changes):
         ("mixtral", {"num_experts": 10**9}, "num_experts = 1000000000"),
         ("qwen3-moe", {"num_local_experts": 10**9}, "num_local_experts = 1000000000"),
         ("qwen3-moe", {"num_experts": 1024, "num_hidden_layers": 65}, "65536 experts"),
+        ("qwen3.5", {"linear_num_value_heads": 3}, "2 key heads for 3 value heads"),
         ("gpt-oss", {"num_experts_per_tok": 5}, "5 active experts of 4"),
         ("gemma-4-moe", {"top_k_experts": None}, "cannot build"),
         ("gemma-4-moe", {"global_head_dim": 10**10}, "global_head_dim = 10000000000"),

@@ -10,19 +10,22 @@ import pytest
 import torch
 
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.compute.classes import portable_class
 from sentinel_market.config.job import ModelSection
-from sentinel_market.models.architecture import cache_sizes
+from sentinel_market.models.architecture import cache_sizes, with_architecture
+from sentinel_market.training.checks import require_trainable_job
 from sentinel_market.training.completions import PADDING
 from sentinel_market.training.model import StageModel
 from sentinel_market.training.sampling import draw_tokens
-from tests.support.models import ALL_CONFIGS, load_test_model, write_model
+from sentinel_market.utils.errors import ConfigError
+from tests.support.models import ALL_CONFIGS, load_test_model, make_job_spec, write_model
 from tests.unit.support import make_config
 
 PROMPTS = [[9], list(range(20, 30)), [40, 41, 42, 43], [50, 51]]
 SAMPLING = replace(DIGITS_SAMPLING, temperature=0.7)
 CONFIG = make_config(objective="grpo", sampling=SAMPLING, batch_size=16, microbatch_size=1)
 """With microbatches this small, the prompts are read in several passes."""
-QUICK = ("llama-3.2", "gpt-2", "gemma-3")
+QUICK = ("llama-3.2", "gpt-2", "gemma-3", "qwen4")
 
 
 def load_model(section: ModelSection, **options: Any) -> StageModel:
@@ -96,3 +99,29 @@ def test_tokens_are_drawn_as_often_as_they_are_likely() -> None:
     numbers = torch.arange(16).double() / 16  # These hit each boundary.
     counts = draw_tokens(distribution.expand(16, -1), numbers).bincount(minlength=6)
     assert torch.equal(counts / 16, distribution)
+
+
+def test_padding_never_enters_a_recurrent_state(tmp_path: Path) -> None:
+    """A microbatch has fewer tokens than there are prompts."""
+    model = load_model(load_test_model(write_model(tmp_path, "qwen3.5"), seq_len=12))
+    prompts = [list(range(20, 20 + length)) for length in range(1, 10)]
+    config = replace(CONFIG, sampling=replace(SAMPLING, max_tokens=1))
+    tokens, probabilities = model.sample(prompts, config, None)
+    expected = [predict(model, prompt, ids)[0, ids[0]] for prompt, ids in zip(prompts, tokens.tolist(), strict=True)]
+    torch.testing.assert_close(probabilities[:, 0], torch.stack(expected), rtol=1e-3, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("family", "settings", "portable"),
+    [
+        ("mistral", {"sliding_window": 1}, False),
+        ("mistral", {"sliding_window": 1}, True),
+        ("mistral", {"sliding_window": 2**70}, True),
+        ("qwen3.5", {"full_attention_interval": 9}, False),
+    ],
+)
+def test_a_model_that_cannot_sample_is_refused(family: str, settings: dict[str, int], portable: bool) -> None:
+    model = with_architecture(ModelSection(name="base", method="full", seq_len=16), ALL_CONFIGS[family] | settings)
+    spec = make_job_spec(model, objective="grpo", sampling=SAMPLING)
+    with pytest.raises(ConfigError, match=r"cannot (sample|compute)"):
+        require_trainable_job(replace(spec, compute_class=portable_class()) if portable else spec)
