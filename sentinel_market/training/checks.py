@@ -24,7 +24,7 @@ from sentinel_market.training.config import TrainingConfig
 from sentinel_market.training.model import StageModel
 from sentinel_market.utils.errors import ConfigError
 
-_CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0)
+_CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0, microbatch_size=1)
 
 
 def require_trainable_job(spec: JobSpec) -> None:
@@ -70,13 +70,13 @@ def _try_portable_step(model: ModelSection, *, trains_vectors: bool) -> str:
 
 @lru_cache(maxsize=16)
 def _try_sampling(model: ModelSection, *, portable: bool) -> str:
-    """Return what fails with a KV cache and padded prompts, or ""."""
-    stage = StageModel(model, portable=portable)
+    """Return what fails with a KV cache, and padded prompts that are read in several passes, or ""."""
+    stage = StageModel(replace(model, seq_len=1), portable=portable)
     stage.load_weights(stage.initial_weights(0))
     never = (model.vocab_size,)
     sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, graders=(Grader(kind="length"),))
     try:
-        stage.sample([[1], [0, 1, 1]], replace(_CONFIG, sampling=sampling), None)
+        stage.sample([[1], [0, 1, 1, 0]], replace(_CONFIG, sampling=sampling), None)
     except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
         return f"{error!r:.150}"
     return ""
