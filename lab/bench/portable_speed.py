@@ -67,7 +67,7 @@ def _prepare(variant: str) -> dict[str, Callable[[], object]]:
 
 
 def _serve(variant: str, connection: Connection) -> None:
-    """Run each task that is named, and answer with its CPU seconds and the peak memory so far in bytes."""
+    """Run each named task, and answer with its CPU seconds and the peak memory so far in bytes. "" ends it."""
     tasks = _prepare(variant)
     while name := connection.recv():
         connection.send((_measure(tasks[name]), 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss))
@@ -100,6 +100,8 @@ def main() -> None:
                 f"{peak / native_peak:.2f} of native; the first run took {first[variant][0] - seconds:.0f} CPU s more",
                 flush=True,
             )
+    for connection in connections.values():
+        connection.send("")
 
 
 if __name__ == "__main__":

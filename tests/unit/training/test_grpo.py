@@ -25,8 +25,9 @@ from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.training.completions import PADDING, Completions, Prompts, grade_completions
 from sentinel_market.training.job import held_out_batch, job_batch, read_corpus, training_config
 from sentinel_market.training.model import StageModel
+from sentinel_market.training.objectives.grpo import make_policy_batch
 from sentinel_market.training.payloads import decode_gradient, decode_update, encode_update
-from sentinel_market.training.step import Update, compute_update, evaluate, train_step
+from sentinel_market.training.step import Update, compute_gradient, compute_update, evaluate, train_step
 from sentinel_market.training.tensors import NonFiniteError, load_tensors, save_tensors
 from sentinel_market.utils.errors import ConfigError, JobSpecError, MalformedError
 from sentinel_market.verification.audit import audit_claim
@@ -75,14 +76,16 @@ def test_loss_and_gradient_equal_those_of_trl(folders: dict[str, Path], lora: Mo
     assert comparison.gradient_distance < 1e-4
 
 
-def test_the_portable_class_computes_the_same_step(lora: ModelSection) -> None:
+def test_the_portable_class_learns_the_same_from_the_same_completions(lora: ModelSection) -> None:
+    """Its own completions may differ, because its rounding can move a draw to the next token."""
     job = Job(lora, bits=32)
-    native = job.claim().update.gradient
-    job.model = StageModel(lora, portable=True)
-    portable = job.claim().update.gradient
-    assert native is not None
-    assert portable is not None
-    assert (portable.dequantize() - native.dequantize()).norm() < 0.01 * native.dequantize().norm()
+    claim = job.claim()
+    batch = make_policy_batch(claim.batch.prompts, claim.update.completions, job.config)
+    native, portable = (
+        compute_gradient(model, job.weights, batch, config=job.config)[1]
+        for model in (job.model, StageModel(lora, portable=True))
+    )
+    assert (portable - native).norm() < 0.01 * native.norm()
 
 
 def test_each_step_of_each_replica_has_its_own_prompts_and_seed(lora: ModelSection) -> None:
