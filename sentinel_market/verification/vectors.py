@@ -69,7 +69,7 @@ def _attend(x: Tensor) -> Tensor:
     """Attend within two documents, of which the second crosses the end of a tile."""
     starts = (torch.arange(len(x)) >= 100).long().unsqueeze(0) * 100
     query, key, value = (
-        part.unflatten(1, (-1, 32)).transpose(0, 1)[None] for part in torch.split(x[:, :256], [128, 64, 64], 1)
+        torch.unflatten(part, 1, (-1, 32)).transpose(0, 1)[None] for part in torch.split(x[:, :256], [128, 64, 64], 1)
     )
     return attend(query, key, value, CausalMask(starts, starts), scaling=2.0**-5, sinks=x[-1, :4])
 
