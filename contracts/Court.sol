@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {EIP712} from "@openzeppelin/contracts/utils/cryptography/EIP712.sol";
 import {Config} from "./libraries/Config.sol";
-import {GenerationId, RoundRecords} from "./libraries/RoundRecords.sol";
+import {LeaseId, RoundRecords} from "./libraries/RoundRecords.sol";
 import {Market} from "./Market.sol";
 import {StakeVault} from "./StakeVault.sol";
 import {VerifierRegistry} from "./VerifierRegistry.sol";
@@ -15,8 +15,8 @@ import {VerifierRegistry} from "./VerifierRegistry.sol";
 contract Court is EIP712 {
     struct Report {
         bytes32 job;
-        GenerationId accused;
-        address key; // The key of the generation. After a reorganization, the report must not fit another worker.
+        LeaseId accused;
+        address key; // The key of the lease. After a reorganization, the report must not fit another worker.
         address reporter;
         bytes32 violation; // The digest of the false update or activation.
         bytes32 evidence; // The digest of the evidence.
@@ -24,8 +24,8 @@ contract Court is EIP712 {
 
     bytes32 private constant REPORT_TYPEHASH =
         keccak256(
-            "Report(bytes32 job,GenerationId accused,address key,address reporter,bytes32 violation,bytes32 evidence)"
-            "GenerationId(uint16 slot,uint32 generation)"
+            "Report(bytes32 job,LeaseId accused,address key,address reporter,bytes32 violation,bytes32 evidence)"
+            "LeaseId(uint16 slot,uint32 lease)"
         );
     uint128 private constant REWARD_DIVISOR = 5;
 
@@ -57,7 +57,7 @@ contract Court is EIP712 {
         vault = market.vault();
     }
 
-    /// @notice Slashes and bans the worker of a generation, and rewards the signers. Anybody may call it.
+    /// @notice Slashes and bans the worker of a lease, and rewards the signers. Anybody may call it.
     /// @param countersigners Exactly `countersignatures` admitted verifiers, in ascending order.
     /// @param signatures One for each countersigner. All sign `reportDigest(report)`, each with a key of its own.
     function slash(
@@ -74,7 +74,7 @@ contract Court is EIP712 {
 
     /// @notice Returns the EIP-712 digest that the reporter and the countersigners sign.
     function reportDigest(Report calldata report) public view returns (bytes32) {
-        bytes32 accused = RoundRecords.hashGeneration(report.accused);
+        bytes32 accused = RoundRecords.hashLease(report.accused);
         bytes memory head = abi.encode(REPORT_TYPEHASH, report.job, accused);
         bytes memory tail = abi.encode(report.key, report.reporter, report.violation, report.evidence);
         return _hashTypedDataV4(keccak256(bytes.concat(head, tail)));

@@ -8,7 +8,7 @@ import {EnumerableSet} from "@openzeppelin/contracts/utils/structs/EnumerableSet
 import {IReservations} from "./interfaces/IReservations.sol";
 import {Config} from "./libraries/Config.sol";
 import {Bounds, JobTerms, Terms} from "./libraries/JobTerms.sol";
-import {GenerationId, RoundRecord, RoundRecords, Work} from "./libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord, RoundRecords, Work} from "./libraries/RoundRecords.sol";
 import {StakeVault} from "./StakeVault.sol";
 import {VerifierRegistry} from "./VerifierRegistry.sol";
 
@@ -17,11 +17,11 @@ import {VerifierRegistry} from "./VerifierRegistry.sol";
 /// @dev The life of a job:
 /// 1. `postJob` escrows the budget. The job has one slot for each pipeline stage of each replica.
 /// 2. The verifiers accept the job with their first round record, which pays the start and storage fees.
-/// 3. `claimSlot` reserves a worker's stake, at a price that rises while the slot is vacant. A claim is a "generation".
-/// 4. `closeRound` takes further records, credits the pay, and drops the generations at fault.
+/// 3. `claimSlot` reserves a worker's stake, at a price that rises while the slot is vacant. A claim is a "lease".
+/// 4. `closeRound` takes further records, credits the pay, and drops the leases at fault.
 /// 5. `refundJob` returns the rest of the budget.
-/// Deadlines, bans and removals of verifiers end jobs and generations without a transaction of the market. So the
-/// stored end times are only upper bounds, and all rules and views use `_jobEndsAt` and `_generationEndsAt`.
+/// Deadlines, bans and removals of verifiers end jobs and leases without a transaction of the market. So the
+/// stored end times are only upper bounds, and all rules and views use `_jobEndsAt` and `_leaseEndsAt`.
 /// `Terms` are taken in memory, because reading them from calldata would exceed the limit on the size of the code.
 /// The vault holds all money. Amounts are in the token's base units, and times are in seconds.
 contract Market is EIP712, IReservations {
@@ -49,11 +49,11 @@ contract Market is EIP712, IReservations {
     }
 
     /// @notice One claim of a slot. The stage of a slot is its number modulo the job's stages.
-    struct Generation {
+    struct Lease {
         address worker;
         uint96 price; // For one step.
         address key; // The sender of the claim. It signs the updates, whatever hot key the account names later.
-        uint40 endsAt; // The generation is over from this time on.
+        uint40 endsAt; // The lease is over from this time on.
         uint32 vacantSeconds; // How long the slot had been vacant in all before this claim.
         bool dropped;
         bool slashed;
@@ -61,13 +61,13 @@ contract Market is EIP712, IReservations {
         uint40 claimedAt;
         uint64 slashedBlock; // The block with the court's `StakeSlashed` event, so that clients need not search.
         bytes32 job;
-        GenerationId id;
+        LeaseId id;
     }
 
     struct Slot {
         bool vacant;
         uint96 price; // What a claim would fix now, or what the present worker gets.
-        Generation newest; // All zero before the first claim.
+        Lease newest; // All zero before the first claim.
     }
 
     /// @notice The most slots that one account can hold at a time. It bounds the gas of a claim and of an unbonding.
@@ -92,18 +92,18 @@ contract Market is EIP712, IReservations {
 
     mapping(bytes32 job => Job) private _jobs;
     mapping(bytes32 job => Terms) private _terms;
-    mapping(bytes32 job => mapping(uint16 slot => uint32)) private _newestGeneration;
-    mapping(bytes32 generationKey => Generation) private _generations;
+    mapping(bytes32 job => mapping(uint16 slot => uint32)) private _newestLease;
+    mapping(bytes32 leaseKey => Lease) private _leases;
     EnumerableSet.Bytes32Set private _unrefundedJobs;
-    /// @dev The generations that a worker held after its latest claim. Some may have ended since.
-    mapping(address worker => bytes32[] generationKeys) private _claims;
+    /// @dev The leases that a worker held after its latest claim. Some may have ended since.
+    mapping(address worker => bytes32[] leaseKeys) private _claims;
 
     event JobPosted(bytes32 indexed job, address indexed submitter, uint64 number, uint128 budget);
     event JobClosed(bytes32 indexed job, uint40 endsAt);
     event JobRefunded(bytes32 indexed job, uint128 refund);
-    event SlotClaimed(bytes32 indexed job, address indexed worker, GenerationId id, address key, uint96 price);
-    event SlotLeft(bytes32 indexed job, address indexed worker, GenerationId id);
-    event WorkerDropped(bytes32 indexed job, address indexed worker, GenerationId id, uint128 burnt);
+    event SlotClaimed(bytes32 indexed job, address indexed worker, LeaseId id, address key, uint96 price);
+    event SlotLeft(bytes32 indexed job, address indexed worker, LeaseId id);
+    event WorkerDropped(bytes32 indexed job, address indexed worker, LeaseId id, uint128 burnt);
     /// @param parentBlock The block with the parent's event. It leads back through all records to the job's posting.
     event RoundClosed(bytes32 indexed job, bytes32 indexed digest, uint64 parentBlock, RoundRecord record);
 
@@ -120,8 +120,8 @@ contract Market is EIP712, IReservations {
     error WorkerNotAllowed(address worker);
     error WorkerIsBanned(address worker);
     error TooManySlots(uint256 most);
-    error UnknownGeneration(uint16 slot, uint32 generation);
-    error GenerationHasEnded(uint40 endedAt);
+    error UnknownLease(uint16 slot, uint32 lease);
+    error LeaseHasEnded(uint40 endedAt);
     error TooEarlyToLeave(uint256 until);
     error WrongParent(bytes32 newestRecord);
     error TooManySteps(uint16 stage, uint32 stepsLeft);
@@ -205,9 +205,9 @@ contract Market is EIP712, IReservations {
     }
 
     /// @notice Claims a vacant slot at its present price and reserves the worker's stake.
-    /// @dev The sender is the worker or its hot key, and becomes the key that signs for this generation.
+    /// @dev The sender is the worker or its hot key, and becomes the key that signs for this lease.
     /// @param worker The account whose stake is reserved, and which is paid.
-    function claimSlot(bytes32 jobId, uint16 slot, address worker) external returns (GenerationId memory id) {
+    function claimSlot(bytes32 jobId, uint16 slot, address worker) external returns (LeaseId memory id) {
         Job storage job = _requireOpenJob(jobId);
         Terms storage terms = _terms[jobId];
         if (job.rounds == 0) revert JobNotAccepted();
@@ -220,31 +220,31 @@ contract Market is EIP712, IReservations {
         if (_claims[worker].length == MAX_HELD_SLOTS) revert TooManySlots(MAX_HELD_SLOTS);
 
         job.claimed = true;
-        id = GenerationId(slot, ++_newestGeneration[jobId][slot]);
-        Generation storage generation = _generations[_generationKey(jobId, id)];
-        generation.worker = worker;
-        generation.price = terms.auctionPrice(vacantSeconds);
-        generation.key = msg.sender;
-        generation.endsAt = type(uint40).max;
-        generation.vacantSeconds = vacantSeconds;
-        generation.claimedAt = _now();
-        generation.job = jobId;
-        generation.id = id;
-        _claims[worker].push(_generationKey(jobId, id));
-        emit SlotClaimed(jobId, worker, id, msg.sender, generation.price);
+        id = LeaseId(slot, ++_newestLease[jobId][slot]);
+        Lease storage lease = _leases[_leaseKey(jobId, id)];
+        lease.worker = worker;
+        lease.price = terms.auctionPrice(vacantSeconds);
+        lease.key = msg.sender;
+        lease.endsAt = type(uint40).max;
+        lease.vacantSeconds = vacantSeconds;
+        lease.claimedAt = _now();
+        lease.job = jobId;
+        lease.id = id;
+        _claims[worker].push(_leaseKey(jobId, id));
+        emit SlotClaimed(jobId, worker, id, msg.sender, lease.price);
     }
 
     /// @notice The worker gives up its slot. Later records can still pay its steps, or drop it.
     /// @dev While the job is open, this reverts in the first `minHoldPeriod` after the claim.
-    function leaveSlot(bytes32 jobId, GenerationId calldata id) external {
-        Generation storage generation = _requireGeneration(jobId, id);
-        vault.requireActsFor(generation.worker, msg.sender);
-        uint40 endsAt = _generationEndsAt(generation);
-        if (_now() >= endsAt) revert GenerationHasEnded(endsAt);
-        uint40 heldUntil = _earlier(generation.claimedAt + minHoldPeriod, _jobs[jobId].closesAt);
+    function leaveSlot(bytes32 jobId, LeaseId calldata id) external {
+        Lease storage lease = _requireLease(jobId, id);
+        vault.requireActsFor(lease.worker, msg.sender);
+        uint40 endsAt = _leaseEndsAt(lease);
+        if (_now() >= endsAt) revert LeaseHasEnded(endsAt);
+        uint40 heldUntil = _earlier(lease.claimedAt + minHoldPeriod, _jobs[jobId].closesAt);
         if (_now() < heldUntil) revert TooEarlyToLeave(heldUntil);
-        generation.endsAt = _now();
-        emit SlotLeft(jobId, generation.worker, id);
+        lease.endsAt = _now();
+        emit SlotLeft(jobId, lease.worker, id);
     }
 
     /// @notice Appends a round record to its job, and pays workers, verifiers and the coordinator. Anybody may call it.
@@ -272,29 +272,29 @@ contract Market is EIP712, IReservations {
         }
         _payRound(record.job, record.work);
         for (uint256 i = 0; i < record.dropped.length; ++i) {
-            _drop(_requireGeneration(record.job, record.dropped[i]));
+            _drop(_requireLease(record.job, record.dropped[i]));
         }
     }
 
-    /// @notice Takes half of a slot's stake from the worker of a generation, and bans it. Only the court may call it.
+    /// @notice Takes half of a slot's stake from the worker of a lease, and bans it. Only the court may call it.
     /// @return worker The account that was slashed.
     /// @return amount What was moved to the vault's escrow, for the court to distribute.
     function slashStake(
         bytes32 jobId,
-        GenerationId calldata id,
+        LeaseId calldata id,
         address key,
         address reporter
     ) external returns (address worker, uint128 amount) {
         if (msg.sender != court) revert NotCourt(msg.sender);
-        Generation storage generation = _requireGeneration(jobId, id);
+        Lease storage lease = _requireLease(jobId, id);
         if (!_terms[jobId].hasVerifier(reporter)) revert NotVerifierOfJob(reporter);
-        if (key != generation.key) revert WrongKey(generation.key);
-        if (generation.slashed) revert AlreadySlashed();
-        uint256 slashableUntil = uint256(_generationEndsAt(generation)) + slashablePeriod;
+        if (key != lease.key) revert WrongKey(lease.key);
+        if (lease.slashed) revert AlreadySlashed();
+        uint256 slashableUntil = uint256(_leaseEndsAt(lease)) + slashablePeriod;
         if (_now() >= slashableUntil) revert NoLongerSlashable(slashableUntil);
-        generation.slashed = true;
-        generation.slashedBlock = uint64(block.number);
-        worker = generation.worker;
+        lease.slashed = true;
+        lease.slashedBlock = uint64(block.number);
+        worker = lease.worker;
         vault.ban(worker);
         amount = vault.seize(worker, _terms[jobId].stake / 2);
     }
@@ -309,15 +309,15 @@ contract Market is EIP712, IReservations {
         terms = _terms[jobId];
         slots = new Slot[](_terms[jobId].slotCount());
         for (uint16 slot = 0; slot < slots.length; ++slot) {
-            Generation memory newest = _describeNewest(jobId, slot, endsAt);
+            Lease memory newest = _describeNewest(jobId, slot, endsAt);
             (bool vacant, uint32 vacantSeconds) = _getAuctionState(_jobs[jobId], newest);
             slots[slot] = Slot(vacant, _terms[jobId].auctionPrice(vacantSeconds), newest);
         }
     }
 
     /// @notice Returns one claim of a slot. Reverts if there is no such claim.
-    function getGeneration(bytes32 jobId, GenerationId calldata id) external view returns (Generation memory) {
-        return _describe(_requireGeneration(jobId, id), _jobEndsAt(jobId));
+    function getLease(bytes32 jobId, LeaseId calldata id) external view returns (Lease memory) {
+        return _describe(_requireLease(jobId, id), _jobEndsAt(jobId));
     }
 
     /// @notice Lists the jobs that are not refunded yet, from position `start` to before `end`.
@@ -326,16 +326,16 @@ contract Market is EIP712, IReservations {
         return _unrefundedJobs.values(start, end);
     }
 
-    /// @notice Lists the generations that a worker holds now, in all jobs.
-    function listHeldGenerations(address worker) external view returns (Generation[] memory held) {
+    /// @notice Lists the leases that a worker holds now, in all jobs.
+    function listHeldLeases(address worker) external view returns (Lease[] memory held) {
         bytes32[] storage claims = _claims[worker];
-        Generation[] memory found = new Generation[](claims.length);
+        Lease[] memory found = new Lease[](claims.length);
         uint256 count = 0;
         for (uint256 i = 0; i < claims.length; ++i) {
-            Generation storage generation = _generations[claims[i]];
-            if (_isHeld(generation)) found[count++] = _describe(generation, _jobEndsAt(generation.job));
+            Lease storage lease = _leases[claims[i]];
+            if (_isHeld(lease)) found[count++] = _describe(lease, _jobEndsAt(lease.job));
         }
-        held = new Generation[](count);
+        held = new Lease[](count);
         for (uint256 i = 0; i < count; ++i) {
             held[i] = found[i];
         }
@@ -345,8 +345,8 @@ contract Market is EIP712, IReservations {
     function reservedStake(address worker) external view returns (uint128 reserved) {
         bytes32[] storage claims = _claims[worker];
         for (uint256 i = 0; i < claims.length; ++i) {
-            Generation storage generation = _generations[claims[i]];
-            if (_isHeld(generation)) reserved += _terms[generation.job].stake;
+            Lease storage lease = _leases[claims[i]];
+            if (_isHeld(lease)) reserved += _terms[lease.job].stake;
         }
     }
 
@@ -384,16 +384,16 @@ contract Market is EIP712, IReservations {
 
     function _payWorker(bytes32 jobId, Work calldata work) private returns (uint128 pay) {
         Job storage job = _jobs[jobId];
-        Generation storage generation = _requireGeneration(jobId, GenerationId(work.slot, work.generation));
+        Lease storage lease = _requireLease(jobId, LeaseId(work.slot, work.lease));
         uint16 stage = work.slot % _terms[jobId].stages;
         uint32 stepsLeft = job.stepsLeft[stage];
         if (work.steps > stepsLeft) revert TooManySteps(stage, stepsLeft);
         stepsLeft -= work.steps;
         job.stepsLeft[stage] = stepsLeft;
         job.recordedSteps = uint32(Math.max(job.recordedSteps, _terms[jobId].steps - stepsLeft));
-        pay = uint128(generation.price) * work.steps;
-        generation.earned += pay;
-        vault.credit(jobId, generation.worker, pay);
+        pay = uint128(lease.price) * work.steps;
+        lease.earned += pay;
+        vault.credit(jobId, lease.worker, pay);
     }
 
     /// @dev All admitted verifiers get the same, so the sender of a record gains nothing by leaving out a signature.
@@ -406,23 +406,23 @@ contract Market is EIP712, IReservations {
         }
     }
 
-    /// @dev A generation that has left can be dropped too, so leaving does not save the deposit.
-    function _drop(Generation storage generation) private {
-        if (generation.dropped) return;
-        generation.dropped = true;
-        generation.endsAt = _earlier(generation.endsAt, _now());
-        uint128 burnt = vault.seize(generation.worker, _terms[generation.job].deposit);
+    /// @dev A lease that has left can be dropped too, so leaving does not save the deposit.
+    function _drop(Lease storage lease) private {
+        if (lease.dropped) return;
+        lease.dropped = true;
+        lease.endsAt = _earlier(lease.endsAt, _now());
+        uint128 burnt = vault.seize(lease.worker, _terms[lease.job].deposit);
         vault.burn(burnt);
-        emit WorkerDropped(generation.job, generation.worker, generation.id, burnt);
+        emit WorkerDropped(lease.job, lease.worker, lease.id, burnt);
     }
 
-    /// @dev Forgets the worker's generations that have ended, and returns what the others reserve.
+    /// @dev Forgets the worker's leases that have ended, and returns what the others reserve.
     function _pruneClaims(address worker) private returns (uint128 reserved) {
         bytes32[] storage claims = _claims[worker];
         for (uint256 i = claims.length; i > 0; --i) {
-            Generation storage generation = _generations[claims[i - 1]];
-            if (_isHeld(generation)) {
-                reserved += _terms[generation.job].stake;
+            Lease storage lease = _leases[claims[i - 1]];
+            if (_isHeld(lease)) {
+                reserved += _terms[lease.job].stake;
             } else {
                 claims[i - 1] = claims[claims.length - 1];
                 claims.pop();
@@ -436,19 +436,19 @@ contract Market is EIP712, IReservations {
         return _earlier(_jobs[jobId].endsAt, registry.quorumEndsAt(terms.verifiers, terms.threshold));
     }
 
-    function _generationEndsAt(Generation storage generation) private view returns (uint40) {
-        return _generationEndsAt(generation, _jobEndsAt(generation.job));
+    function _leaseEndsAt(Lease storage lease) private view returns (uint40) {
+        return _leaseEndsAt(lease, _jobEndsAt(lease.job));
     }
 
-    /// @dev A generation ends when its worker leaves, is dropped or is banned, or when the job ends.
-    function _generationEndsAt(Generation storage generation, uint40 jobEndsAt) private view returns (uint40) {
-        uint40 endsAt = _earlier(generation.endsAt, jobEndsAt);
-        uint40 bannedAt = vault.bannedAt(generation.worker);
+    /// @dev A lease ends when its worker leaves, is dropped or is banned, or when the job ends.
+    function _leaseEndsAt(Lease storage lease, uint40 jobEndsAt) private view returns (uint40) {
+        uint40 endsAt = _earlier(lease.endsAt, jobEndsAt);
+        uint40 bannedAt = vault.bannedAt(lease.worker);
         return bannedAt == 0 ? endsAt : _earlier(endsAt, bannedAt);
     }
 
-    function _isHeld(Generation storage generation) private view returns (bool) {
-        return _now() < _generationEndsAt(generation);
+    function _isHeld(Lease storage lease) private view returns (bool) {
+        return _now() < _leaseEndsAt(lease);
     }
 
     /// @dev The auction starts at the acceptance, and pauses during a claim. So a claim does not change the price.
@@ -456,7 +456,7 @@ contract Market is EIP712, IReservations {
     /// @return vacantSeconds How long the slot has been vacant in all. The price follows from this.
     function _getAuctionState(
         Job storage job,
-        Generation memory newest
+        Lease memory newest
     ) private view returns (bool vacant, uint32 vacantSeconds) {
         if (job.rounds == 0) return (true, 0);
         uint40 vacantSince = newest.worker == address(0) ? job.acceptedAt : newest.endsAt;
@@ -464,15 +464,15 @@ contract Market is EIP712, IReservations {
         return (true, newest.vacantSeconds + uint32(_now() - vacantSince));
     }
 
-    function _describe(Generation storage generation, uint40 jobEndsAt) private view returns (Generation memory copy) {
-        copy = generation;
-        copy.endsAt = _generationEndsAt(generation, jobEndsAt);
+    function _describe(Lease storage lease, uint40 jobEndsAt) private view returns (Lease memory copy) {
+        copy = lease;
+        copy.endsAt = _leaseEndsAt(lease, jobEndsAt);
     }
 
     /// @dev Before the first claim, this is all zero.
-    function _describeNewest(bytes32 jobId, uint16 slot, uint40 jobEndsAt) private view returns (Generation memory) {
-        GenerationId memory id = GenerationId(slot, _newestGeneration[jobId][slot]);
-        return _describe(_generations[_generationKey(jobId, id)], jobEndsAt);
+    function _describeNewest(bytes32 jobId, uint16 slot, uint40 jobEndsAt) private view returns (Lease memory) {
+        LeaseId memory id = LeaseId(slot, _newestLease[jobId][slot]);
+        return _describe(_leases[_leaseKey(jobId, id)], jobEndsAt);
     }
 
     function _requireJob(bytes32 jobId) private view returns (Job storage job) {
@@ -486,12 +486,12 @@ contract Market is EIP712, IReservations {
         if (_now() >= closesAt) revert JobIsClosed(closesAt);
     }
 
-    function _requireGeneration(
+    function _requireLease(
         bytes32 jobId,
-        GenerationId memory id
-    ) private view returns (Generation storage generation) {
-        generation = _generations[_generationKey(jobId, id)];
-        if (generation.worker == address(0)) revert UnknownGeneration(id.slot, id.generation);
+        LeaseId memory id
+    ) private view returns (Lease storage lease) {
+        lease = _leases[_leaseKey(jobId, id)];
+        if (lease.worker == address(0)) revert UnknownLease(id.slot, id.lease);
     }
 
     function _coordinatorFee(uint128 pay) private view returns (uint128) {
@@ -502,8 +502,8 @@ contract Market is EIP712, IReservations {
         return uint40(block.timestamp);
     }
 
-    function _generationKey(bytes32 jobId, GenerationId memory id) private pure returns (bytes32) {
-        return keccak256(abi.encode(jobId, id.slot, id.generation));
+    function _leaseKey(bytes32 jobId, LeaseId memory id) private pure returns (bytes32) {
+        return keccak256(abi.encode(jobId, id.slot, id.lease));
     }
 
     function _earlier(uint40 a, uint40 b) private pure returns (uint40) {

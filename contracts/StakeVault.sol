@@ -74,7 +74,7 @@ contract StakeVault is ReentrancyGuardTransient {
         _pullTokens(msg.sender, amount);
     }
 
-    /// @notice Starts to unbond stake that no slot reserves. It waits until no past generation can be slashed.
+    /// @notice Starts to unbond stake that no slot reserves. It waits until no past lease can be slashed.
     /// @dev Stake that is still unbonding waits again with it. Stake whose wait is over moves to the balance.
     function unbond(address account, uint128 amount) external {
         requireActsFor(account, msg.sender);

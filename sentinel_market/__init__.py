@@ -6,7 +6,7 @@ from typing import Final
 if sys.platform == "win32":  # This comes first, because many modules import fcntl.
     sys.exit("Sentinel Market does not run on native Windows; run `wsl --install`, and install it inside WSL2.")
 
-PROTOCOL_VERSION: Final = 12
+PROTOCOL_VERSION: Final = 13
 """Raise this whenever a signed message, the job file, the form of evidence or the coordinator's API changes."""
 NUMERICS_VERSION: Final = 7
 """Raise this whenever a change of our own code changes a bit of any step. Every compute class then gets a new id."""

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Cause, ScreenHistory
 from sentinel_market.training.job import training_config
 from sentinel_market.training.pipeline import boundary_shape, decode_published
@@ -102,7 +102,7 @@ class StepChecker:
         self._screened.clear()
         self._results.clear()
 
-    def check_step(self, step: SignedStep, *, suspects: Collection[GenerationId]) -> CheckResult:
+    def check_step(self, step: SignedStep, *, suspects: Collection[LeaseId]) -> CheckResult:
         """Screen a step, and audit the stages for which there is a cause. Every step of the `suspects` has one."""
         published = [update.claim.update for update in step.updates]
         shapes = [
@@ -161,7 +161,7 @@ class StepChecker:
         return is_drawn(self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=self._audit_rate)
 
     def _find_cause(
-        self, update: SignedStepClaim, screening: Screening, *, is_drawn: bool, suspects: Collection[GenerationId]
+        self, update: SignedStepClaim, screening: Screening, *, is_drawn: bool, suspects: Collection[LeaseId]
     ) -> tuple[Cause, str] | None:
         """Return why an update must be audited, with the figures, or None."""
         worker = update.signed.message.worker

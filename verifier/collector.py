@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from sentinel_market.protocol.market import Generation
+from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
@@ -86,7 +86,7 @@ class StepCollector:
         stages: Sequence[Stage],
         replica: ReplicaPlan,
         *,
-        members: Sequence[Generation],
+        members: Sequence[Lease],
         cursor: int,
         batch: Batch,
         states: Sequence[Checkpoint],

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import GenerationId, Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, count_staffed_replicas
 
 
@@ -32,11 +32,11 @@ class RoundState:
     """
 
     results: Sequence[ReplicaResult]
-    faulty: Mapping[GenerationId, str]
-    expected: Collection[GenerationId]
-    timed_out: Mapping[GenerationId, str]
-    accused: Collection[GenerationId]
-    compute_ms: Mapping[GenerationId, int]
+    faulty: Mapping[LeaseId, str]
+    expected: Collection[LeaseId]
+    timed_out: Mapping[LeaseId, str]
+    accused: Collection[LeaseId]
+    compute_ms: Mapping[LeaseId, int]
     failure: str | None
     seconds: float
     unanswered_seconds: float
@@ -56,8 +56,8 @@ class RoundEnd:
     """
 
     results: tuple[ReplicaResult, ...]
-    roster: tuple[GenerationId, ...]
-    dropped: Mapping[GenerationId, str]
+    roster: tuple[LeaseId, ...]
+    dropped: Mapping[LeaseId, str]
     last: bool
     failure: str | None
     has_timeouts: bool
@@ -87,7 +87,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
 
 
 def _end_if_due(
-    spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[GenerationId, str]
+    spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[LeaseId, str]
 ) -> RoundEnd | None:
     """Return the end of the round with these drops, or None if the round should continue."""
     workers = job.holders.keys() - dropped.keys()

@@ -19,7 +19,7 @@ from typing import Final
 
 from sentinel_market.config.job import JobSpec
 from sentinel_market.config.limits import REPLAY_SHARE
-from sentinel_market.protocol.market import GenerationId, Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import (
     CASES_TOPIC,
     ReportMessage,
@@ -208,8 +208,8 @@ class Judge:
         )
         due = []
         has_work = False
-        # One slash ends all cases against a generation, so its later cases wait a turn for its first open one.
-        accused: set[GenerationId] = set()
+        # One slash ends all cases against a lease, so its later cases wait a turn for its first open one.
+        accused: set[LeaseId] = set()
         for case in cases:
             progress = docket.cases[case.id]
             turns = count_turns(
@@ -237,13 +237,13 @@ class Judge:
     def _is_open(self, case: Case, job: Job, docket: _Docket) -> bool:
         """Return whether a case could still lead to a slash, and begin to follow it if it is new."""
         report = case.report
-        if case.slash is not None or case.id in docket.closed or not job.has_generation(report.accused):
+        if case.slash is not None or case.id in docket.closed or not job.has_lease(report.accused):
             return False
         progress = docket.cases.setdefault(case.id, _Progress(reporter=report.reporter))
         if job.time >= progress.expires_at:
-            generation = self._participant.chain.market.get_generation(job.id, report.accused, block=job.block)
-            progress.expires_at = generation.ends_at + self._deployment.slashable_period
-            if generation.key != report.key or generation.slashed or job.time >= progress.expires_at:
+            lease = self._participant.chain.market.get_lease(job.id, report.accused, block=job.block)
+            progress.expires_at = lease.ends_at + self._deployment.slashable_period
+            if lease.key != report.key or lease.slashed or job.time >= progress.expires_at:
                 docket.closed.add(case.id)
         return case.id not in docket.closed
 
@@ -329,7 +329,7 @@ class Judge:
                 participant.chain.court.slash(case.report, bytes.fromhex(case.signature), countersignatures)
                 log.info("Case %s: slashed the worker in %s.", case.id[:8], case.report.accused)
             except TransactionRejectedError as error:
-                progress.expires_at = 0  # Read the generation again, because another slash may have come first.
+                progress.expires_at = 0  # Read the lease again, because another slash may have come first.
                 if error.name != "AlreadySlashed":
                     self._warnings.warn(error)
         return True

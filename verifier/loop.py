@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.protocol.rounds import ReplicaResult
 from sentinel_market.protocol.status import Awaited
@@ -101,7 +101,7 @@ class _Wait:
         is_finishing: Whether a member has left, and is finishing the round.
     """
 
-    worker: GenerationId
+    worker: LeaseId
     deadline: Deadline
     is_liable: bool
     is_finishing: bool
@@ -130,7 +130,7 @@ class JobVerifier:
         # This is why the job's process could not be started again in the last pass of the loop.
         self._obstacle: str | None = None
         # Every step of these workers is audited.
-        self._suspects: set[GenerationId] = set()
+        self._suspects: set[LeaseId] = set()
 
     def run(self) -> str | None:
         """Verify until the job has ended or is idle, or `stopping` is set.
@@ -247,7 +247,7 @@ class JobVerifier:
         self._context.checker.begin_round()
         self._clocks.witnessed.clear()
         self._busy_at = time.monotonic()
-        self._context.qualifications.keep_only(snapshot.generations)  # No other worker can have a step audited.
+        self._context.qualifications.keep_only(snapshot.leases)  # No other worker can have a step audited.
         trackers = [ReplicaTracker(self._context, snapshot, replica, start=start) for replica in plan.replicas]
         self._round = _Round(
             snapshot=snapshot, feed_id=feed_id, is_first_of_feed=is_new_feed, start=start, trackers=trackers
@@ -321,7 +321,7 @@ class JobVerifier:
         trackers = current.trackers
         faulty = {}
         timed_out = {}
-        compute_ms: dict[GenerationId, int] = {}
+        compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)
         lasted_until = time.monotonic()
         for tracker in trackers:
@@ -359,7 +359,7 @@ class JobVerifier:
         After a worker has left, it can still be reported during the slashable period. Its steps are paid only in the
         first half of that period, so that there is time left to report a false one.
         """
-        first_departure = min(snapshot.generations[member].ends_at for member in tracker.replica_plan.members)
+        first_departure = min(snapshot.leases[member].ends_at for member in tracker.replica_plan.members)
         slashable_period = self._session.participant.chain.deployment.slashable_period
         is_in_time = snapshot.job.time < first_departure + slashable_period // 2
         is_trusted = tracker.unaudited.isdisjoint(self._suspects)  # It is false only if audits have become impossible.
@@ -370,11 +370,11 @@ class JobVerifier:
         if (worker := tracker.awaited_worker) is None:
             return None
         holders = snapshot.job.holders
-        members = [snapshot.generations[member] for member in tracker.replica_plan.members]
+        members = [snapshot.leases[member] for member in tracker.replica_plan.members]
         liable = find_liable(members, snapshot.job, self._clocks.witnessed)
         is_staffed = all(member.id in holders for member in members)
         deadline = self._clocks.deadline(
-            snapshot.generations[worker],
+            snapshot.leases[worker],
             tracker.awaited_message,
             self._context.presence.statuses,
             has_left=snapshot.job.is_closed or not is_staffed,
@@ -388,7 +388,7 @@ class JobVerifier:
 
     def _is_gone(self, wait: _Wait, snapshot: JobSnapshot) -> bool:
         """Return whether an overdue worker has lost contact without having said that the job has failed there."""
-        key = snapshot.generations[wait.worker].key
+        key = snapshot.leases[wait.worker].key
         states = [seen.status.state for seen in self._context.presence.statuses if seen.key == key]
         return wait.deadline.reason == LOST_CONTACT and "skipping" not in states
 
@@ -444,7 +444,7 @@ class JobVerifier:
             self._busy_at = time.monotonic()
         return time.monotonic() - self._busy_at > _IDLE_SHARE * self._contact_seconds
 
-    def _find_accused(self, snapshot: JobSnapshot) -> set[GenerationId]:
+    def _find_accused(self, snapshot: JobSnapshot) -> set[LeaseId]:
         """Return the workers against which any verifier of the job has published a finding (a refused step)."""
         findings = self._session.feed.messages(FindingMessage)
         published = {signed.message.accused for signed in findings if snapshot.is_verifier(signed.signer)}

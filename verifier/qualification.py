@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import StepEvidence, digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
@@ -30,12 +30,12 @@ def pack_step(step: SignedStepClaim) -> tuple[StepEvidence, bytes]:
 
 
 class Qualifications:
-    """The qualifying steps of one job's generations, in a folder."""
+    """The qualifying steps of one job's leases, in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def __contains__(self, worker: GenerationId) -> bool:
+    def __contains__(self, worker: LeaseId) -> bool:
         index_file, _ = self._files(worker)
         return index_file.exists()
 
@@ -48,7 +48,7 @@ class Qualifications:
             write_atomically(tensors_file, tensors)
             write_atomically(index_file, evidence.to_bytes())
 
-    def read(self, worker: GenerationId) -> tuple[StepEvidence, bytes] | None:
+    def read(self, worker: LeaseId) -> tuple[StepEvidence, bytes] | None:
         """Return what `pack_step` gave for a worker's qualifying step, or None if that is absent or damaged."""
         if worker not in self:
             return None
@@ -60,12 +60,12 @@ class Qualifications:
         log.warning("%s is damaged, so the worker in %s can only be dropped.", tensors_file, worker)
         return None
 
-    def keep_only(self, workers: Iterable[GenerationId]) -> None:
+    def keep_only(self, workers: Iterable[LeaseId]) -> None:
         """Delete the steps of all other workers."""
         kept = {path for worker in workers for path in self._files(worker)}
         for path in set(self._folder.glob("*")) - kept:
             path.unlink()
 
-    def _files(self, worker: GenerationId) -> tuple[Path, Path]:
-        stem = self._folder / f"{worker.slot}-{worker.generation}"
+    def _files(self, worker: LeaseId) -> tuple[Path, Path]:
+        stem = self._folder / f"{worker.slot}-{worker.lease}"
         return stem.with_suffix(".json"), stem.with_suffix(".safetensors")

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.data.corpus import Corpus
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.runtime.job_process import JobProcess, RemoteStage
@@ -75,7 +75,7 @@ class ReplicaTracker:
 
     Attributes:
         replica_plan: The replica's workers, its first cursor, and the most steps that this round pays.
-        members: The generation of each pipeline stage, as the round began.
+        members: The lease of each pipeline stage, as the round began.
         states: The weights and the optimizer's state of each pipeline stage after the accepted steps.
         steps: The number of accepted steps.
         audited: The cursors of the steps of which all stages were audited (computed again).
@@ -93,15 +93,15 @@ class ReplicaTracker:
         self.states = list(start)
         self.steps = 0
         self.audited: list[int] = []
-        self.unaudited: set[GenerationId] = set()
-        self.compute_ms: dict[GenerationId, int] = {}
+        self.unaudited: set[LeaseId] = set()
+        self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: str | None = None
         self.accepted_at = time.monotonic()
         self._tried: tuple[int, int] | None = None
         self._context = context
         self._round_plan = snapshot.plan
-        self.members = [snapshot.generations[member] for member in plan.members]
+        self.members = [snapshot.leases[member] for member in plan.members]
         self._config = training_config(context.session.spec)
         self._newest_updates = plan.previous
         self._step = self._begin_step()
@@ -128,7 +128,7 @@ class ReplicaTracker:
         return self.steps < self.replica_plan.steps and self.fault is None and self.failure is None
 
     @property
-    def awaited_worker(self) -> GenerationId | None:
+    def awaited_worker(self) -> LeaseId | None:
         """The worker that holds up the next step: it has all its inputs, and its output has not arrived. Or None."""
         stage = self._step.awaited_stage
         return self.replica_plan.members[stage] if self.is_open and stage is not None else None
@@ -151,7 +151,7 @@ class ReplicaTracker:
         steps = 0 if self.fault is not None and self.fault.audit is not None else self.steps
         return ReplicaResult(plan=self.replica_plan, steps=steps, newest_updates=self._newest_updates)
 
-    def check_next_step(self, suspects: Collection[GenerationId]) -> StepStatus:
+    def check_next_step(self, suspects: Collection[LeaseId]) -> StepStatus:
         """Accept or refuse the next step, if it has arrived. An accepted step advances `states`.
 
         Args:

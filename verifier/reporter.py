@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from sentinel_market.protocol.market import Generation, GenerationId, Report
+from sentinel_market.protocol.market import Lease, LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, FindingMessage, ReportMessage, digest_blob, to_printable
 from sentinel_market.runtime.session import JobSession
 from sentinel_market.utils.text import short_address
@@ -29,22 +29,22 @@ class Reporter:
     """
 
     def __init__(self, session: JobSession, qualifications: Qualifications) -> None:
-        self.accused: set[GenerationId] = set()
+        self.accused: set[LeaseId] = set()
         self._session = session
         self._qualifications = qualifications
-        self._reported: set[GenerationId] = set()
+        self._reported: set[LeaseId] = set()
 
     @property
     def is_uploading(self) -> bool:
         """Whether a report may still be on its way to the coordinator."""
         return bool(self._reported) and not self._session.outbox.is_empty(self._session.feed.id)
 
-    def publish(self, generation: Generation, replica: int, fault: StageFault) -> None:
+    def publish(self, lease: Lease, replica: int, fault: StageFault) -> None:
         """Publish a finding about a refused step.
 
         Each worker gets one finding. It gets a second one only for a violation, if the first was about a lesser fault.
         """
-        session, worker = self._session, generation.id
+        session, worker = self._session, lease.id
         if worker in self._reported:
             return
         blobs = self._pack_violation(worker, fault.audit)
@@ -53,9 +53,7 @@ class Reporter:
         self.accused.add(worker)
         details, reason = to_printable(fault.details), to_printable(fault.reason)
         where = f"Job {session.snapshot.job.number}, step {fault.cursor + 1}"
-        log.warning(
-            "%s: rejected %s: %s (%s). %s", where, short_address(generation.worker), reason, fault.cause, details
-        )
+        log.warning("%s: rejected %s: %s (%s). %s", where, short_address(lease.worker), reason, fault.cause, details)
 
         evidence = digest_blob(blobs[-1]) if blobs else None
         finding = FindingMessage(
@@ -71,14 +69,14 @@ class Reporter:
         )
         session.publish(finding, label=_LABEL, blobs=blobs)
         if evidence is not None and fault.audit is not None:
-            self._report(generation, violation=fault.audit.claim.signed.digest, evidence=evidence)
+            self._report(lease, violation=fault.audit.claim.signed.digest, evidence=evidence)
 
-    def _report(self, generation: Generation, *, violation: str, evidence: str) -> None:
+    def _report(self, lease: Lease, *, violation: str, evidence: str) -> None:
         session, participant = self._session, self._session.participant
         report = Report(
             job=session.job_id,
-            accused=generation.id,
-            key=generation.key,
+            accused=lease.id,
+            key=lease.key,
             reporter=participant.account,
             violation=violation,
             evidence=evidence,
@@ -86,11 +84,11 @@ class Reporter:
         case_id = participant.chain.domain.report_digest(report)
         signature = participant.key.sign(bytes.fromhex(case_id)).hex()
         session.publish(ReportMessage(job=session.job_id, report=report, signature=signature), label=_LABEL)
-        self._reported.add(generation.id)
-        accused = short_address(generation.worker)
+        self._reported.add(lease.id)
+        accused = short_address(lease.worker)
         log.info("Job %d: reported %s in case %s.", session.snapshot.job.number, accused, case_id[:8])
 
-    def _pack_violation(self, worker: GenerationId, audit: FailedAudit | None) -> list[bytes]:
+    def _pack_violation(self, worker: LeaseId, audit: FailedAudit | None) -> list[bytes]:
         """Return the blobs of the evidence with its index last, or none if the step is no violation.
 
         A violation is a step that differs from a finite replay, by a worker that has qualified, in a compute class in

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.config.job import RoundsSection
-from sentinel_market.protocol.market import Generation, GenerationId, Job
+from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 
 LOST_CONTACT: Final = "it has lost contact"
@@ -60,7 +60,7 @@ def find_deadline(
     return Deadline(min(slow, silent, allowed - waited), LEFT)
 
 
-def find_liable(members: Sequence[Generation], job: Job, witnessed: Collection[GenerationId]) -> set[GenerationId]:
+def find_liable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:
     """Return the members of a replica that can be dropped for keeping it waiting.
 
     Args:
@@ -86,11 +86,11 @@ class WorkerClocks:
     """
 
     def __init__(self, rounds: RoundsSection, contact_seconds: int) -> None:
-        self.witnessed: set[GenerationId] = set()
+        self.witnessed: set[LeaseId] = set()
         self._rounds = rounds
         self._contact_seconds = contact_seconds
-        self._delays: dict[GenerationId, float] = defaultdict(float)
-        self._waited: dict[GenerationId, tuple[Hashable, float]] = {}
+        self._delays: dict[LeaseId, float] = defaultdict(float)
+        self._waited: dict[LeaseId, tuple[Hashable, float]] = {}
         self._observed_at = time.time()
 
     def observe(self, job: Job, *, is_watching: bool) -> None:
@@ -103,24 +103,22 @@ class WorkerClocks:
             self.witnessed.update(job.holders)
         self._observed_at = now
 
-    def add_wait(self, worker: GenerationId, message: Hashable, seconds: float) -> None:
+    def add_wait(self, worker: LeaseId, message: Hashable, seconds: float) -> None:
         """Count the seconds in which a message of a worker was awaited."""
         self._waited[worker] = message, self.waited(worker, message) + seconds
         self._delays[worker] += seconds
 
-    def waited(self, worker: GenerationId, message: Hashable) -> float:
+    def waited(self, worker: LeaseId, message: Hashable) -> float:
         """Return the seconds for which a message of a worker has been awaited."""
         awaited, seconds = self._waited.get(worker, (message, 0.0))
         return seconds if awaited == message else 0.0
 
-    def excuse(self, workers: Iterable[GenerationId], seconds: float = math.inf) -> None:
+    def excuse(self, workers: Iterable[LeaseId], seconds: float = math.inf) -> None:
         """Take seconds off the delays of these workers."""
         for worker in workers:
             self._delays[worker] = max(0.0, self._delays[worker] - seconds)
 
-    def deadline(
-        self, worker: Generation, message: Hashable, statuses: Iterable[SeenStatus], *, has_left: bool
-    ) -> Deadline:
+    def deadline(self, worker: Lease, message: Hashable, statuses: Iterable[SeenStatus], *, has_left: bool) -> Deadline:
         """Return the deadline of a worker's awaited message."""
         status = next((seen for seen in statuses if seen.key == worker.key and seen.status.role == "worker"), None)
         return find_deadline(

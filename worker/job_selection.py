@@ -16,7 +16,7 @@ from typing import Final
 from sentinel_market.config.job import JobSpec
 from sentinel_market.costs.estimates import is_fast_enough, worker_seconds
 from sentinel_market.costs.rates import hourly_price, step_price
-from sentinel_market.protocol.market import Generation, Job
+from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
@@ -154,8 +154,8 @@ def describe_opening(
     )
 
 
-def find_standstill(job: Job, plan: RoundPlan, own: Generation, statuses: Sequence[SeenStatus]) -> Standstill | None:
-    """Return why a generation cannot train, or None if it trains or is about to."""
+def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[SeenStatus]) -> Standstill | None:
+    """Return why a lease cannot train, or None if it trains or is about to."""
     holders = job.holders
     replica = plan.find_replica(own.id)
     if own.id not in holders:

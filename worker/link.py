@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 from torch import Tensor
 
 from sentinel_market.config.boundaries import Direction
-from sentinel_market.protocol.market import Generation
+from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import ClaimDigests, TensorMessage, digest_blob
 from sentinel_market.runtime.session import RETRY_SECONDS, JobSession
 from sentinel_market.training.batches import Batch, Microbatch
@@ -61,7 +61,7 @@ class StepLink(PipelineLink):
         weights: Tensor,
         batch: Batch,
         *,
-        senders: Mapping[Direction, Generation],
+        senders: Mapping[Direction, Lease],
         fields: Mapping[str, Any],
         wait: Callable[[], None],
     ) -> None:

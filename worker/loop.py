@@ -16,7 +16,7 @@ import torch
 
 from sentinel_market.config.boundaries import Direction
 from sentinel_market.data.corpus import Corpus
-from sentinel_market.protocol.market import Generation
+from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
@@ -40,9 +40,9 @@ from sentinel_market.training.payloads import (
 from sentinel_market.training.step import Update, step_loss, train_step
 from sentinel_market.training.tensors import NonFiniteError
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
+from worker.lease import LeaseKeeper
 from worker.link import StepLink
 from worker.pay_tracker import PayTracker, StepId
-from worker.tenure import Tenure
 from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ class TrainingRun:
 
     Args:
         snapshot: The job on the chain. Its plan must put the worker in a replica. See `protocol.rounds.ReplicaPlan`.
-        tenure: This worker's hold on its slot.
+        keeper: This worker's hold on its slot.
         corpus: The job's tokenized data.
     """
 
@@ -66,20 +66,20 @@ class TrainingRun:
         session: JobSession,
         snapshot: JobSnapshot,
         *,
-        tenure: Tenure,
+        keeper: LeaseKeeper,
         trainer: StageTrainer,
         corpus: Corpus,
         pay_tracker: PayTracker,
     ) -> None:
-        replica = snapshot.plan.find_replica(tenure.generation.id)
+        replica = snapshot.plan.find_replica(keeper.lease.id)
         assert replica is not None
         self._session = session
         self._job = snapshot.job
         self._round = snapshot.plan
         self._replica = replica
-        self._members = [snapshot.generations[member] for member in replica.members]
-        self._tenure = tenure
-        self._worker = tenure.generation
+        self._members = [snapshot.leases[member] for member in replica.members]
+        self._keeper = keeper
+        self._worker = keeper.lease
         self._model = trainer
         self._config = training_config(session.spec)
         self._corpus = corpus
@@ -142,7 +142,7 @@ class TrainingRun:
         model = self._model
         model.cursor = self._cursor
         self._waited_seconds = 0.0
-        senders: dict[Direction, Generation] = {}
+        senders: dict[Direction, Lease] = {}
         if not model.is_first:
             senders["forward"] = self._members[model.stage - 1]
         if not model.is_last:
@@ -223,10 +223,10 @@ class TrainingRun:
             finished = {step for step in outbox.labels() if not self._pay_tracker.is_unrecorded(step)}
             if finished:
                 outbox.release(finished)
-            if (last_cursor := self._tenure.last_cursor) is not None:
+            if (last_cursor := self._keeper.last_cursor) is not None:
                 if self._cursor < last_cursor:
                     return
-                self._tenure.excuse()
+                self._keeper.excuse()
                 raise RunEndedError
             if self._cursor < end and self._pay_tracker.may_start_step():
                 return
@@ -260,7 +260,7 @@ class TrainingRun:
         if not self._replica.cursor <= replica.cursor <= self._cursor:
             raise RunEndedError
         has_delivered = self._cursor > self._first_step.cursor and self._session.outbox.is_sent(self._first_step)
-        if not self._tenure.update(snapshot, self._session.spec, self._pay_tracker, has_delivered=has_delivered):
+        if not self._keeper.update(snapshot, self._session.spec, self._pay_tracker, has_delivered=has_delivered):
             raise RunEndedError
 
     def _step_id(self) -> StepId:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from sentinel_market.config.job import JobSpec
 from sentinel_market.costs.rates import hourly_price
-from sentinel_market.protocol.market import Generation
+from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.utils.amounts import show_amount
@@ -65,14 +65,12 @@ class PayTracker:
         min_hourly_pay: The owner's minimum, in base units.
     """
 
-    def __init__(
-        self, spec: JobSpec, generation: Generation, *, promised_seconds: float | None, min_hourly_pay: int
-    ) -> None:
+    def __init__(self, spec: JobSpec, lease: Lease, *, promised_seconds: float | None, min_hourly_pay: int) -> None:
         self._spec = spec
         self._promised_seconds = promised_seconds
         self._min_hourly_pay = min_hourly_pay
-        self._worker = generation.id
-        self._price = generation.price
+        self._worker = lease.id
+        self._price = lease.price
         # This is the number of the newest step, counted from 1, and its compute time in seconds.
         self._newest_step: tuple[int, float] | None = None
         self._next_log_time = time.monotonic() + _LOG_SECONDS

@@ -1,6 +1,6 @@
 """The worker as a long-running program: it finds a job, loads its model, claims a slot, trains, and collects its pay.
 
-`sentinel run worker` calls `serve`. Training (`worker.loop`) begins when a round record puts the worker's generation on
+`sentinel run worker` calls `serve`. Training (`worker.loop`) begins when a round record puts the worker's lease on
 the roster. Whenever the worker skips or leaves a job, it tells the job's submitter why, in a status.
 """
 
@@ -23,7 +23,7 @@ from sentinel_market.config.limits import STOP_SECONDS
 from sentinel_market.costs.estimates import worker_seconds
 from sentinel_market.costs.fees import claim_deposit
 from sentinel_market.data.corpus import Corpus
-from sentinel_market.protocol.market import Generation, Job
+from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, FindingMessage, VoteMessage, stage_topic
 from sentinel_market.protocol.waits import verifier_silence
 from sentinel_market.runtime.availability import Availability
@@ -63,9 +63,9 @@ from worker.job_selection import (
     seconds_until_price,
     should_switch,
 )
+from worker.lease import LOCAL_STOP_SECONDS, JobIdleError, LeaseKeeper
 from worker.loop import TrainingRun
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
-from worker.tenure import LOCAL_STOP_SECONDS, JobIdleError, Tenure
 from worker.trainer import StageTrainer, require_trial_pass
 
 log = logging.getLogger(__name__)
@@ -223,17 +223,17 @@ class _Worker:
         """
         participant = self._participant
         block = participant.chain.confirmed_block()
-        generations = participant.chain.market.list_held_generations(participant.account, block=block)
-        generations = [generation for generation in generations if generation.key == participant.key.address]
+        leases = participant.chain.market.list_held_leases(participant.account, block=block)
+        leases = [lease for lease in leases if lease.key == participant.key.address]
         for folder in participant.directory.glob("*/"):
-            if all(generation.job != folder.name for generation in generations):
+            if all(lease.job != folder.name for lease in leases):
                 shutil.rmtree(folder, ignore_errors=True)
-        for generation in generations:
+        for lease in leases:
             if not participant.stopping.is_set():
-                job = participant.chain.market.get_job(generation.job, block=block)
+                job = participant.chain.market.get_job(lease.job, block=block)
                 with self._skipping_on_error(job):
-                    self._hold_slot(job, generation)
-        return bool(generations)
+                    self._hold_slot(job, lease)
+        return bool(leases)
 
     def rest_if_unavailable(self) -> None:
         """Free the device and confirm a pause, unless a slot may still be held. This needs no network."""
@@ -258,10 +258,10 @@ class _Worker:
                 break
             with self._skipping_on_error(job):
                 self._prepare_trainer(job, candidate.spec, candidate.slot, stopping=self._availability.interrupting)
-                if not self._may_claim() or (generation := self._claim_slot(candidate)) is None:
+                if not self._may_claim() or (lease := self._claim_slot(candidate)) is None:
                     return False
                 with self._skipping_on_error(job):  # However the slot ends, the other candidates are stale by then.
-                    self._hold_slot(job, generation)
+                    self._hold_slot(job, lease)
                 self._may_hold_slot = False
                 return True
         return False
@@ -389,28 +389,28 @@ class _Worker:
         require_trial_pass(trainer, training_config(spec))
         return trainer
 
-    def _claim_slot(self, candidate: _Candidate) -> Generation | None:
+    def _claim_slot(self, candidate: _Candidate) -> Lease | None:
         """Claim the slot on the chain, which reserves the stake. Return None if another worker was quicker."""
         market, job = self._participant.chain.market, candidate.job
         self._may_hold_slot = True
         try:
-            generation_id = market.claim_slot(job.id, candidate.slot, self._participant.account)
+            lease_id = market.claim_slot(job.id, candidate.slot, self._participant.account)
         except TransactionRejectedError as error:
             if error.name != "SlotTaken":
                 raise
             log.info("Job %d: another worker claimed the slot first.", job.number)
             return None
         self._next_job_id = None
-        generation = market.get_generation(job.id, generation_id)
+        lease = market.get_lease(job.id, lease_id)
         log.info(
             "Job %d: claimed slot %d at %s per step (stake %s, deposit %s).",
             job.number,
             candidate.slot,
-            *map(show_amount, (generation.price, job.terms.stake, job.terms.deposit)),
+            *map(show_amount, (lease.price, job.terms.stake, job.terms.deposit)),
         )
-        return generation
+        return lease
 
-    def _hold_slot(self, job: Job, generation: Generation) -> None:
+    def _hold_slot(self, job: Job, lease: Lease) -> None:
         """Work in a claimed slot until that is over. Then leave it, and delete what is left of the job here.
 
         Raises:
@@ -424,72 +424,70 @@ class _Worker:
         self._availability.report(is_idle=False)
         try:
             with Presence(participant, job.id, "worker") as presence:
-                tenure = Tenure(
+                keeper = LeaseKeeper(
                     participant,
                     job,
-                    generation,
+                    lease,
                     presence=presence,
                     availability=self._availability,
                     abandoning=self._abandoning,
                     find_other_work=partial(self._find_other_work, job),
                 )
-                mismatch = self._work_and_leave(tenure, presence)
+                mismatch = self._work_and_leave(keeper, presence)
         finally:
             self._heartbeat.set_busy(False)
             end_progress(job.number)
         with suppress(RecoverableError):
-            self._explain_end(job, generation, mismatch)
-        if tenure.reason is not None:
-            raise tenure.reason
+            self._explain_end(job, lease, mismatch)
+        if keeper.reason is not None:
+            raise keeper.reason
 
-    def _work_and_leave(self, tenure: Tenure, presence: Presence) -> str:
-        """Train until the tenure is over, and release the slot. Return the advice for a first step that differs."""
-        job, mismatch = tenure.job, ""
+    def _work_and_leave(self, keeper: LeaseKeeper, presence: Presence) -> str:
+        """Train until the lease is over, and release the slot. Return the advice for a first step that differs."""
+        job, mismatch = keeper.job, ""
         try:
             try:
                 presence.set("preparing")
                 spec = require_job_file(self._participant, job)
-                trainer = self._prepare_trainer(
-                    job, spec, tenure.generation.id.slot, stopping=self._participant.stopping
-                )
+                trainer = self._prepare_trainer(job, spec, keeper.lease.id.slot, stopping=self._participant.stopping)
                 trainer.process.stopping = self._abandoning  # A worker that is stopped finishes its round.
                 mismatch = trainer.process.describe_mismatch()
                 with JobSession(self._participant, job.id, spec, topic=EMPTY_TOPIC) as session:
                     try:
-                        self._train(session, tenure, trainer, presence)
+                        self._train(session, keeper, trainer, presence)
                     finally:
-                        if tenure.reason is not None or tenure.generation.id in session.snapshot.job.holders:
+                        if keeper.reason is not None or keeper.lease.id in session.snapshot.job.holders:
                             is_hurried = self._abandoning.is_set() or self._participant.chain.network.local
                             session.flush(FLUSH_SECONDS if is_hurried else STOP_SECONDS)
             except _NOT_ABOUT_THE_JOB:
                 raise
             except Exception as error:  # noqa: BLE001 (`_hold_slot` raises it again)
                 self._check_failure(job, error)
-                tenure.leave(error)
+                keeper.leave(error)
             self.close()
             # The worker stays in contact meanwhile, so that the verifiers can find the job at fault instead.
-            tenure.release()
+            keeper.release()
         except (KeyboardInterrupt, DeviceError):
             self._delete_files(job)
-            tenure.try_to_leave()
+            keeper.try_to_leave()
             raise
         self._delete_files(job)
         return mismatch
 
-    def _train(self, session: JobSession, tenure: Tenure, trainer: StageTrainer, presence: Presence) -> None:
-        """Train in each run that a record gives to this generation, and wait between the runs.
+    def _train(self, session: JobSession, keeper: LeaseKeeper, trainer: StageTrainer, presence: Presence) -> None:
+        """Train in each run that a record gives to this lease, and wait between the runs.
 
         Raises:
             ConfigError, MalformedError: The job's data or checkpoint cannot be used.
             ProcessFailedError: The job's process has failed twice, and no step was paid in between.
         """
-        spec, policy, generation = session.spec, self._options.policy, tenure.generation
+        spec, policy, lease = session.spec, self._options.policy, keeper.lease
         promised = None if policy.machine is None else worker_seconds(spec, policy.machine)
-        pay = PayTracker(spec, generation, promised_seconds=promised, min_hourly_pay=policy.hourly_price)
+        pay = PayTracker(spec, lease, promised_seconds=promised, min_hourly_pay=policy.hourly_price)
         corpus: Corpus | None = None
         paid_at_failure = None
         warnings = WarningLog(log)
-        while tenure.update(snapshot := session.snapshot, spec, pay):
+        while keeper.update(snapshot := session.snapshot, spec, pay):
             try:
                 if corpus is None:
                     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
@@ -497,35 +495,35 @@ class _Worker:
                     corpus = read_corpus(spec, data)
                     del data
                     presence.set("working")
-                if (replica := snapshot.plan.find_replica(generation.id)) is not None:
+                if (replica := snapshot.plan.find_replica(lease.id)) is not None:
                     session.follow(stage_topic(replica.run, trainer.stage))
-                    run = TrainingRun(session, snapshot, tenure=tenure, trainer=trainer, corpus=corpus, pay_tracker=pay)
+                    run = TrainingRun(session, snapshot, keeper=keeper, trainer=trainer, corpus=corpus, pay_tracker=pay)
                     run.train()
                     continue
             except CoordinatorUnavailableError as error:
                 warnings.warn(error)
             except ProcessFailedError as error:
-                if paid_at_failure == (paid_steps := session.snapshot.paid_steps.get(generation.id, 0)):
+                if paid_at_failure == (paid_steps := session.snapshot.paid_steps.get(lease.id, 0)):
                     raise
                 paid_at_failure = paid_steps
                 self._check_failure(snapshot.job, error)
                 log.warning("Job %d: %s. It is started again.", snapshot.job.number, error)
             session.wait()
 
-    def _explain_end(self, job: Job, generation: Generation, mismatch: str) -> None:
-        """Log what a generation has earned, and why it was dropped, if it was.
+    def _explain_end(self, job: Job, lease: Lease, mismatch: str) -> None:
+        """Log what a lease has earned, and why it was dropped, if it was.
 
         Raises:
             ConfigError: The worker must not claim a slot in this job again.
         """
-        generation = self._participant.chain.market.get_generation(job.id, generation.id)
-        slot, earned = generation.id.slot, show_amount(generation.earned)
+        lease = self._participant.chain.market.get_lease(job.id, lease.id)
+        slot, earned = lease.id.slot, show_amount(lease.earned)
         log.info("Job %d: released slot %d, %s earned so far.", job.number, slot, earned)
-        if not (generation.dropped or generation.slashed):
+        if not (lease.dropped or lease.slashed):
             return
-        self._lost_deposits[job.id] += generation.earned < job.terms.deposit
-        reason, finding = _read_drop(self._participant, job, generation)
-        loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if generation.dropped else "It is slashed"
+        self._lost_deposits[job.id] += lease.earned < job.terms.deposit
+        reason, finding = _read_drop(self._participant, job, lease)
+        loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.dropped else "It is slashed"
         log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
         if finding is not None:
             if finding.cause == "first step":
@@ -578,8 +576,8 @@ def _is_expected(error: Exception) -> bool:
     return isinstance(error, SentinelError | JobNotWorthwhileError)
 
 
-def _read_drop(participant: Participant, job: Job, generation: Generation) -> tuple[str, FindingMessage | None]:
-    """Return the verifiers' reason for dropping a generation, and their finding if they have refused a step."""
+def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[str, FindingMessage | None]:
+    """Return the verifiers' reason for dropping a lease, and their finding if they have refused a step."""
     feed = Feed(participant.coordinator, job.id, VERDICTS_TOPIC)
     try:
         feed.poll()
@@ -587,9 +585,9 @@ def _read_drop(participant: Participant, job: Job, generation: Generation) -> tu
         return f"the reason cannot be read, because {error}", None
     keys = {key for keys in read_signing_keys(participant.chain, job.terms.verifiers) for key in keys}
     findings = [signed.message for signed in feed.messages(FindingMessage) if signed.signer in keys]
-    finding = next((finding for finding in findings if finding.accused == generation.id), None)
+    finding = next((finding for finding in findings if finding.accused == lease.id), None)
     for signed in reversed(feed.messages(VoteMessage)):
         reasons = dict(zip(signed.message.record.dropped, signed.message.reasons, strict=False))
-        if signed.signer in keys and generation.id in reasons:
-            return reasons[generation.id], finding
+        if signed.signer in keys and lease.id in reasons:
+            return reasons[lease.id], finding
     return "no verifier has published a reason" if finding is None else finding.reason, finding

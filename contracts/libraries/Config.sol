@@ -13,7 +13,7 @@ struct Config {
     uint32 acceptancePeriod; // A job ends if its verifiers do not accept it within this time.
     uint32 minHoldPeriod; // A worker cannot leave an open job for this long after its claim.
     uint32 gracePeriod; // Records are still taken for this long after a job is closed.
-    uint32 slashablePeriod; // A generation can be slashed for this long after its end. Unbonding takes as long.
+    uint32 slashablePeriod; // A lease can be slashed for this long after its end. Unbonding takes as long.
     uint96 minStake;
     uint96 minDeposit;
     uint8 countersignatures; // How many verifiers must sign a report besides the reporter.

@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity ^0.8.28;
 
-/// @notice Names one claim of a slot within a job. Generations count from 1 for each slot.
-struct GenerationId {
+/// @notice Names one claim of a slot within a job. Leases count from 1 for each slot.
+struct LeaseId {
     uint16 slot;
-    uint32 generation;
+    uint32 lease;
 }
 
-/// @notice The steps that a round record pays to one generation.
+/// @notice The steps that a round record pays to one lease.
 struct Work {
     uint16 slot;
-    uint32 generation;
+    uint32 lease;
     uint32 steps;
     bytes32 newestUpdate; // The digest of the update of the last of these steps.
 }
@@ -22,24 +22,24 @@ struct RoundRecord {
     bytes32 parent; // The digest of the job's newest record, or the job's id at first.
     Work[] work;
     bytes32 checkpoint; // The digest of the checkpoint's manifest.
-    GenerationId[] roster; // The workers of the next round, by replica and then by stage. Generation 0 is a gap.
+    LeaseId[] roster; // The workers of the next round, by replica and then by stage. Lease 0 is a gap.
     uint64[] cursors; // The next batch of each replica.
-    GenerationId[] dropped; // The generations at fault. Their workers may claim again.
+    LeaseId[] dropped; // The leases at fault. Their workers may claim again.
     bool last; // Whether the job ends with this record.
 }
 
 /// @title RoundRecords
 /// @notice Hashes a round record as EIP-712 typed data.
 library RoundRecords {
-    bytes32 private constant GENERATION_TYPEHASH = keccak256("GenerationId(uint16 slot,uint32 generation)");
+    bytes32 private constant LEASE_TYPEHASH = keccak256("LeaseId(uint16 slot,uint32 lease)");
     bytes32 private constant WORK_TYPEHASH =
-        keccak256("Work(uint16 slot,uint32 generation,uint32 steps,bytes32 newestUpdate)");
+        keccak256("Work(uint16 slot,uint32 lease,uint32 steps,bytes32 newestUpdate)");
     bytes32 private constant RECORD_TYPEHASH =
         keccak256(
             "RoundRecord(bytes32 job,bytes32 parent,Work[] work,bytes32 checkpoint,"
-            "GenerationId[] roster,uint64[] cursors,GenerationId[] dropped,bool last)"
-            "GenerationId(uint16 slot,uint32 generation)"
-            "Work(uint16 slot,uint32 generation,uint32 steps,bytes32 newestUpdate)"
+            "LeaseId[] roster,uint64[] cursors,LeaseId[] dropped,bool last)"
+            "LeaseId(uint16 slot,uint32 lease)"
+            "Work(uint16 slot,uint32 lease,uint32 steps,bytes32 newestUpdate)"
         );
 
     function hashStruct(RoundRecord calldata record) internal pure returns (bytes32) {
@@ -47,16 +47,16 @@ library RoundRecords {
         bytes memory head = abi.encode(RECORD_TYPEHASH, record.job, record.parent, _hashWork(record.work));
         bytes memory tail = abi.encode(
             record.checkpoint,
-            _hashGenerations(record.roster),
+            _hashLeases(record.roster),
             keccak256(abi.encodePacked(record.cursors)),
-            _hashGenerations(record.dropped),
+            _hashLeases(record.dropped),
             record.last
         );
         return keccak256(bytes.concat(head, tail));
     }
 
-    function hashGeneration(GenerationId calldata id) internal pure returns (bytes32) {
-        return keccak256(abi.encode(GENERATION_TYPEHASH, id));
+    function hashLease(LeaseId calldata id) internal pure returns (bytes32) {
+        return keccak256(abi.encode(LEASE_TYPEHASH, id));
     }
 
     function _hashWork(Work[] calldata work) private pure returns (bytes32) {
@@ -67,10 +67,10 @@ library RoundRecords {
         return keccak256(abi.encodePacked(hashes));
     }
 
-    function _hashGenerations(GenerationId[] calldata generations) private pure returns (bytes32) {
-        bytes32[] memory hashes = new bytes32[](generations.length);
-        for (uint256 i = 0; i < generations.length; ++i) {
-            hashes[i] = hashGeneration(generations[i]);
+    function _hashLeases(LeaseId[] calldata leases) private pure returns (bytes32) {
+        bytes32[] memory hashes = new bytes32[](leases.length);
+        for (uint256 i = 0; i < leases.length; ++i) {
+            hashes[i] = hashLease(leases[i]);
         }
         return keccak256(abi.encodePacked(hashes));
     }

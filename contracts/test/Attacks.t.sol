@@ -3,7 +3,7 @@ pragma solidity ^0.8.28;
 
 import {Court} from "../Court.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
-import {GenerationId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
@@ -32,7 +32,7 @@ contract TrustAttacksTest is Fixture {
     }
 
     function test_OneLiarOfThreeTakesNothing() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         address liar = verifiers[0];
         address ownKey = makeSigners(300, 1)[0];
         setHotKey(liar, ownKey, 0);
@@ -61,7 +61,7 @@ contract TrustAttacksTest is Fixture {
     }
 
     function test_ARecordIsEitherRefusedOrPaidAtOnce() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         bytes32 newest = getJob().newestRecord;
         expectRefusedRecord(payRecord(id, type(uint32).max), Market.TooManySteps.selector);
         assertEq(getJob().newestRecord, newest, "the worker sees no record");
@@ -79,7 +79,7 @@ contract TrustAttacksTest is Fixture {
 
     function test_StallingAfterOnePaidStepLosesMoneyEachTime() public {
         for (uint256 i = 0; i < 5; ++i) {
-            GenerationId memory id = claim(WORKER, 0);
+            LeaseId memory id = claim(WORKER, 0);
             closeRound(payRecord(id, 1));
             wait(MIN_HOLD);
             closeRound(dropRecord(id));
@@ -99,18 +99,18 @@ contract TrustAttacksTest is Fixture {
 /// @notice Attacks that use two mechanisms at a time.
 contract CombinedAttacksTest is Fixture {
     function test_LeavingBeforeADropDoesNotHurtTheSuccessor() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         claim(RIVAL, 0);
         wait(10);
         closeRound(dropRecord(id));
         assertTrue(!getSlot(0).vacant, "the successor stays");
-        assertEq(market.getGeneration(jobId, id).endsAt, START + MIN_HOLD, "the end does not move");
+        assertEq(market.getLease(jobId, id).endsAt, START + MIN_HOLD, "the end does not move");
     }
 
     function test_LeavingAndClaimingAgainDoesNotSaveTheDeposit() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         claim(WORKER, 0);
@@ -119,7 +119,7 @@ contract CombinedAttacksTest is Fixture {
     }
 
     function test_LeavingAndUnbondingDoNotEscapeASlash() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         unbond(WORKER, BONDED - 7);
@@ -134,7 +134,7 @@ contract CombinedAttacksTest is Fixture {
         unbond(WORKER, BONDED - STAKE);
         wait(SLASHABLE);
         withdraw(WORKER);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         claim(WORKER, 1);
@@ -147,12 +147,12 @@ contract CombinedAttacksTest is Fixture {
         wait(SLASHABLE);
         withdraw(WORKER);
         for (uint16 slot = 0; slot < 4; ++slot) {
-            GenerationId memory id = claim(WORKER, slot);
+            LeaseId memory id = claim(WORKER, slot);
             wait(MIN_HOLD);
             leaveSlot(WORKER, id);
         }
-        for (uint16 slot = 0; slot < 4; ++slot) slash(GenerationId(slot, 1));
-        closeRound(dropRecord(GenerationId(0, 1)));
+        for (uint16 slot = 0; slot < 4; ++slot) slash(LeaseId(slot, 1));
+        closeRound(dropRecord(LeaseId(0, 1)));
         assertStake(WORKER, 0, 0);
         assertEq(vault.burnt() + 2 * balanceOf(verifiers[0]), STAKE, "taken");
         assertEq(vault.escrow(), BUDGET, "escrow");
@@ -160,7 +160,7 @@ contract CombinedAttacksTest is Fixture {
 
     function test_ABurnBelowTheReservedStakeFreesNothing() public {
         unbond(WORKER, BONDED - STAKE);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         claim(WORKER, 1);
@@ -171,16 +171,16 @@ contract CombinedAttacksTest is Fixture {
 
     function test_ASecondSlashDoesNotProlongTheSlashablePeriod() public {
         for (uint16 slot = 0; slot < 3; ++slot) claim(WORKER, slot);
-        slash(GenerationId(0, 1));
+        slash(LeaseId(0, 1));
         wait(SLASHABLE - 1);
-        slash(GenerationId(1, 1));
+        slash(LeaseId(1, 1));
         wait(1);
-        expectRefusedSlash(encodeSlash(GenerationId(2, 1)), Market.NoLongerSlashable.selector);
+        expectRefusedSlash(encodeSlash(LeaseId(2, 1)), Market.NoLongerSlashable.selector);
     }
 
     function test_ADropAndASlashCostTheSameInEitherOrderAndLeavePayAlone() public {
-        GenerationId memory first = claim(WORKER, 0);
-        GenerationId memory second = claim(RIVAL, 1);
+        LeaseId memory first = claim(WORKER, 0);
+        LeaseId memory second = claim(RIVAL, 1);
         slash(first);
         closeRound(payRecord(first, 5));
         closeRound(dropRecord(first));
@@ -192,7 +192,7 @@ contract CombinedAttacksTest is Fixture {
     }
 
     function test_ARefundDoesNotShieldACheat() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         closeRound(lastRecord());
         market.refundJob(jobId);
         slash(id);
@@ -255,7 +255,7 @@ contract LimitsTest is Fixture {
     }
 
     function test_ADropCanComeAfterTheSlashablePeriod() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         wait(SLASHABLE);
@@ -275,11 +275,11 @@ contract LimitsTest is Fixture {
         setHotKey(WORKER, HOT_KEY, STAKE);
         for (uint16 slot = 0; slot < 3; ++slot) {
             vm.prank(HOT_KEY);
-            GenerationId memory id = market.claimSlot(jobId, slot, WORKER);
+            LeaseId memory id = market.claimSlot(jobId, slot, WORKER);
             wait(MIN_HOLD);
             leaveSlot(HOT_KEY, id);
         }
-        for (uint16 slot = 0; slot < 3; ++slot) slash(GenerationId(slot, 1));
+        for (uint16 slot = 0; slot < 3; ++slot) slash(LeaseId(slot, 1));
         assertStake(WORKER, BONDED - 3 * SLASH, 0);
     }
 

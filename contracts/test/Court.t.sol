@@ -5,13 +5,13 @@ import {Ownable} from "@openzeppelin/contracts/access/Ownable.sol";
 import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
 import {Terms} from "../libraries/JobTerms.sol";
-import {GenerationId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
 
 contract CourtTest is Fixture {
-    GenerationId private _accused;
+    LeaseId private _accused;
 
     function setUp() public override {
         super.setUp();
@@ -36,16 +36,16 @@ contract CourtTest is Fixture {
         claim(WORKER, 0);
     }
 
-    function test_ASlashedGenerationNamesTheBlockOfItsSlash() public {
-        GenerationId memory other = claim(WORKER, 1);
+    function test_ASlashedLeaseNamesTheBlockOfItsSlash() public {
+        LeaseId memory other = claim(WORKER, 1);
         vm.roll(70);
         slash(_accused);
         vm.roll(90);
-        assertEq(market.getGeneration(jobId, _accused).slashedBlock, 70, "block");
-        assertEq(market.getGeneration(jobId, other).slashedBlock, 0, "a generation that only the ban has ended");
+        assertEq(market.getLease(jobId, _accused).slashedBlock, 70, "block");
+        assertEq(market.getLease(jobId, other).slashedBlock, 0, "a lease that only the ban has ended");
     }
 
-    function test_AGenerationIsSlashedOnce() public {
+    function test_ALeaseIsSlashedOnce() public {
         slash(_accused);
         bytes memory data = encodeSlash(makeReport(verifiers[1], _accused), only(verifiers[0]));
         expectRefusedSlash(data, Market.AlreadySlashed.selector);
@@ -65,7 +65,7 @@ contract CourtTest is Fixture {
         expectRefusedSlash(data, VerifierRegistry.NotAdmitted.selector);
     }
 
-    function test_AReportNamesTheKeyOfTheGeneration() public {
+    function test_AReportNamesTheKeyOfTheLease() public {
         Court.Report memory report = makeReport(verifiers[0], _accused);
         report.key = RIVAL;
         expectRefusedSlash(encodeSlash(report, only(verifiers[1])), Market.WrongKey.selector);
@@ -133,7 +133,7 @@ contract RegistryTest is Fixture {
     }
 
     function test_ARemovedVerifierIsNeitherCountedNorPaid() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         remove(verifiers[0]);
         RoundRecord memory record = payRecord(id, 10);
         expectRefusedRecord(record, VerifierRegistry.TooFewSignatures.selector);
@@ -162,14 +162,14 @@ contract RegistryTest is Fixture {
     }
 
     function test_AJobEndsAtTheRemovalThatBreaksItsThreshold() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         remove(verifiers[2]);
         wait(10);
         assertTrue(!getJob().lacksVerifiers, "two are enough");
         remove(verifiers[0]);
         wait(10);
         remove(verifiers[1]);
-        assertEq(market.getGeneration(jobId, id).endsAt, START + 10, "end");
+        assertEq(market.getLease(jobId, id).endsAt, START + 10, "end");
     }
 
     function test_ARemovalDoesNotChangeAJobThatHasEnded() public {

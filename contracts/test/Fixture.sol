@@ -4,7 +4,7 @@ pragma solidity ^0.8.28;
 import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
 import {Bounds, Terms} from "../libraries/JobTerms.sol";
-import {GenerationId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
@@ -189,12 +189,12 @@ abstract contract Fixture is Assertions {
         market.closeJob(jobId);
     }
 
-    function claim(address worker, uint16 slot) internal returns (GenerationId memory) {
+    function claim(address worker, uint16 slot) internal returns (LeaseId memory) {
         vm.prank(worker);
         return market.claimSlot(jobId, slot, worker);
     }
 
-    function leaveSlot(address worker, GenerationId memory id) internal {
+    function leaveSlot(address worker, LeaseId memory id) internal {
         vm.prank(worker);
         market.leaveSlot(jobId, id);
     }
@@ -210,15 +210,15 @@ abstract contract Fixture is Assertions {
         record.checkpoint = keccak256("checkpoint");
     }
 
-    function payRecord(GenerationId memory id, uint32 steps) internal view returns (RoundRecord memory record) {
+    function payRecord(LeaseId memory id, uint32 steps) internal view returns (RoundRecord memory record) {
         record = emptyRecord();
         record.work = new Work[](1);
-        record.work[0] = Work(id.slot, id.generation, steps, keccak256("update"));
+        record.work[0] = Work(id.slot, id.lease, steps, keccak256("update"));
     }
 
-    function dropRecord(GenerationId memory id) internal view returns (RoundRecord memory record) {
+    function dropRecord(LeaseId memory id) internal view returns (RoundRecord memory record) {
         record = emptyRecord();
-        record.dropped = new GenerationId[](1);
+        record.dropped = new LeaseId[](1);
         record.dropped[0] = id;
     }
 
@@ -258,8 +258,8 @@ abstract contract Fixture is Assertions {
         market.closeRound(record, signatures);
     }
 
-    function makeReport(address reporter, GenerationId memory id) internal view returns (Court.Report memory) {
-        address key = market.getGeneration(jobId, id).key;
+    function makeReport(address reporter, LeaseId memory id) internal view returns (Court.Report memory) {
+        address key = market.getLease(jobId, id).key;
         return Court.Report(jobId, id, key, reporter, keccak256("false update"), keccak256("evidence"));
     }
 
@@ -274,7 +274,7 @@ abstract contract Fixture is Assertions {
     }
 
     /// @dev The first verifier reports, and the last one countersigns.
-    function encodeSlash(GenerationId memory id) internal view returns (bytes memory) {
+    function encodeSlash(LeaseId memory id) internal view returns (bytes memory) {
         return encodeSlash(makeReport(verifiers[0], id), only(verifiers[2]));
     }
 
@@ -283,7 +283,7 @@ abstract contract Fixture is Assertions {
         assertTrue(succeeded, "slash");
     }
 
-    function slash(GenerationId memory id) internal {
+    function slash(LeaseId memory id) internal {
         sendSlash(encodeSlash(id));
     }
 

@@ -2,7 +2,7 @@
 pragma solidity ^0.8.28;
 
 import {Terms} from "../libraries/JobTerms.sol";
-import {GenerationId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Fixture} from "./Fixture.sol";
 import {Vm} from "./Vm.sol";
 
@@ -12,7 +12,7 @@ import {Vm} from "./Vm.sol";
 abstract contract Gas is Fixture {
     uint256 internal constant RECORD_GAS_LIMIT = 250_000;
 
-    GenerationId internal generation;
+    LeaseId internal lease;
     bytes internal prepared;
 
     /// @dev The verifiers are new accounts with hot keys, and all three must sign. That is the most expensive case.
@@ -20,7 +20,7 @@ abstract contract Gas is Fixture {
         super.setUp();
         verifiers = admit(makeSigners(300, 3));
         jobId = post(smallTerms());
-        generation = claim(WORKER, 0);
+        lease = claim(WORKER, 0);
         address[] memory hotKeys = makeSigners(400, 3);
         for (uint256 i = 0; i < 3; ++i) {
             setHotKey(verifiers[i], hotKeys[i], 0);
@@ -38,9 +38,9 @@ abstract contract Gas is Fixture {
     }
 
     function encodeRecord(bool last) internal view returns (bytes memory) {
-        RoundRecord memory record = payRecord(generation, last ? 1 : 10);
-        record.roster = new GenerationId[](1);
-        record.roster[0] = generation;
+        RoundRecord memory record = payRecord(lease, last ? 1 : 10);
+        record.roster = new LeaseId[](1);
+        record.roster[0] = lease;
         record.cursors = new uint64[](1);
         record.cursors[0] = 10;
         record.last = last;
@@ -129,7 +129,7 @@ contract GasOfTheAcceptanceTest is Gas {
         jobId = offer(smallTerms());
         RoundRecord memory record = emptyRecord();
         record.checkpoint = 0;
-        record.roster = new GenerationId[](1);
+        record.roster = new LeaseId[](1);
         record.cursors = new uint64[](1);
         prepared = abi.encodeCall(market.closeRound, (record, signByAll(verifiers, market.recordDigest(record))));
     }
@@ -143,7 +143,7 @@ contract GasOfEndingsTest is Gas {
     function setUp() public override {
         super.setUp();
         wait(MIN_HOLD);
-        prepared = encodeSlash(generation);
+        prepared = encodeSlash(lease);
     }
 
     function test_Slash() public {
@@ -152,7 +152,7 @@ contract GasOfEndingsTest is Gas {
 
     function test_Leave() public {
         vm.prank(WORKER);
-        measure(address(market), abi.encodeCall(market.leaveSlot, (jobId, generation)), "leave a slot");
+        measure(address(market), abi.encodeCall(market.leaveSlot, (jobId, lease)), "leave a slot");
     }
 
     function test_Unbond() public {

@@ -24,7 +24,7 @@ contract Handler is Fixture {
     address[] private _workers;
     bytes32[] private _jobIds;
     mapping(bytes32 job => JobBooks) private _books;
-    Market.Generation[] private _generations;
+    Market.Lease[] private _leases;
     uint256 private _stakeIn;
     uint256 private _stakeOut;
     uint256 private _seized;
@@ -135,8 +135,8 @@ contract Handler is Fixture {
         market.claimSlot(jobId, slot, worker);
         (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(worker);
         if (reserved > account.stake) ++reached["claim without stake"];
-        _generations.push(getSlot(slot).newest);
-        if (getSlot(slot).newest.id.generation > 1) ++reached["slot claimed again"];
+        _leases.push(getSlot(slot).newest);
+        if (getSlot(slot).newest.id.lease > 1) ++reached["slot claimed again"];
     }
 
     function _addWorker() private returns (address worker) {
@@ -148,16 +148,16 @@ contract Handler is Fixture {
     }
 
     function _record() private {
-        Market.Generation memory generation = _drawGeneration();
+        Market.Lease memory lease = _drawLease();
         (Market.Job memory job, Terms memory terms, ) = market.getJob(jobId);
-        uint256 stage = generation.id.slot % terms.stages;
+        uint256 stage = lease.id.slot % terms.stages;
         uint32 steps = _draw(6) == 0 ? job.stepsLeft[stage] : uint32(_draw(12));
-        RoundRecord memory record = payRecord(generation.id, steps);
-        if (_draw(6) == 0) record.dropped = dropRecord(generation.id).dropped;
+        RoundRecord memory record = payRecord(lease.id, steps);
+        if (_draw(6) == 0) record.dropped = dropRecord(lease.id).dropped;
         record.last = _draw(12) == 0;
 
         uint256 due = 0;
-        if (record.dropped.length > 0 && !generation.dropped) due = _cap(generation.worker, terms.deposit);
+        if (record.dropped.length > 0 && !lease.dropped) due = _cap(lease.worker, terms.deposit);
         _closeAndBook(record);
         _seized += due;
         if (due > 0) ++reached["deposit burnt"];
@@ -167,8 +167,8 @@ contract Handler is Fixture {
         if (record.last) ++reached["last record"];
         if (record.dropped.length > 0) ++reached["drop"];
         if (_time >= job.closesAt) ++reached["record in the grace period"];
-        if (_time >= generation.endsAt) ++reached["pay after the end of a generation"];
-        if (generation.slashed) ++reached["pay after a slash"];
+        if (_time >= lease.endsAt) ++reached["pay after the end of a lease"];
+        if (lease.slashed) ++reached["pay after a slash"];
         if (steps == job.stepsLeft[stage]) ++reached["all steps of a stage paid"];
     }
 
@@ -183,21 +183,21 @@ contract Handler is Fixture {
     }
 
     function _leave() private {
-        Market.Generation memory generation = _drawGeneration();
-        leaveSlot(generation.worker, generation.id);
+        Market.Lease memory lease = _drawLease();
+        leaveSlot(lease.worker, lease.id);
     }
 
     function _slash() private {
-        Market.Generation memory generation = _drawGeneration();
+        Market.Lease memory lease = _drawLease();
         (, Terms memory terms, ) = market.getJob(jobId);
-        uint256 due = _cap(generation.worker, terms.stake / 2);
+        uint256 due = _cap(lease.worker, terms.stake / 2);
         uint256 balancesBefore = _sumBalances();
-        uint256 unbondingBefore = getAccount(generation.worker).unbonding;
-        sendSlash(encodeSlash(makeReport(terms.verifiers[_draw(3)], generation.id), only(verifiers[_draw(3)])));
+        uint256 unbondingBefore = getAccount(lease.worker).unbonding;
+        sendSlash(encodeSlash(makeReport(terms.verifiers[_draw(3)], lease.id), only(verifiers[_draw(3)])));
         _seized += due;
         _rewards += _sumBalances() - balancesBefore;
         ++reached["slash"];
-        if (getAccount(generation.worker).unbonding < unbondingBefore) ++reached["slash of unbonding stake"];
+        if (getAccount(lease.worker).unbonding < unbondingBefore) ++reached["slash of unbonding stake"];
     }
 
     /// @dev Later jobs get new verifiers. Earlier ones go on with two, or end.
@@ -224,7 +224,7 @@ contract Handler is Fixture {
     }
 
     function _moveStake() private {
-        address account = _draw(2) == 0 ? _workers[_draw(_workers.length)] : _drawGeneration().worker;
+        address account = _draw(2) == 0 ? _workers[_draw(_workers.length)] : _drawLease().worker;
         uint256 choice = _draw(4);
         if (choice < 2) {
             uint128 amount = uint128(_draw(BONDED));
@@ -256,11 +256,11 @@ contract Handler is Fixture {
         return amount < held ? amount : held;
     }
 
-    /// @dev Also makes the generation's job the present one.
-    function _drawGeneration() private returns (Market.Generation memory) {
-        Market.Generation memory claimed = _generations[_drawRecent(_generations.length, 3)];
+    /// @dev Also makes the lease's job the present one.
+    function _drawLease() private returns (Market.Lease memory) {
+        Market.Lease memory claimed = _leases[_drawRecent(_leases.length, 3)];
         jobId = claimed.job;
-        return market.getGeneration(jobId, claimed.id);
+        return market.getLease(jobId, claimed.id);
     }
 
     function _drawRecent(uint256 length, uint256 window) private returns (uint256) {
@@ -282,10 +282,10 @@ contract Handler is Fixture {
     }
 
     function _expectedReservation(address account) private view returns (uint256 total) {
-        for (uint256 i = 0; i < _generations.length; ++i) {
-            if (_generations[i].worker != account) continue;
-            if (market.getGeneration(_generations[i].job, _generations[i].id).endsAt <= block.timestamp) continue;
-            (, Terms memory terms, ) = market.getJob(_generations[i].job);
+        for (uint256 i = 0; i < _leases.length; ++i) {
+            if (_leases[i].worker != account) continue;
+            if (market.getLease(_leases[i].job, _leases[i].id).endsAt <= block.timestamp) continue;
+            (, Terms memory terms, ) = market.getJob(_leases[i].job);
             total += terms.stake;
         }
     }
@@ -338,7 +338,7 @@ contract InvariantsTest is Assertions {
             "last record",
             "drop",
             "record in the grace period",
-            "pay after the end of a generation",
+            "pay after the end of a lease",
             "pay after a slash",
             "all steps of a stage paid",
             "deposit burnt",

@@ -4,7 +4,7 @@ pragma solidity ^0.8.28;
 import {Court} from "../Court.sol";
 import {Config} from "../libraries/Config.sol";
 import {JobTerms, Terms} from "../libraries/JobTerms.sol";
-import {GenerationId} from "../libraries/RoundRecords.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
@@ -269,19 +269,19 @@ contract ClosingTest is Fixture {
     }
 
     function test_RecordsAreTakenForTheGracePeriodAfterAClose() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         closeJob();
         _checkGracePeriod(id);
     }
 
     function test_RecordsAreTakenForTheGracePeriodAfterTheDeadline() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(DURATION);
         _checkGracePeriod(id);
     }
 
     function test_TheLastRecordEndsTheJobAtOnce() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         closeRound(lastRecord());
         expectRefusedRecord(payRecord(id, 1), Market.JobHasEnded.selector);
         vm.expectPartialRevert(Market.JobIsClosed.selector);
@@ -291,16 +291,16 @@ contract ClosingTest is Fixture {
     }
 
     function test_TheLastRecordCutsTheGracePeriodShort() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         closeJob();
         wait(10);
         closeRound(lastRecord());
         assertEq(getJob().closesAt, START, "closed at");
-        assertEq(market.getGeneration(jobId, id).endsAt, START + 10, "end of the generation");
+        assertEq(market.getLease(jobId, id).endsAt, START + 10, "end of the lease");
         market.refundJob(jobId);
     }
 
-    function _checkGracePeriod(GenerationId memory id) private {
+    function _checkGracePeriod(LeaseId memory id) private {
         vm.expectPartialRevert(Market.JobIsClosed.selector);
         claim(RIVAL, 1);
         wait(GRACE - 1);

@@ -2,7 +2,7 @@
 pragma solidity ^0.8.28;
 
 import {Terms} from "../libraries/JobTerms.sol";
-import {GenerationId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
@@ -42,7 +42,7 @@ contract RecordsTest is Fixture {
     }
 
     function test_TheFirstOfRivalRecordsWinsAndCountsOnce() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         RoundRecord memory winner = payRecord(id, 10);
         RoundRecord memory rival = payRecord(id, 11);
         closeRound(winner);
@@ -50,8 +50,8 @@ contract RecordsTest is Fixture {
         expectRefusedRecord(winner, Market.WrongParent.selector);
     }
 
-    function test_AnEndedGenerationIsPaidAtItsOwnPrice() public {
-        GenerationId memory first = claim(WORKER, 0);
+    function test_AnEndedLeaseIsPaidAtItsOwnPrice() public {
+        LeaseId memory first = claim(WORKER, 0);
         wait(MIN_HOLD);
         leaveSlot(WORKER, first);
         wait(AUCTION);
@@ -60,15 +60,15 @@ contract RecordsTest is Fixture {
         assertEq(balanceOf(RIVAL), 10 * HIGHEST_PRICE, "its successor");
     }
 
-    function test_AGenerationThatDoesNotExistIsRefused() public {
+    function test_ALeaseThatDoesNotExistIsRefused() public {
         claim(WORKER, 0);
-        expectRefusedRecord(payRecord(GenerationId(0, 2), 1), Market.UnknownGeneration.selector);
-        expectRefusedRecord(dropRecord(GenerationId(1, 1)), Market.UnknownGeneration.selector);
+        expectRefusedRecord(payRecord(LeaseId(0, 2), 1), Market.UnknownLease.selector);
+        expectRefusedRecord(dropRecord(LeaseId(1, 1)), Market.UnknownLease.selector);
     }
 
     function test_ReplicasShareTheStepsOfTheirStage() public {
-        GenerationId memory first = claim(WORKER, 0);
-        GenerationId memory second = claim(RIVAL, 2);
+        LeaseId memory first = claim(WORKER, 0);
+        LeaseId memory second = claim(RIVAL, 2);
         expectRefusedRecord(_payBoth(first, second, STEPS / 2 + 1), Market.TooManySteps.selector);
         expectRefusedRecord(_payBoth(first, first, STEPS / 2 + 1), Market.TooManySteps.selector);
         closeRound(_payBoth(first, second, STEPS / 2));
@@ -77,8 +77,8 @@ contract RecordsTest is Fixture {
     }
 
     function test_VerifiersArePaidOnceForAStepOfAllStages() public {
-        GenerationId memory first = claim(WORKER, 0);
-        GenerationId memory second = claim(RIVAL, 1);
+        LeaseId memory first = claim(WORKER, 0);
+        LeaseId memory second = claim(RIVAL, 1);
         closeRound(payRecord(first, 10));
         closeRound(payRecord(second, 4));
         assertEq(balanceOf(verifiers[1]), 10 * VERIFIER_PRICE, "a stage that catches up adds nothing");
@@ -87,7 +87,7 @@ contract RecordsTest is Fixture {
     }
 
     function test_TheFeeDoesNotDependOnTheRounds() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         for (uint256 i = 0; i < 10; ++i) closeRound(payRecord(id, 1));
         assertEq(balanceOf(COORDINATOR), 325, "as for ten steps in one round");
     }
@@ -101,8 +101,8 @@ contract RecordsTest is Fixture {
         terms.startFee = verifierPrice;
         terms.storageFee = price;
         jobId = post(terms);
-        GenerationId memory first = claim(WORKER, 0);
-        GenerationId memory second = claim(RIVAL, 1);
+        LeaseId memory first = claim(WORKER, 0);
+        LeaseId memory second = claim(RIVAL, 1);
         closeRound(_payBoth(first, second, split % STEPS));
         closeRound(_payBoth(first, second, STEPS - (split % STEPS)));
         closeRound(lastRecord());
@@ -112,13 +112,13 @@ contract RecordsTest is Fixture {
     }
 
     function _payBoth(
-        GenerationId memory first,
-        GenerationId memory second,
+        LeaseId memory first,
+        LeaseId memory second,
         uint32 steps
     ) private view returns (RoundRecord memory record) {
         record = emptyRecord();
         record.work = new Work[](2);
-        record.work[0] = Work(first.slot, first.generation, steps, "first update");
-        record.work[1] = Work(second.slot, second.generation, steps, "second update");
+        record.work[0] = Work(first.slot, first.lease, steps, "first update");
+        record.work[1] = Work(second.slot, second.lease, steps, "second update");
     }
 }

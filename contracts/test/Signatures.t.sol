@@ -2,7 +2,7 @@
 pragma solidity ^0.8.28;
 
 import {Court} from "../Court.sol";
-import {GenerationId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord, Work} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {VerifierRegistry} from "../VerifierRegistry.sol";
 import {Fixture} from "./Fixture.sol";
@@ -18,14 +18,14 @@ contract SignaturesTest is Fixture {
         record.work = new Work[](1);
         record.work[0] = Work(3, 4, 5, bytes32(uint256(6)));
         record.checkpoint = bytes32(uint256(7));
-        record.roster = new GenerationId[](2);
-        record.roster[0] = GenerationId(8, 9);
-        record.roster[1] = GenerationId(10, 11);
+        record.roster = new LeaseId[](2);
+        record.roster[0] = LeaseId(8, 9);
+        record.roster[1] = LeaseId(10, 11);
         record.cursors = new uint64[](2);
         record.cursors[0] = 12;
         record.cursors[1] = 13;
-        record.dropped = new GenerationId[](1);
-        record.dropped[0] = GenerationId(14, 15);
+        record.dropped = new LeaseId[](1);
+        record.dropped[0] = LeaseId(14, 15);
         record.last = true;
 
         address fixedAddress = address(0x1000);
@@ -36,7 +36,7 @@ contract SignaturesTest is Fixture {
         vm.etch(fixedAddress, address(court).code);
         Court.Report memory report = Court.Report(
             bytes32(uint256(1)),
-            GenerationId(2, 3),
+            LeaseId(2, 3),
             address(4),
             address(5),
             bytes32(uint256(6)),
@@ -120,7 +120,7 @@ contract SignaturesTest is Fixture {
         claim(WORKER, 0);
         Court secondCourt = court;
         court = firstCourt;
-        bytes memory data = encodeSlash(GenerationId(0, 1));
+        bytes memory data = encodeSlash(LeaseId(0, 1));
         court = secondCourt;
         expectRefusedSlash(data, VerifierRegistry.TooFewSignatures.selector);
     }
@@ -135,7 +135,7 @@ contract SignaturesTest is Fixture {
     }
 
     function test_AKeyOfTwoVerifiersCountsOnce() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         setHotKey(verifiers[2], verifiers[0], 0);
         privateKeys[verifiers[2]] = privateKeys[verifiers[0]];
         _expectTooFew(emptyRecord(), signRecord(emptyRecord()));

@@ -2,7 +2,7 @@
 pragma solidity ^0.8.28;
 
 import {Terms} from "../libraries/JobTerms.sol";
-import {GenerationId, RoundRecord} from "../libraries/RoundRecords.sol";
+import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Market} from "../Market.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
@@ -12,7 +12,7 @@ contract SlotsTest is Fixture {
         setHotKey(WORKER, HOT_KEY, STAKE);
         wait(AUCTION / 4);
         vm.expectEmit();
-        emit Market.SlotClaimed(jobId, WORKER, GenerationId(3, 1), HOT_KEY, 1500);
+        emit Market.SlotClaimed(jobId, WORKER, LeaseId(3, 1), HOT_KEY, 1500);
         vm.prank(HOT_KEY);
         market.claimSlot(jobId, 3, WORKER);
         setHotKey(WORKER, STRANGER, STAKE);
@@ -20,11 +20,11 @@ contract SlotsTest is Fixture {
         Market.Slot memory slot = getSlot(3);
         assertTrue(!slot.vacant, "taken");
         assertEq(slot.price, 1500, "the slot's price");
-        assertEq(slot.newest.price, 1500, "the generation's price");
+        assertEq(slot.newest.price, 1500, "the lease's price");
         assertEq(slot.newest.key, HOT_KEY, "key");
         assertStake(WORKER, BONDED, STAKE);
         assertEq(slot.newest.claimedAt, START + AUCTION / 4, "claimed at");
-        assertEq(market.listHeldGenerations(WORKER)[0].id.slot, 3, "listed for the worker");
+        assertEq(market.listHeldLeases(WORKER)[0].id.slot, 3, "listed for the worker");
     }
 
     function test_OnlyAVacantSlotOfTheJobCanBeClaimed() public {
@@ -62,11 +62,11 @@ contract SlotsTest is Fixture {
 
     function test_ThePriceRisesOnlyWhileTheSlotIsVacant() public {
         wait(100);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(5000);
         leaveSlot(WORKER, id);
         id = claim(WORKER, 0);
-        assertEq(id.generation, 2, "generation");
+        assertEq(id.lease, 2, "lease");
         assertEq(getSlot(0).price, 1200, "claiming again neither lowers nor raises the price");
         wait(5000);
         closeRound(dropRecord(id));
@@ -80,7 +80,7 @@ contract SlotsTest is Fixture {
         terms.auctionPeriod = auctionPeriod % DURATION;
         jobId = post(terms);
         wait(firstWait);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         uint96 firstPrice = getSlot(0).price;
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
@@ -93,7 +93,7 @@ contract SlotsTest is Fixture {
     }
 
     function test_OnlyTheWorkerLeavesAndOnlyOnce() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD);
         vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
         leaveSlot(SUBMITTER, id);
@@ -101,13 +101,13 @@ contract SlotsTest is Fixture {
         emit Market.SlotLeft(jobId, WORKER, id);
         leaveSlot(WORKER, id);
         assertTrue(getSlot(0).vacant, "vacant");
-        vm.expectPartialRevert(Market.GenerationHasEnded.selector);
+        vm.expectPartialRevert(Market.LeaseHasEnded.selector);
         leaveSlot(WORKER, id);
     }
 
     function test_NobodyLeavesAnOpenJobInTheHoldPeriod() public {
         wait(MIN_HOLD);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         wait(MIN_HOLD - 1);
         vm.expectPartialRevert(Market.TooEarlyToLeave.selector);
         leaveSlot(WORKER, id);
@@ -117,14 +117,14 @@ contract SlotsTest is Fixture {
 
     function test_StakeServesTheNextClaimAtOnce() public {
         unbond(WORKER, BONDED - 2 * STAKE);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         claim(WORKER, 1);
         vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
         claim(WORKER, 2);
         wait(MIN_HOLD);
         leaveSlot(WORKER, id);
         assertStake(WORKER, 2 * STAKE, STAKE);
-        assertEq(market.listHeldGenerations(WORKER).length, 1, "held");
+        assertEq(market.listHeldLeases(WORKER).length, 1, "held");
         claim(WORKER, 2);
         assertStake(WORKER, 2 * STAKE, 2 * STAKE);
     }
@@ -144,7 +144,7 @@ contract SlotsTest is Fixture {
             if (i % 4 == 0) jobId = post(defaultTerms());
             claim(WORKER, i % 4);
         }
-        closeRound(dropRecord(GenerationId(0, 1)));
+        closeRound(dropRecord(LeaseId(0, 1)));
         claim(WORKER, 0);
         jobId = post(defaultTerms());
         vm.expectPartialRevert(Market.TooManySlots.selector);
@@ -153,8 +153,8 @@ contract SlotsTest is Fixture {
 }
 
 contract DropsTest is Fixture {
-    function test_ADropBurnsTheDepositOnceAndEndsOnlyThatGeneration() public {
-        GenerationId memory id = claim(WORKER, 0);
+    function test_ADropBurnsTheDepositOnceAndEndsOnlyThatLease() public {
+        LeaseId memory id = claim(WORKER, 0);
         claim(WORKER, 1);
         RoundRecord memory record = dropRecord(id);
         bytes[] memory signatures = signRecord(record);
@@ -165,16 +165,16 @@ contract DropsTest is Fixture {
         assertStake(WORKER, BONDED - DEPOSIT, STAKE);
         assertEq(vault.burnt(), DEPOSIT, "burnt");
         assertEq(vault.escrow(), BUDGET, "escrow");
-        assertEq(claim(WORKER, 0).generation, 2, "the worker returns");
+        assertEq(claim(WORKER, 0).lease, 2, "the worker returns");
     }
 
     function test_PayDoesNotSaveTheDeposit() public {
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         closeRound(payRecord(id, 29));
         RoundRecord memory record = dropRecord(id);
         record.work = payRecord(id, 1).work;
         closeRound(record);
-        assertEq(market.getGeneration(jobId, id).earned, 30 * OPENING_PRICE, "earned");
+        assertEq(market.getLease(jobId, id).earned, 30 * OPENING_PRICE, "earned");
         assertStake(WORKER, BONDED - DEPOSIT, 0);
     }
 }

@@ -5,7 +5,7 @@ import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol
 import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
 import {ITestToken} from "../interfaces/ITestToken.sol";
 import {Terms} from "../libraries/JobTerms.sol";
-import {GenerationId} from "../libraries/RoundRecords.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
 import {StakeVault} from "../StakeVault.sol";
 import {Fixture} from "./Fixture.sol";
 import {OddToken} from "./OddToken.sol";
@@ -201,7 +201,7 @@ contract CurrencyTest is Fixture {
         token.refuse(SUBMITTER);
         token.refuse(COORDINATOR);
         token.refuse(verifiers[0]);
-        GenerationId memory id = claim(WORKER, 0);
+        LeaseId memory id = claim(WORKER, 0);
         closeRound(payRecord(id, 10));
         slash(id);
         closeRound(lastRecord());

@@ -40,7 +40,7 @@ from sentinel_market.config.tls import client_context
 from sentinel_market.local.certificate import leaf_certificate, make_certificate
 from sentinel_market.protocol import messages
 from sentinel_market.protocol.listing import ListedRole, Machine
-from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Generation, GenerationId, RoundRecord, Terms
+from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Lease, LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import TensorMessage, UpdateMessage, digest_blob
 from sentinel_market.protocol.rounds import ReplicaResult, build_record
 from sentinel_market.protocol.signing import SigningKey, keccak256
@@ -83,7 +83,7 @@ class SimulatedJob:
     id: str
     spec: job_file.JobSpec
     verifier: SigningKey
-    workers: dict[GenerationId, SigningKey]
+    workers: dict[LeaseId, SigningKey]
 
 
 class Simulation:
@@ -216,7 +216,7 @@ class Simulation:
         with connect_coordinator(ChainClient.connect(network), submitter) as coordinator:
             coordinator.put_job_file(job_id, spec.to_bytes())
 
-        def record(parent: str, roster: Sequence[GenerationId], checkpoint: str) -> str:
+        def record(parent: str, roster: Sequence[LeaseId], checkpoint: str) -> str:
             empty: dict[str, Any] = {"work": (), "dropped": (), "cursors": (0,) * replicas, "last": False}
             record = RoundRecord(job=job_id, parent=parent, checkpoint=checkpoint, roster=tuple(roster), **empty)
             digest = chain.domain.record_digest(record)
@@ -224,7 +224,7 @@ class Simulation:
             return digest
 
         acceptance = record(job_id, [GAP] * (stages * replicas), NO_CHECKPOINT)
-        workers = {GenerationId(slot, 1): self.create_worker() for slot in range(stages * replicas)}
+        workers = {LeaseId(slot, 1): self.create_worker() for slot in range(stages * replicas)}
         for worker, key in workers.items():
             arguments = bytes.fromhex(f"{job_id}{worker.slot:064x}{key.address[2:]:0>64}")
             data = keccak256(b"claimSlot(bytes32,uint16,address)")[:4] + arguments
@@ -302,7 +302,7 @@ def stay_online(participant: Participant, role: ListedRole) -> None:
                 participant.coordinator.get_reported_jobs()
             if time.monotonic() >= next_maintenance:
                 if role == "worker":
-                    chain.market.list_held_generations(account, block=chain.confirmed_block())
+                    chain.market.list_held_leases(account, block=chain.confirmed_block())
                 heartbeat.update_stake(collect_money(participant))
                 next_maintenance += participant.maintenance_seconds
 
@@ -311,7 +311,7 @@ class SimulatedParty:
     """A worker or the verifier of a job, with an open session until `stack` is closed."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, participant: Participant, job: SimulatedJob, worker: GenerationId | None
+        self, stack: contextlib.ExitStack, participant: Participant, job: SimulatedJob, worker: LeaseId | None
     ) -> None:
         role: ListedRole = "verifier" if worker is None else "worker"
         topic = None if worker is None else messages.EMPTY_TOPIC
@@ -330,7 +330,7 @@ class SimulatedParty:
         replica = self._plan.find_replica(self._worker)
         assert replica is not None
         stage = self._worker.slot % self._stages
-        members = [self.session.snapshot.generations[member] for member in replica.members]
+        members = [self.session.snapshot.leases[member] for member in replica.members]
         for cursor, due in enumerate(times, replica.cursor):
             time.sleep(max(0, due - time.monotonic()))
             step = {"worker": self._worker, "run": replica.run, "replica": replica.replica, "cursor": cursor}
@@ -343,11 +343,11 @@ class SimulatedParty:
 
     def download_updates(self) -> None:
         """As the verifier, download all updates of the round as they come."""
-        generations = self.session.snapshot.generations
+        leases = self.session.snapshot.leases
         for step in range(self._plan.replicas[0].steps):
             for replica in self._plan.replicas:
                 for member in replica.members:
-                    self._download(UpdateMessage, generations[member], replica.run, replica.cursor + step)
+                    self._download(UpdateMessage, leases[member], replica.run, replica.cursor + step)
 
     def end_round(self) -> None:
         """As the verifier, upload a checkpoint, vote, and send the record."""
@@ -379,7 +379,7 @@ class SimulatedParty:
         self.session.publish(message, label="step", blobs=[blob])
 
     def _download(
-        self, kind: type[M], sender: Generation, run: str, cursor: int, *, part: tuple[str, int] | None = None
+        self, kind: type[M], sender: Lease, run: str, cursor: int, *, part: tuple[str, int] | None = None
     ) -> None:
         signed = self.session.feed.find_step_message(kind, sender, run, cursor=cursor, part=part, wait=240)
         assert signed is not None, "a message never came"

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from sentinel_market.protocol.market import GenerationId, Slash
+from sentinel_market.protocol.market import LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
 from sentinel_market.result.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
@@ -42,15 +42,15 @@ def get_metric_title(screen: ScreenHistory) -> str:
     return _METRIC_TITLES.get(screen.metric, screen.metric.replace("_", " "))
 
 
-def first_findings(history: JobHistory) -> dict[GenerationId, FindingMessage]:
+def first_findings(history: JobHistory) -> dict[LeaseId, FindingMessage]:
     """Return the first finding against each worker, in the order of the feed."""
-    findings: dict[GenerationId, FindingMessage] = {}
+    findings: dict[LeaseId, FindingMessage] = {}
     for finding in history.findings:
         findings.setdefault(finding.accused, finding)
     return findings
 
 
-def find_slashes(history: JobHistory) -> dict[GenerationId, Slash]:
+def find_slashes(history: JobHistory) -> dict[LeaseId, Slash]:
     """Return the slash of each worker that has one."""
     return {case.report.accused: case.slash for case in history.cases if case.slash is not None}
 
@@ -59,12 +59,12 @@ def describe_events(history: JobHistory, names: Mapping[str, str]) -> list[str]:
     """Return the lines of all events so far. `names` has the name of each account."""
     findings, slashes = first_findings(history), find_slashes(history)
     lines = ["The verifiers have accepted the job."] if history.job.is_accepted else []
-    for worker, generation in sorted(history.generations.items(), key=lambda item: (item[0].generation, item[0].slot)):
-        name, stake = names[generation.worker], show_amount(history.job.terms.stake)
-        lines.append(f"{name} ({generation.worker[:8]}) took stage {worker.slot} with a stake of {stake}.")
+    for worker, lease in sorted(history.leases.items(), key=lambda item: (item[0].lease, item[0].slot)):
+        name, stake = names[lease.worker], show_amount(history.job.terms.stake)
+        lines.append(f"{name} ({lease.worker[:8]}) took stage {worker.slot} with a stake of {stake}.")
         if worker in findings:
             lines += _describe_finding(findings[worker], name)
-        if generation.dropped:
+        if lease.dropped:
             lines.append(f"{name} is dropped and loses its deposit. Its round is trained again.")
         if worker in slashes:
             lines += _describe_slash(slashes[worker], names)

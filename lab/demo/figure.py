@@ -58,7 +58,7 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
     slashes = [
         Slash(
             step=finding.cursor + 1,
-            name=names[history.generations[worker].worker],
+            name=names[history.leases[worker].worker],
             cause="EMA check" if finding.cause == "screen" else finding.cause,
             amount=show_amount(slashed[worker].amount),
         )
@@ -71,7 +71,7 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
         slashes=slashes,
         metric=get_metric_title(flagged.screen),
         points=read_screen_points(flagged.screen),
-        flagged=names[history.generations[flagged.accused].worker],
+        flagged=names[history.leases[flagged.accused].worker],
     )
 
 

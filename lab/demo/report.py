@@ -7,7 +7,7 @@ from html import escape
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.protocol.market import Generation, GenerationId
+from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.result.books import spent
 from sentinel_market.result.curve import curve_svg
 from sentinel_market.result.history import JobHistory
@@ -74,23 +74,23 @@ def _render_workers(history: JobHistory) -> str:
             _describe_worker(history, worker),
             worker.slot % history.job.terms.stages,
             steps.get(worker, 0),
-            show_amount(steps.get(worker, 0) * generation.price),
-            _describe_outcome(history, generation),
+            show_amount(steps.get(worker, 0) * lease.price),
+            _describe_outcome(history, lease),
         )
-        for worker, generation in sorted(history.generations.items())
+        for worker, lease in sorted(history.leases.items())
     ]
     return _render_table(
         ("worker", "stage", "paid steps", "earned", "outcome"), rows, empty="Nobody has claimed a slot."
     )
 
 
-def _describe_outcome(history: JobHistory, generation: Generation) -> str:
-    reason = history.drop_reason(generation.id)
-    if generation.slashed:
+def _describe_outcome(history: JobHistory, lease: Lease) -> str:
+    reason = history.drop_reason(lease.id)
+    if lease.slashed:
         return "slashed and banned"
     if reason is not None:
         return f"dropped: {reason}" if reason else "dropped"
-    return "works" if generation.id in history.job.holders and not history.job.has_ended else "done"
+    return "works" if lease.id in history.job.holders and not history.job.has_ended else "done"
 
 
 def _render_findings(history: JobHistory) -> str:
@@ -124,7 +124,7 @@ def _render_cases(history: JobHistory) -> str:
 def _render_money(history: JobHistory) -> str:
     job = history.job
     steps = paid_steps(history.records)
-    to_workers = sum(count * history.generations[worker].price for worker, count in steps.items())
+    to_workers = sum(count * history.leases[worker].price for worker, count in steps.items())
     fee = spent(job, history.chain.deployment.coordinator_fee_bps) - job.paid
     amounts = {
         "budget": job.budget,
@@ -138,8 +138,8 @@ def _render_money(history: JobHistory) -> str:
     )
 
 
-def _describe_worker(history: JobHistory, worker: GenerationId) -> str:
-    return f"{history.generations[worker].worker[:10]} in slot {worker.slot}"
+def _describe_worker(history: JobHistory, worker: LeaseId) -> str:
+    return f"{history.leases[worker].worker[:10]} in slot {worker.slot}"
 
 
 def _render_table(header: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str) -> str:

@@ -152,11 +152,11 @@ def _run_job(
 def _require_alive(network: LocalNetwork, history: JobHistory) -> None:
     """Raise FatalError if a program has failed. That of a reported cheat may, because it ends when it is banned."""
     names = get_party_names(network)
-    network.require_alive(except_for=[names[history.generations[case.report.accused].worker] for case in history.cases])
+    network.require_alive(except_for=[names[history.leases[case.report.accused].worker] for case in history.cases])
 
 
 def _have_all_been_paid(network: LocalNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
-    paid = {history.generations[work.worker].worker for record in history.records for work in record.work}
+    paid = {history.leases[work.worker].worker for record in history.records for work in record.work}
     return {worker.name for worker in workers} <= {get_party_names(network)[account] for account in paid}
 
 

@@ -210,19 +210,17 @@ class _BalanceReader:
 
 def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan) -> WorkerSummary:
     address = balances.network.identities[plan.name].account
-    generations = {
-        generation.id: generation for generation in history.generations.values() if generation.worker == address
-    }
-    paid_work = [work for record in history.records for work in record.work if work.worker in generations]
+    leases = {lease.id: lease for lease in history.leases.values() if lease.worker == address}
+    paid_work = [work for record in history.records for work in record.work if work.worker in leases]
     findings = [
         FindingSummary(step=finding.cursor + 1, cause=finding.cause, details=finding.details, reason=finding.reason)
         for finding in history.findings
-        if finding.accused in generations
+        if finding.accused in leases
     ]
     slashes = [slash for slash in find_slashes(history).values() if slash.worker == address]
     signers = [account for slash in slashes for account in (slash.report.reporter, *slash.countersigners)]
     names = get_party_names(balances.network)
-    paid = sum(work.steps * generations[work.worker].price for work in paid_work)
+    paid = sum(work.steps * leases[work.worker].price for work in paid_work)
     party = balances.read_party(plan.name, stake_before=balances.network.funds, paid=paid)
     return WorkerSummary(
         **dict(party),
@@ -231,10 +229,10 @@ def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan
         first_false_step=plan.first_false_step,
         steps=sum(work.steps for work in paid_work),
         finding=findings[0] if findings else None,
-        dropped=any(history.drop_reason(generation) is not None for generation in generations),
+        dropped=any(history.drop_reason(lease) is not None for lease in leases),
         upheld=bool(slashes),
         signers=[names[account] for account in signers],
         slashed=sum(slash.amount for slash in slashes),
-        burnt_deposit=sum(history.burnt_deposits.get(generation, 0) for generation in generations),
+        burnt_deposit=sum(history.burnt_deposits.get(lease, 0) for lease in leases),
         banned=balances.network.reader.vault.get_account(address, block=balances.block).banned,
     )

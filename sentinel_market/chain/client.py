@@ -42,7 +42,7 @@ class ChainClient:
     Example:
         chain = ChainClient.connect(network, key=key)
         job = chain.market.get_job(job_id)
-        generation = chain.market.claim_slot(job.id, 0, account)
+        lease = chain.market.claim_slot(job.id, 0, account)
     """
 
     def __init__(self, network: Network, reader: ChainReader, transactor: Transactor) -> None:

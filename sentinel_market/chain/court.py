@@ -9,7 +9,7 @@ from sentinel_market.chain.contract import ContractClient
 from sentinel_market.chain.reader import ChainReader
 from sentinel_market.chain.structs import decode_slash
 from sentinel_market.chain.transactor import TransactionReceipt, Transactor
-from sentinel_market.protocol.market import Domain, GenerationId, Job, Report, Slash
+from sentinel_market.protocol.market import Domain, Job, LeaseId, Report, Slash
 
 
 class Court(ContractClient):
@@ -34,19 +34,19 @@ class Court(ContractClient):
         return self._transactor.send(call, intent=f"slash {report.accused}")
 
     def list_slashes(self, job: Job) -> list[Slash]:
-        """Return the slashes of a job, oldest first. Each earlier generation of a slot takes one request."""
+        """Return the slashes of a job, oldest first. Each earlier lease of a slot takes one request."""
         market = self._reader.get_contract("Market").functions
         slashed = []
         for newest in (slot.newest for slot in job.slots if slot.newest is not None):
-            earlier = [GenerationId(newest.id.slot, number) for number in range(1, newest.id.generation)]
+            earlier = [LeaseId(newest.id.slot, number) for number in range(1, newest.id.lease)]
             for accused in [*earlier, newest.id] if newest.slashed else earlier:
-                call = market.getGeneration(bytes.fromhex(job.id), asdict(accused))
+                call = market.getLease(bytes.fromhex(job.id), asdict(accused))
                 if block := self._reader.call(call, block=job.block)["slashedBlock"]:
                     slashed.append((block, accused))
         retry = self._reader.provider.retry
         return [retry(self._fetch_slash, job, accused, block) for block, accused in sorted(slashed)]
 
-    def _fetch_slash(self, job: Job, accused: GenerationId, block: int) -> Slash:
+    def _fetch_slash(self, job: Job, accused: LeaseId, block: int) -> Slash:
         stake_slashed = self._reader.get_contract(self.NAME).events.StakeSlashed
         for event in self._reader.logs.fetch([stake_slashed], first_block=block, last_block=block, job_id=job.id):
             slash = decode_slash(event.args)

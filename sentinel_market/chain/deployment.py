@@ -39,7 +39,7 @@ class Deployment:
         acceptance_period: A job ends if its verifiers do not accept it within this time.
         min_hold_period: A worker cannot leave an open job for this long after its claim.
         grace_period: How long finished steps can still be paid after a job is closed.
-        slashable_period: How long a generation can still be slashed after its end. Unbonding takes as long.
+        slashable_period: How long a lease can still be slashed after its end. Unbonding takes as long.
         coordinator: The account that gets the fee of the coordinator, the server that passes on the jobs' data.
         coordinator_fee_bps: The fee in hundredths of a percent, on top of all pay.
     """

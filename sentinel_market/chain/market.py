@@ -12,10 +12,10 @@ from sentinel_market.chain.abis import require_in_range
 from sentinel_market.chain.contract import ContractClient
 from sentinel_market.chain.reader import ChainReader
 from sentinel_market.chain.rpc import ReorganizationError
-from sentinel_market.chain.structs import decode_generation, decode_job, decode_record, encode_terms
+from sentinel_market.chain.structs import decode_job, decode_lease, decode_record, encode_terms
 from sentinel_market.chain.token import Token
 from sentinel_market.chain.transactor import TransactionReceipt, Transactor
-from sentinel_market.protocol.market import Domain, Generation, GenerationId, Job, RoundRecord, Terms
+from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
 
 _POST_INTENT = "post the job"
 
@@ -51,15 +51,15 @@ class Market(ContractClient):
         """Return the ids of the jobs that are not refunded, in no fixed order."""
         return [job_id.hex() for job_id in self._reader.call_paged(self.functions.listJobs, block=block)]
 
-    def get_generation(self, job_id: str, generation: GenerationId, *, block: int | None = None) -> Generation:
-        """Return a generation. The contract reverts with UnknownGeneration if the block does not have it."""
-        call = self.functions.getGeneration(bytes.fromhex(job_id), asdict(generation))
-        return decode_generation(self._reader.call(call, block=block))
+    def get_lease(self, job_id: str, lease: LeaseId, *, block: int | None = None) -> Lease:
+        """Return a lease. The contract reverts with UnknownLease if the block does not have it."""
+        call = self.functions.getLease(bytes.fromhex(job_id), asdict(lease))
+        return decode_lease(self._reader.call(call, block=block))
 
-    def list_held_generations(self, account: str, *, block: int | None = None) -> list[Generation]:
-        """Return the generations that an account holds now, in all jobs. Each reserves its job's stake."""
-        structs = self._reader.call(self.functions.listHeldGenerations(account), block=block)
-        return [decode_generation(struct) for struct in structs]
+    def list_held_leases(self, account: str, *, block: int | None = None) -> list[Lease]:
+        """Return the leases that an account holds now, in all jobs. Each reserves its job's stake."""
+        structs = self._reader.call(self.functions.listHeldLeases(account), block=block)
+        return [decode_lease(struct) for struct in structs]
 
     def newest_record(self, job: Job) -> RoundRecord | None:
         """Return the job's newest record, or None before the first. The last one that was read is cached."""
@@ -120,16 +120,16 @@ class Market(ContractClient):
         """Credit the submitter of an ended job with what was not spent."""
         return self._transactor.send(self.functions.refundJob(bytes.fromhex(job_id)), intent="refund the job")
 
-    def claim_slot(self, job_id: str, slot: int, account: str) -> GenerationId:
+    def claim_slot(self, job_id: str, slot: int, account: str) -> LeaseId:
         """Claim a vacant slot and reserve the account's stake. The sender's key must then sign the worker's updates."""
         call = self.functions.claimSlot(bytes.fromhex(job_id), slot, account)
         receipt = self._transactor.send(call, intent=f"claim slot {slot}")
-        return GenerationId(**receipt.get_event("SlotClaimed").args["id"])
+        return LeaseId(**receipt.get_event("SlotClaimed").args["id"])
 
-    def leave_slot(self, job_id: str, generation: GenerationId) -> TransactionReceipt:
+    def leave_slot(self, job_id: str, lease: LeaseId) -> TransactionReceipt:
         """Give up a slot. While the job is open, that reverts in the first `Deployment.min_hold_period`."""
-        call = self.functions.leaveSlot(bytes.fromhex(job_id), asdict(generation))
-        return self._transactor.send(call, intent=f"leave slot {generation.slot}")
+        call = self.functions.leaveSlot(bytes.fromhex(job_id), asdict(lease))
+        return self._transactor.send(call, intent=f"leave slot {lease.slot}")
 
     def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> TransactionReceipt:
         """Append a round record to its job, which pays the workers, the verifiers and the coordinator.

@@ -72,10 +72,10 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
 def list_reservations(chain: ChainClient, account: str, *, block: int) -> list[Reservation]:
     """Return what each of an account's slots reserves, by job and slot."""
     reservations = []
-    for generation in chain.market.list_held_generations(account, block=block):
-        job = chain.market.get_job(generation.job, block=block)
+    for lease in chain.market.list_held_leases(account, block=block):
+        job = chain.market.get_job(lease.job, block=block)
         reservations.append(
-            Reservation(job=job.number, slot=generation.id.slot, amount=job.terms.stake, deposit=job.terms.deposit)
+            Reservation(job=job.number, slot=lease.id.slot, amount=job.terms.stake, deposit=job.terms.deposit)
         )
     return sorted(reservations, key=lambda reservation: (reservation.job, reservation.slot))
 

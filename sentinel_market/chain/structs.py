@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from sentinel_market.protocol.market import Generation, GenerationId, Job, Report, RoundRecord, Slash, Slot, Terms, Work
+from sentinel_market.protocol.market import Job, Lease, LeaseId, Report, RoundRecord, Slash, Slot, Terms, Work
 from sentinel_market.utils.errors import ChainUnavailableError
 
 Struct = dict[str, Any]
@@ -65,18 +65,18 @@ def decode_record(struct: Struct) -> RoundRecord:
         parent=struct["parent"].hex(),
         work=tuple(_decode_work(work) for work in struct["work"]),
         checkpoint=struct["checkpoint"].hex(),
-        roster=tuple(GenerationId(**member) for member in struct["roster"]),
+        roster=tuple(LeaseId(**member) for member in struct["roster"]),
         cursors=tuple(struct["cursors"]),
-        dropped=tuple(GenerationId(**member) for member in struct["dropped"]),
+        dropped=tuple(LeaseId(**member) for member in struct["dropped"]),
         last=struct["last"],
     )
 
 
-def decode_generation(struct: Struct) -> Generation:
-    """Read the struct `Market.Generation`."""
-    return Generation(
+def decode_lease(struct: Struct) -> Lease:
+    """Read the struct `Market.Lease`."""
+    return Lease(
         job=struct["job"].hex(),
-        id=GenerationId(**struct["id"]),
+        id=LeaseId(**struct["id"]),
         worker=struct["worker"],
         key=struct["key"],
         price=struct["price"],
@@ -124,7 +124,7 @@ def decode_slash(event: Mapping[str, Any]) -> Slash:
         case=event["caseId"].hex(),
         report=Report(
             job=report["job"].hex(),
-            accused=GenerationId(**report["accused"]),
+            accused=LeaseId(**report["accused"]),
             key=report["key"],
             reporter=report["reporter"],
             violation=report["violation"].hex(),
@@ -139,13 +139,13 @@ def decode_slash(event: Mapping[str, Any]) -> Slash:
 def _decode_work(struct: Struct) -> Work:
     return Work(
         slot=struct["slot"],
-        generation=struct["generation"],
+        lease=struct["lease"],
         steps=struct["steps"],
         newest_update=struct["newestUpdate"].hex(),
     )
 
 
 def _decode_slot(struct: Struct) -> Slot:
-    was_claimed = struct["newest"]["id"]["generation"] > 0
-    newest = decode_generation(struct["newest"]) if was_claimed else None
+    was_claimed = struct["newest"]["id"]["lease"] > 0
+    newest = decode_lease(struct["newest"]) if was_claimed else None
     return Slot(vacant=struct["vacant"], price=struct["price"], newest=newest)

@@ -39,7 +39,7 @@ class Event:
     kind: JobEventKind | PaidRole
     account: str | None = None
     slot: int | None = None
-    generation: int | None = None
+    lease: int | None = None
     amount: int = 0
     steps: int = 0
     case: str | None = None

@@ -24,40 +24,40 @@ Uint32 = Annotated[int, Field(ge=0, lt=2**32)]
 
 @with_config(STRICT)
 @dataclass(frozen=True, order=True)
-class GenerationId:
-    """A slot and the number of one of its generations, which count from 1. The slot's stage is `slot % stages`."""
+class LeaseId:
+    """A slot and the number of one of its leases, which count from 1. The slot's stage is `slot % stages`."""
 
     slot: Uint16
-    generation: Uint32
+    lease: Uint32
 
     def __str__(self) -> str:
-        return f"slot {self.slot}, generation {self.generation}"
+        return f"slot {self.slot}, lease {self.lease}"
 
 
-GAP: Final = GenerationId(0, 0)
+GAP: Final = LeaseId(0, 0)
 """The entry of `RoundRecord.roster` for a place that has no worker."""
 
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class Work:
-    """The steps that a round record pays to one generation, and the digest of the last step's `UpdateMessage`."""
+    """The steps that a round record pays to one lease, and the digest of the last step's `UpdateMessage`."""
 
     slot: Uint16
-    generation: Uint32
+    lease: Uint32
     steps: Uint32
     newest_update: Digest
 
     @property
-    def worker(self) -> GenerationId:
-        """The generation that is paid."""
-        return GenerationId(self.slot, self.generation)
+    def worker(self) -> LeaseId:
+        """The lease that is paid."""
+        return LeaseId(self.slot, self.lease)
 
     def to_struct(self) -> dict[str, Any]:
         """Return the Solidity struct `Work`."""
         return {
             "slot": self.slot,
-            "generation": self.generation,
+            "lease": self.lease,
             "steps": self.steps,
             "newestUpdate": bytes.fromhex(self.newest_update),
         }
@@ -74,7 +74,7 @@ class RoundRecord:
         checkpoint: The digest of a `CheckpointManifest`, or `NO_CHECKPOINT`.
         roster: The workers of the next round, by replica and then by stage.
         cursors: How many batches each replica has read. Their sum is the number of recorded steps.
-        dropped: The generations at fault: silent, false, or gone while awaited. Their workers may claim again.
+        dropped: The leases at fault: silent, false, or gone while awaited. Their workers may claim again.
         last: Whether the job ends with this record.
     """
 
@@ -82,9 +82,9 @@ class RoundRecord:
     parent: Digest
     work: Annotated[tuple[Work, ...], Field(max_length=MAX_SLOTS)]
     checkpoint: Digest
-    roster: Annotated[tuple[GenerationId, ...], Field(max_length=MAX_SLOTS)]
+    roster: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS)]
     cursors: Annotated[tuple[Uint32, ...], Field(max_length=MAX_SLOTS)]
-    dropped: Annotated[tuple[GenerationId, ...], Field(max_length=MAX_SLOTS)]
+    dropped: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS)]
     last: bool
 
     def to_struct(self) -> dict[str, Any]:
@@ -146,21 +146,21 @@ def coordinator_fee(pay: int, fee_bps: int) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Generation:
+class Lease:
     """The time in which one worker holds a slot.
 
     Attributes:
         worker: The account that has staked and is paid.
-        key: The address that signs the generation's updates.
+        key: The address that signs the lease's updates.
         price: The pay for one step.
-        ends_at: The generation is over from this time on.
+        ends_at: The lease is over from this time on.
         claimed_at: When it began.
         earned: What round records have paid to it.
         dropped: Whether a round record has named it as at fault.
     """
 
     job: str
-    id: GenerationId
+    id: LeaseId
     worker: str
     key: str
     price: int
@@ -177,12 +177,12 @@ class Slot:
 
     Attributes:
         price: The pay for one step that a new worker would get now, or that the present worker gets.
-        newest: The latest generation, which may have ended. It is None before the first.
+        newest: The latest lease, which may have ended. It is None before the first.
     """
 
     vacant: bool
     price: int
-    newest: Generation | None
+    newest: Lease | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -243,14 +243,14 @@ class Job:
         return self.time >= self.ends_at
 
     @property
-    def holders(self) -> dict[GenerationId, Generation]:
-        """The generations that hold a slot now."""
+    def holders(self) -> dict[LeaseId, Lease]:
+        """The leases that hold a slot now."""
         return {slot.newest.id: slot.newest for slot in self.slots if slot.newest is not None and not slot.vacant}
 
-    def has_generation(self, generation: GenerationId) -> bool:
-        """Return whether this generation exists, now or in the past."""
-        newest = self.slots[generation.slot].newest if generation.slot < len(self.slots) else None
-        return newest is not None and 1 <= generation.generation <= newest.id.generation
+    def has_lease(self, lease: LeaseId) -> bool:
+        """Return whether this lease exists, now or in the past."""
+        newest = self.slots[lease.slot].newest if lease.slot < len(self.slots) else None
+        return newest is not None and 1 <= lease.lease <= newest.id.lease
 
 
 @with_config(STRICT)
@@ -259,14 +259,14 @@ class Report:
     """A verifier's report that a worker has signed a false step. Its EIP-712 digest is the case id.
 
     Attributes:
-        key: The key of the accused generation. It ties the report to one worker if the chain is reorganized.
+        key: The key of the accused lease. It ties the report to one worker if the chain is reorganized.
         reporter: The account of one of the job's verifiers.
         violation: The digest of the worker's false message.
         evidence: The digest of the `messages.EvidenceIndex`, which names the tensors and the step's true digest.
     """
 
     job: Digest
-    accused: GenerationId
+    accused: LeaseId
     key: Address
     reporter: Address
     violation: Digest
@@ -336,22 +336,22 @@ _RECORD_TYPES = {
         parent="bytes32",
         work="Work[]",
         checkpoint="bytes32",
-        roster="GenerationId[]",
+        roster="LeaseId[]",
         cursors="uint64[]",
-        dropped="GenerationId[]",
+        dropped="LeaseId[]",
         last="bool",
     ),
-    "Work": _struct_members(slot="uint16", generation="uint32", steps="uint32", newestUpdate="bytes32"),
-    "GenerationId": _struct_members(slot="uint16", generation="uint32"),
+    "Work": _struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),
+    "LeaseId": _struct_members(slot="uint16", lease="uint32"),
 }
 _REPORT_TYPES = {
     "Report": _struct_members(
         job="bytes32",
-        accused="GenerationId",
+        accused="LeaseId",
         key="address",
         reporter="address",
         violation="bytes32",
         evidence="bytes32",
     ),
-    "GenerationId": _RECORD_TYPES["GenerationId"],
+    "LeaseId": _RECORD_TYPES["LeaseId"],
 }

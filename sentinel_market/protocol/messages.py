@@ -19,7 +19,7 @@ from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.config.job import PPM, STRICT, Digest
-from sentinel_market.protocol.market import NO_CHECKPOINT, Address, GenerationId, Report, RoundRecord, Uint16, Uint32
+from sentinel_market.protocol.market import NO_CHECKPOINT, Address, LeaseId, Report, RoundRecord, Uint16, Uint32
 from sentinel_market.protocol.signing import SigningKey, recover
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls
@@ -37,7 +37,7 @@ Loss = Annotated[int, Field(ge=0, lt=2**53)]
 Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
 """Why a verifier checked a step.
 
-- first step: The first step of each generation is audited, and qualifies its machine.
+- first step: The first step of each lease is audited, and qualifies its machine.
 - screen: The statistical screen (SENTINEL) flagged the step as an outlier.
 - rule: The step broke a rule that every honest step follows.
 - random audit: The step was chosen at random.
@@ -133,12 +133,12 @@ class StepMessage(_JobMessage):
     """The fields of all messages that a worker sends about one step.
 
     Attributes:
-        worker: The sender's slot (its place in the job), and its generation (n for the slot's n-th worker).
+        worker: The sender's slot (its place in the job), and its lease (n for the slot's n-th worker).
         run: The id of the training run. See `rounds.ReplicaPlan`.
         cursor: The number of batches that the replica has read before this step.
     """
 
-    worker: GenerationId
+    worker: LeaseId
     run: Digest
     replica: Uint16
     cursor: Uint32
@@ -241,7 +241,7 @@ class FindingMessage(_JobMessage):
     """
 
     kind: Literal["finding"] = "finding"
-    accused: GenerationId
+    accused: LeaseId
     replica: Uint16
     cursor: Uint32
     cause: Cause
@@ -422,7 +422,7 @@ class EvidenceIndex(JsonModel):
     So whoever countersigns the report also signs `result`.
 
     Attributes:
-        qualifying_step: An earlier step of the same generation, which shows that its machine reproduces the class.
+        qualifying_step: An earlier step of the same lease, which shows that its machine reproduces the class.
         false_step: The step that is reported.
         result: The digest of that step's true outputs, as the reporter has replayed them.
     """

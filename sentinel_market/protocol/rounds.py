@@ -13,7 +13,7 @@ from typing import Final
 
 from sentinel_market.config.job import JobSpec
 from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
-from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, GenerationId, RoundRecord, Work
+from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from sentinel_market.protocol.messages import digest_blob
 from sentinel_market.utils.errors import MalformedError
 
@@ -71,7 +71,7 @@ class ReplicaPlan:
 
     replica: int
     run: str
-    members: tuple[GenerationId, ...]
+    members: tuple[LeaseId, ...]
     previous: tuple[str, ...]
     cursor: int
     steps: int
@@ -105,8 +105,8 @@ class RoundPlan:
         """Return the `schedule_position` of a replica's step."""
         return schedule_position(self.recorded_steps, cursor - replica.cursor, len(self.replicas))
 
-    def find_replica(self, worker: GenerationId) -> ReplicaPlan | None:
-        """Return the replica in which a generation works, or None if it has to wait."""
+    def find_replica(self, worker: LeaseId) -> ReplicaPlan | None:
+        """Return the replica in which a lease works, or None if it has to wait."""
         return next((replica for replica in self.replicas if worker in replica.members), None)
 
 
@@ -158,7 +158,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     )
 
 
-def _make_run_id(job_id: str, record_digest: str, members: Sequence[GenerationId]) -> str:
+def _make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> str:
     parts = [job_id, record_digest, [vars(member) for member in members]]
     return digest_blob(json.dumps(parts).encode())
 
@@ -189,9 +189,7 @@ class ReplicaResult:
     newest_updates: tuple[str, ...]
 
 
-def build_roster(
-    spec: JobSpec, workers: Collection[GenerationId], compute_ms: Mapping[GenerationId, int]
-) -> tuple[GenerationId, ...]:
+def build_roster(spec: JobSpec, workers: Collection[LeaseId], compute_ms: Mapping[LeaseId, int]) -> tuple[LeaseId, ...]:
     """Return a roster in which workers of similar speed share a pipeline. Workers without a known speed come last.
 
     Args:
@@ -199,7 +197,7 @@ def build_roster(
     """
     num_stages = spec.parallelism.stages
 
-    def slowness(worker: GenerationId) -> int:
+    def slowness(worker: LeaseId) -> int:
         # Round the time to a power of two, so that small differences do not change the roster.
         return compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length() if num_stages > 1 else 0
 
@@ -211,7 +209,7 @@ def build_roster(
     return tuple(roster)
 
 
-def count_staffed_replicas(spec: JobSpec, roster: Sequence[GenerationId]) -> int:
+def count_staffed_replicas(spec: JobSpec, roster: Sequence[LeaseId]) -> int:
     """Return how many replicas of a roster have a worker for each stage."""
     num_stages = spec.parallelism.stages
     return sum(GAP not in roster[start : start + num_stages] for start in range(0, len(roster), num_stages))
@@ -222,8 +220,8 @@ def build_record(
     results: Sequence[ReplicaResult],
     *,
     checkpoint: str,
-    roster: tuple[GenerationId, ...],
-    dropped: Collection[GenerationId],
+    roster: tuple[LeaseId, ...],
+    dropped: Collection[LeaseId],
     last: bool,
 ) -> RoundRecord:
     """Return the record that pays these results. Verifiers that have accepted the same steps build the same record."""
@@ -234,7 +232,7 @@ def build_record(
             continue
         cursors[result.plan.replica] += result.steps
         for member, newest in zip(result.plan.members, result.newest_updates, strict=True):
-            work.append(Work(slot=member.slot, generation=member.generation, steps=result.steps, newest_update=newest))
+            work.append(Work(slot=member.slot, lease=member.lease, steps=result.steps, newest_update=newest))
     return RoundRecord(
         job=plan.job,
         parent=plan.parent,

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from sentinel_market.protocol.market import MAX_SLOTS, Address, GenerationId, Uint32
+from sentinel_market.protocol.market import MAX_SLOTS, Address, LeaseId, Uint32
 from sentinel_market.protocol.messages import JsonModel, PrintableText
 
 MAX_AWAITED: Final = 16
@@ -39,7 +39,7 @@ class Awaited(JsonModel):
         seconds_left: When it will vote to drop the worker, if nothing arrives.
     """
 
-    worker: GenerationId
+    worker: LeaseId
     seconds: Uint32
     seconds_left: Uint32
 

@@ -74,7 +74,7 @@ def select_for_worker(job: Job, statuses: Sequence[SeenStatus], key: str) -> lis
         awaited = tuple(sorted(seen.status.awaited, key=lambda entry: entry.seconds_left)[:1])
         verifiers.append(seen.model_copy(update={"status": seen.status.model_copy(update={"awaited": awaited})}))
         for entry in awaited:
-            if job.has_generation(entry.worker) and (newest := job.slots[entry.worker.slot].newest):
+            if job.has_lease(entry.worker) and (newest := job.slots[entry.worker.slot].newest):
                 keys.add(newest.key)
     workers = [seen for seen in statuses if seen.status.role == "worker"]
     return verifiers + [seen for seen in workers if seen.key in keys or seen.status.state == "skipping"]
@@ -171,10 +171,10 @@ def _describe_awaited(
 ) -> str | None:
     """Return a line about a worker that a verifier waits for, or None if the wait is that of a normal step."""
     slot = awaited.worker.slot
-    generation = job.slots[slot].newest if slot < len(job.slots) else None
-    if generation is None or generation.id != awaited.worker:
+    lease = job.slots[slot].newest if slot < len(job.slots) else None
+    if lease is None or lease.id != awaited.worker:
         return None
-    seen = next((seen for seen in statuses if seen.key == generation.key and seen.status.role == "worker"), None)
+    seen = next((seen for seen in statuses if seen.key == lease.key and seen.status.role == "worker"), None)
     silence = awaited.seconds if seen is None else seen.age
     if 2 * silence > contact_seconds:
         activity = f"has been out of contact {_for(silence)}"
@@ -185,7 +185,7 @@ def _describe_awaited(
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"
     return (
-        f"Waiting for worker {short_address(generation.worker)} in slot {slot}, which {activity}. "
+        f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "
         f"Unless it answers, it is dropped {_within(awaited.seconds_left)}, and its slot is offered again."
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sentinel_market.protocol.market import Generation, GenerationId, Job, Terms, coordinator_fee
+from sentinel_market.protocol.market import Job, Lease, LeaseId, Terms, coordinator_fee
 from sentinel_market.utils.text import format_duration
 
 
@@ -19,9 +19,9 @@ def acceptance_fees(terms: Terms) -> int:
     return terms.start_fee * len(terms.verifiers) + terms.storage_fee
 
 
-def burnt_deposits(terms: Terms, generations: Iterable[Generation]) -> dict[GenerationId, int]:
-    """Return the deposit that each dropped generation has forfeited."""
-    return {generation.id: terms.deposit for generation in generations if generation.dropped}
+def burnt_deposits(terms: Terms, leases: Iterable[Lease]) -> dict[LeaseId, int]:
+    """Return the deposit that each dropped lease has forfeited."""
+    return {lease.id: terms.deposit for lease in leases if lease.dropped}
 
 
 def describe_refund(job: Job) -> str:

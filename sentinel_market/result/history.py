@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.config.job import PPM, JobSpec
-from sentinel_market.protocol.market import NO_CHECKPOINT, Generation, GenerationId, Job, RoundRecord, Slash
+from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
 from sentinel_market.protocol.messages import (
     DIVERGED_REASON,
     MICRONATS,
@@ -69,7 +69,7 @@ class RecordedVote:
 class _RecordedRun(NamedTuple):
     """The worker of a run's last stage, who states the losses, and the cursors of the run's recorded steps."""
 
-    loss_reporter: GenerationId
+    loss_reporter: LeaseId
     cursors: range
 
 
@@ -84,7 +84,7 @@ class JobHistory:
     Attributes:
         job: The job as the chain last showed it.
         rounds: The rounds that have a record, oldest first.
-        generations: Every generation so far, with the worker's account and signing key.
+        leases: Every lease so far, with the worker's account and signing key.
         cases: The reports against the job's workers, with their rulings and slashes.
         losses: The training loss that the workers state, by the step's position in the learning rate schedule. The
             newest steps may not be recorded yet.
@@ -103,12 +103,12 @@ class JobHistory:
     def _reset(self) -> None:
         """Start with nothing read from the chain or the feed."""
         self.rounds: list[RecordedRound] = []
-        self.generations: dict[GenerationId, Generation] = {}
+        self.leases: dict[LeaseId, Lease] = {}
         self.losses: dict[int, float] = {}
         self.newest_update: UpdateMessage | None = None
         self.cases: list[Case] = []
         self._slashes: list[Slash] = []
-        self._reports: dict[tuple[str, GenerationId], Signed[Message]] = {}  # by (reporter, accused)
+        self._reports: dict[tuple[str, LeaseId], Signed[Message]] = {}  # by (reporter, accused)
         self._case_ids: set[str] = set()
         self._rulings: dict[tuple[str, str], Signed[Message]] = {}  # by (case, verifier)
         # A verifier signs with its account's key, or with a hot key that acts for it. Replaced hot keys stay here.
@@ -122,7 +122,7 @@ class JobHistory:
         self._step_losses: dict[tuple[str, int], float] = {}  # by (run, cursor)
         # by (steps, checkpoint), and then by verifier
         self._held_out: dict[tuple[int, str], dict[str, HeldOutLossMessage]] = defaultdict(dict)
-        self._findings: dict[tuple[str, GenerationId], FindingMessage] = {}  # by (verifier, accused)
+        self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
         self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
         self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
 
@@ -134,7 +134,7 @@ class JobHistory:
         """
         try:
             for page in _read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
-                # The chain is read after the page, so it knows every generation and record that the page speaks of.
+                # The chain is read after the page, so it knows every lease and record that the page speaks of.
                 self._read_chain()
                 self._read_page(page)
                 self._feed_id, self._feed_position = page.feed_id, page.position
@@ -178,7 +178,7 @@ class JobHistory:
 
     @property
     def findings(self) -> list[FindingMessage]:
-        """The first finding of each verifier against each generation, in the order of the feed."""
+        """The first finding of each verifier against each lease, in the order of the feed."""
         return list(self._findings.values())
 
     @property
@@ -187,9 +187,9 @@ class JobHistory:
         return [round_.number for round_ in self.rounds if round_.record.checkpoint != NO_CHECKPOINT]
 
     @property
-    def burnt_deposits(self) -> dict[GenerationId, int]:
-        """The deposit that each dropped generation has forfeited, in base units."""
-        return burnt_deposits(self.job.terms, self.generations.values())
+    def burnt_deposits(self) -> dict[LeaseId, int]:
+        """The deposit that each dropped lease has forfeited, in base units."""
+        return burnt_deposits(self.job.terms, self.leases.values())
 
     @property
     def votes(self) -> list[RecordedVote]:
@@ -227,11 +227,7 @@ class JobHistory:
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
         accused = {finding.accused for finding in self.findings}
-        failed = {
-            worker: generation.worker
-            for worker, generation in self.generations.items()
-            if worker in accused or generation.slashed
-        }
+        failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
         if not failed:
             return []
         audited: dict[int, set[StepId]] = defaultdict(set)
@@ -239,8 +235,8 @@ class JobHistory:
             audited[vote.record] |= vote.audited
         return find_unaudited(self.rounds[:record], audited, failed)
 
-    def drop_reason(self, worker: GenerationId) -> str | None:
-        """Return why a record dropped a generation: "" if no vote says so, and None if it was not dropped."""
+    def drop_reason(self, worker: LeaseId) -> str | None:
+        """Return why a record dropped a lease: "" if no vote says so, and None if it was not dropped."""
         for round_ in self.rounds:
             if worker in round_.record.dropped:
                 return self._vote_reason(round_, round_.record.dropped.index(worker))
@@ -275,7 +271,7 @@ class JobHistory:
         if job.rounds < len(self.rounds):
             self._handle_reorg()
         self.job = job
-        self._read_generations()
+        self._read_leases()
         self._read_records()
         self._read_slashes()
 
@@ -284,21 +280,21 @@ class JobHistory:
         self._reset()
         raise ChainUnavailableError(f"the chain has lost a record of job {self.job.number}, so it is read again")
 
-    def _read_generations(self) -> None:
-        """Read the generations of each slot. An earlier one is read again while it may end or be slashed."""
+    def _read_leases(self) -> None:
+        """Read the leases of each slot. An earlier one is read again while it may end or be slashed."""
         suspects = {accused for _, accused in (*self._findings, *self._reports)}
         for slot in self.job.slots:
             if slot.newest is None:
                 continue
-            for number in range(1, slot.newest.id.generation):
-                worker = GenerationId(slot.newest.id.slot, number)
-                known = self.generations.get(worker)
+            for number in range(1, slot.newest.id.lease):
+                worker = LeaseId(slot.newest.id.slot, number)
+                known = self.leases.get(worker)
                 if known is None or known.ends_at > self.job.time or (worker in suspects and not known.slashed):
-                    self._read_generation(worker)
-            self.generations[slot.newest.id] = slot.newest
+                    self._read_lease(worker)
+            self.leases[slot.newest.id] = slot.newest
 
-    def _read_generation(self, worker: GenerationId) -> None:
-        self.generations[worker] = self.chain.market.get_generation(self.job.id, worker)
+    def _read_lease(self, worker: LeaseId) -> None:
+        self.leases[worker] = self.chain.market.get_lease(self.job.id, worker)
 
     def _read_records(self) -> None:
         """Read the new records, and forget the losses of steps that can no longer be recorded."""
@@ -309,8 +305,8 @@ class JobHistory:
             plan = self._open_plan or plan_round(self.job.id, self.spec, None, self.job.id)
             if record.parent != plan.parent:
                 self._handle_reorg()
-            for worker in record.dropped:  # A record can also name a generation that has left.
-                self._read_generation(worker)
+            for worker in record.dropped:  # A record can also name a lease that has left.
+                self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
             self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
         self._step_losses = {key: loss for key, loss in self._step_losses.items() if self._find_loss_reporter(*key)}
@@ -329,7 +325,7 @@ class JobHistory:
                 self._add_vote(verifier, vote)
 
     def _read_slashes(self) -> None:
-        if sum(generation.slashed for generation in self.generations.values()) != len(self._slashes):
+        if sum(lease.slashed for lease in self.leases.values()) != len(self._slashes):
             self._slashes = self.chain.court.list_slashes(self.job)
             self._collect_cases()
 
@@ -378,15 +374,15 @@ class JobHistory:
 
     def _add_update(self, signer: str, update: UpdateMessage) -> None:
         """Keep the loss from a worker's message about a step, if that worker is the one who states it."""
-        generation = self.generations.get(update.worker)
-        if generation is None or generation.key != signer or update.loss is None:
+        lease = self.leases.get(update.worker)
+        if lease is None or lease.key != signer or update.loss is None:
             return
         step = (update.run, update.cursor)
         if self._find_loss_reporter(*step) == update.worker and step not in self._step_losses:
             self._step_losses[step] = update.loss / MICRONATS
             self.newest_update = update
 
-    def _find_loss_reporter(self, run: str, cursor: int) -> GenerationId | None:
+    def _find_loss_reporter(self, run: str, cursor: int) -> LeaseId | None:
         """Return the worker that states a step's loss: that of the last pipeline stage.
 
         It is None for a step that is not recorded and cannot be recorded soon.
@@ -405,13 +401,13 @@ class JobHistory:
         message = signed.message
         if isinstance(message, VoteMessage):
             self._add_vote(verifier, message)
-        elif isinstance(message, FindingMessage) and message.accused in self.generations:
+        elif isinstance(message, FindingMessage) and message.accused in self.leases:
             self._findings.setdefault((verifier, message.accused), message)
         elif isinstance(message, HeldOutLossMessage) and (message.steps, message.checkpoint) in self._checkpoints:
             self._held_out[message.steps, message.checkpoint].setdefault(verifier, message)
         elif isinstance(message, ReportMessage):
             report = message.report
-            is_valid = report.reporter == verifier and report.accused in self.generations
+            is_valid = report.reporter == verifier and report.accused in self.leases
             if is_valid and (verifier, report.accused) not in self._reports:
                 self._reports[verifier, report.accused] = signed
                 self._case_ids.add(self.chain.domain.report_digest(report))

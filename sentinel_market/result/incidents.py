@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from sentinel_market.protocol.market import GenerationId, RoundRecord
+from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.result.history import JobHistory
 from sentinel_market.result.records import describe_steps
 from sentinel_market.utils.amounts import show_amount
@@ -66,7 +66,7 @@ def _describe_case(case: Case, worker: str) -> list[str]:
     return lines
 
 
-def _count_voided_steps(history: JobHistory, record: RoundRecord, worker: GenerationId) -> int:
+def _count_voided_steps(history: JobHistory, record: RoundRecord, worker: LeaseId) -> int:
     """Return the steps before a worker's refused one that the record which drops it leaves out."""
     for finding in history.findings:
         if finding.accused == worker and finding.replica < len(record.cursors):
@@ -74,6 +74,6 @@ def _count_voided_steps(history: JobHistory, record: RoundRecord, worker: Genera
     return 0
 
 
-def _name_worker(history: JobHistory, worker: GenerationId) -> str:
-    generation = history.generations.get(worker)
-    return f"worker {short_address(generation.worker)}" if generation else f"the worker of {worker}"
+def _name_worker(history: JobHistory, worker: LeaseId) -> str:
+    lease = history.leases.get(worker)
+    return f"worker {short_address(lease.worker)}" if lease else f"the worker of {worker}"

@@ -110,8 +110,7 @@ def _draft_receipt(history: JobHistory, record: int, source: JobSources) -> Resu
     # If the coordinator has lost messages, the known losses may begin late or end early. Replicas that work side by
     # side share a position, so the last position is up to `replicas` below `steps`.
     is_last_loss_known = bool(losses) and max(losses) + history.job.terms.replicas >= steps
-    # A generation is one worker's time in a slot of the job. It has the worker's account and signing key.
-    generations = [history.generations[worker] for worker in paid_steps(records)]
+    leases = [history.leases[worker] for worker in paid_steps(records)]
     return ResultReceipt(
         job_id=history.job.id,
         job_number=history.job.number,
@@ -120,10 +119,7 @@ def _draft_receipt(history: JobHistory, record: int, source: JobSources) -> Resu
         source=source,
         verifiers=history.job.terms.verifiers,
         records=records,
-        signers=tuple(
-            UpdateSigner(worker=generation.id, account=generation.worker, key=generation.key)
-            for generation in generations
-        ),
+        signers=tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases),
         first_loss=losses.get(0),
         last_loss=losses[max(losses)] if is_last_loss_known else None,
         held_out=tuple(point for point in history.held_out if point.steps <= steps),

@@ -19,7 +19,7 @@ from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from sentinel_market.config.job import Digest, JobSpec, ModelSection, OptionalDigest
-from sentinel_market.protocol.market import Address, Domain, GenerationId, RoundRecord
+from sentinel_market.protocol.market import Address, Domain, LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.result.records import HeldOutPoint, RecordedRound, UnauditedSteps, paid_steps
 from sentinel_market.utils.errors import ConfigError
@@ -64,9 +64,9 @@ class JobSources:
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateSigner:
-    """A worker's generation (its time in a slot of the job), its account, and the key that signed its gradients."""
+    """A worker's lease, its account, and the key that signed its gradients."""
 
-    worker: GenerationId
+    worker: LeaseId
     account: Address
     key: Address
 

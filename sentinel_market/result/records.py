@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from sentinel_market.protocol.market import GenerationId, RoundRecord
+from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan
 from sentinel_market.utils.text import short_address
 
@@ -65,7 +65,7 @@ class UnauditedSteps:
         record: The number of the last record before the first of these steps.
     """
 
-    worker: GenerationId
+    worker: LeaseId
     account: str
     steps: tuple[StepId, ...]
     record: int
@@ -81,16 +81,16 @@ class UnauditedSteps:
 
 
 def find_unaudited(
-    rounds: Sequence[RecordedRound], audited: Mapping[int, Collection[StepId]], failed: Mapping[GenerationId, str]
+    rounds: Sequence[RecordedRound], audited: Mapping[int, Collection[StepId]], failed: Mapping[LeaseId, str]
 ) -> list[UnauditedSteps]:
     """Return the unaudited steps of some workers, the earliest first.
 
     Args:
         audited: The steps that any verifier audited, by the number of their round.
-        failed: The account of each generation to look for.
+        failed: The account of each lease to look for.
     """
-    steps: dict[GenerationId, list[StepId]] = defaultdict(list)
-    last_clean_record: dict[GenerationId, int] = {}
+    steps: dict[LeaseId, list[StepId]] = defaultdict(list)
+    last_clean_record: dict[LeaseId, int] = {}
     for round_ in rounds:
         for replica in round_.plan.replicas:
             for worker in (member for member in replica.members if member in failed):
@@ -121,9 +121,9 @@ def losses_by_position(
     return {position: fmean(losses[position]) for position in sorted(losses)}
 
 
-def paid_steps(records: Iterable[RoundRecord]) -> dict[GenerationId, int]:
-    """Return the steps that the records pay to each generation."""
-    steps: dict[GenerationId, int] = defaultdict(int)
+def paid_steps(records: Iterable[RoundRecord]) -> dict[LeaseId, int]:
+    """Return the steps that the records pay to each lease."""
+    steps: dict[LeaseId, int] = defaultdict(int)
     for record in records:
         for work in record.work:
             steps[work.worker] += work.steps

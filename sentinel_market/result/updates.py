@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Envelope, Message, Signed, UpdateMessage, open_envelope
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.result.records import RecordedRound
@@ -28,7 +28,7 @@ UpdateIndex = Mapping[str, Signed[UpdateMessage]]
 
 
 def index_updates(
-    messages: Iterable[Signed[Message]], rounds: Sequence[RecordedRound], keys: Mapping[GenerationId, str]
+    messages: Iterable[Signed[Message]], rounds: Sequence[RecordedRound], keys: Mapping[LeaseId, str]
 ) -> UpdateIndex:
     """Return the updates of recorded steps that the right key has signed. All other messages are skipped.
 

@@ -144,9 +144,8 @@ def differences_from_chain(receipt: ResultReceipt, chain: ChainClient) -> list[s
         differences.append("the job on the chain has other verifiers")
     if tuple(chain.market.list_records(job)[: len(receipt.records)]) != receipt.records:
         return [*differences, "the job on the chain has other records"]
-    # A generation is one worker's time in a slot of the job. The chain keeps its account and its signing key.
-    generations = (chain.market.get_generation(job.id, worker) for worker in paid_steps(receipt.records))
-    signers = [(generation.id, generation.worker, generation.key) for generation in generations]
+    leases = (chain.market.get_lease(job.id, worker) for worker in paid_steps(receipt.records))
+    signers = [(lease.id, lease.worker, lease.key) for lease in leases]
     if signers != [(signer.worker, signer.account, signer.key) for signer in receipt.signers]:
         differences.append("the job on the chain has other workers")
     return differences

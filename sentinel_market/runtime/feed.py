@@ -11,7 +11,7 @@ import threading
 from collections.abc import Hashable, Sequence
 from typing import Final, Generic, TypeVar, cast
 
-from sentinel_market.protocol.market import MAX_SLOTS, Generation, GenerationId
+from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
 from sentinel_market.protocol.messages import Message, Signed, StepMessage, TensorMessage, UpdateMessage, VoteMessage
 from sentinel_market.transport.api import UNKNOWN_BLOCK
 from sentinel_market.transport.client import CoordinatorClient
@@ -51,7 +51,7 @@ class Feed:
         self._cursors: Sequence[int] = ()  # These are the cursors of the newest round record, by replica.
         self._steps: _Index[tuple[object, ...]] = _Index()
         self._others: _Index[str] = _Index()
-        self._signed_twice: set[tuple[str, GenerationId]] = set()
+        self._signed_twice: set[tuple[str, LeaseId]] = set()
 
     def poll(self, wait: float = 0.0) -> None:
         """Read to the end of the feed. If nothing is new there or on the chain, wait up to `wait` seconds.
@@ -87,7 +87,7 @@ class Feed:
     def find_step_message(
         self,
         kind: type[M],
-        worker: Generation,
+        worker: Lease,
         run: str,
         *,
         cursor: int,
@@ -105,7 +105,7 @@ class Feed:
             signed = self._lock.wait_for(lambda: self._steps.messages.get(key), wait)
         return cast("Signed[M] | None", signed)
 
-    def has_signed_twice(self, worker: Generation) -> bool:
+    def has_signed_twice(self, worker: Lease) -> bool:
         """Return whether a worker's key has signed two different updates for one step, as two copies of it do."""
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice

@@ -12,7 +12,7 @@ from typing import Final
 
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import Generation, GenerationId, Job
+from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.signing import SigningKeys
 from sentinel_market.utils.errors import MalformedError
@@ -25,8 +25,8 @@ class JobSnapshot:
     """A job, and the plan of its current round.
 
     Attributes:
-        generations: The newest generation of each slot, and all that work in the plan.
-        paid_steps: The steps that records have paid to each generation since this program began to follow the job.
+        leases: The newest lease of each slot, and all that work in the plan.
+        paid_steps: The steps that records have paid to each lease since this program began to follow the job.
         verifier_keys: For each verifier, in the order of `job.terms.verifiers`, the keys that may sign for it.
             A removed verifier has none.
         keys_time: When those keys were read, in seconds of the chain's clock.
@@ -34,8 +34,8 @@ class JobSnapshot:
 
     job: Job
     plan: RoundPlan
-    generations: Mapping[GenerationId, Generation]
-    paid_steps: Mapping[GenerationId, int]
+    leases: Mapping[LeaseId, Lease]
+    paid_steps: Mapping[LeaseId, int]
     verifier_keys: SigningKeys
     keys_time: int
 
@@ -71,7 +71,7 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
             for work in record.work:
                 paid_steps[work.worker] += work.steps
 
-    generations = _read_generations(chain, job, plan, known=previous.generations if previous else {})
+    leases = _read_leases(chain, job, plan, known=previous.leases if previous else {})
     if previous is not None and job.time - previous.keys_time < _KEY_REFRESH_SECONDS:
         verifier_keys, keys_time = previous.verifier_keys, previous.keys_time
     else:
@@ -83,30 +83,30 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
     return JobSnapshot(
         job=job,
         plan=plan,
-        generations=generations,
+        leases=leases,
         paid_steps=paid_steps,
         verifier_keys=verifier_keys,
         keys_time=keys_time,
     )
 
 
-def _read_generations(
-    chain: ChainClient, job: Job, plan: RoundPlan, *, known: Mapping[GenerationId, Generation]
-) -> dict[GenerationId, Generation]:
-    """Return the newest generation of each slot, and the older ones that are still members of the plan."""
-    generations = {slot.newest.id: slot.newest for slot in job.slots if slot.newest is not None}
+def _read_leases(
+    chain: ChainClient, job: Job, plan: RoundPlan, *, known: Mapping[LeaseId, Lease]
+) -> dict[LeaseId, Lease]:
+    """Return the newest lease of each slot, and the older ones that are still members of the plan."""
+    leases = {slot.newest.id: slot.newest for slot in job.slots if slot.newest is not None}
     for replica in plan.replicas:
         for member in replica.members:
-            if member in generations:
+            if member in leases:
                 continue
-            if not job.has_generation(member):
+            if not job.has_lease(member):
                 raise MalformedError(f"the roster of the newest record names {member}, which nobody has claimed")
-            generation = known.get(member)
-            # A copy from an earlier poll is reused only if it already shows that the generation has ended.
-            if generation is None or generation.ends_at > job.time:
-                generation = chain.market.get_generation(job.id, member, block=job.block)
-            generations[member] = generation
-    return generations
+            lease = known.get(member)
+            # A copy from an earlier poll is reused only if it already shows that the lease has ended.
+            if lease is None or lease.ends_at > job.time:
+                lease = chain.market.get_lease(job.id, member, block=job.block)
+            leases[member] = lease
+    return leases
 
 
 def read_signing_keys(chain: ChainClient, accounts: Sequence[str]) -> SigningKeys:

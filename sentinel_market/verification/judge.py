@@ -99,7 +99,7 @@ def _open_messages(index: EvidenceIndex, report: Report) -> tuple[UpdateMessage,
     """Return the messages of the qualifying step and of the reported one.
 
     Raises:
-        MalformedError: They are not two steps of the accused generation, in this order.
+        MalformedError: They are not two steps of the accused lease, in this order.
     """
     earlier, later = open_envelope(index.qualifying_step.message), open_envelope(index.false_step.message)
     qualifying, reported = earlier.message, later.message

@@ -44,7 +44,7 @@ def is_drawn(secret: bytes, worker: str, step: str, *, rate: float) -> bool:
 
     Args:
         secret: Random bytes that only this verifier knows.
-        worker: A name for the worker's generation.
+        worker: A name for the worker's lease.
         step: A name for the step that the worker cannot choose, such as its run and its cursor.
 
     Raises:

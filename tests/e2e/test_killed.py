@@ -16,7 +16,7 @@ from lab.bench.programs import post_job
 from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LocalNetwork
 from sentinel_market.chain.keys.keystore import Keystore
 from sentinel_market.config.job import RoundsSection
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import CheckpointManifest
 from sentinel_market.training.checkpoint import Checkpoint
 from sentinel_market.transport.client import CoordinatorClient
@@ -81,8 +81,8 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
                 network.kill(name)
             for name in group:
                 network.restart(name)
-        cheat = GenerationId(0, 1)
-        wait_until(lambda: market.get_job(job_id).has_ended and market.get_generation(job_id, cheat).slashed)
+        cheat = LeaseId(0, 1)
+        wait_until(lambda: market.get_job(job_id).has_ended and market.get_lease(job_id, cheat).slashed)
 
         job = market.get_job(job_id)
         records = market.list_records(job)

@@ -71,8 +71,8 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
         records = chain.market.list_records(job)
         assert records[-1].cursors == (STEPS,)
         (dropped,) = [worker for record in records for worker in record.dropped]
-        assert chain.vault.get_account(chain.market.get_generation(job.id, dropped).worker).banned
+        assert chain.vault.get_account(chain.market.get_lease(job.id, dropped).worker).banned
         paid = {work.worker for record in records for work in record.work if work.steps} - {dropped}
-        assert len({chain.market.get_generation(job.id, worker).worker for worker in paid}) == len(workers)
+        assert len({chain.market.get_lease(job.id, worker).worker for worker in paid}) == len(workers)
         assert re.search(r"tensor cores.*Depositing", workers["gpu"].log.read_text(), re.DOTALL)
     assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]

@@ -85,8 +85,8 @@ def test_stake_records_and_blobs_survive_a_restart_and_a_kill(tmp_path: Path) ->
         with closing(connect_coordinator(submitter.chain, submitter.cold_key)) as coordinator:
             coordinator.put_job_file(job_id, spec.to_bytes())
             blob = coordinator.put_blob(job_id, b"data")
-        generation = worker.chain.market.claim_slot(job_id, 0, worker.account)
-        records = [close_round(job_id, [verifier], generation, 1)]
+        lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
+        records = [close_round(job_id, [verifier], lease, 1)]
 
         def require_all_kept() -> None:
             assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == records
@@ -102,14 +102,14 @@ def test_stake_records_and_blobs_survive_a_restart_and_a_kill(tmp_path: Path) ->
         assert shared.join_line == f"https://[2001:db8::1]:{shared.port}#{digest}"
         require_all_kept()
 
-        records.append(close_round(job_id, [verifier], generation, 1))
+        records.append(close_round(job_id, [verifier], lease, 1))
         state = shared.folder / "chain.json.gz"
         wait_until(lambda: records[-1].checkpoint.encode() in gzip.decompress(state.read_bytes()))
         shared.kill()
         shared.start()
         assert shared.join_line.endswith(digest)
         require_all_kept()
-        close_round(job_id, [verifier], generation, 1)
+        close_round(job_id, [verifier], lease, 1)
 
 
 @pytest.mark.soak

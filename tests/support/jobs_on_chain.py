@@ -10,7 +10,7 @@ from typing import Any
 from web3 import Web3
 
 from sentinel_market.chain.abis import ZERO_ADDRESS, encode_call, load_contract
-from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, GenerationId, Job, Report, RoundRecord, Terms, Work
+from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Terms, Work
 from tests.support.localnet import Party, TestNetwork
 
 
@@ -77,11 +77,11 @@ def send_record(job: Job, record: RoundRecord, verifiers: Sequence[Party]) -> Ro
     return record
 
 
-def make_record(job: Job, worker: GenerationId, steps: int, **changes: Any) -> RoundRecord:
+def make_record(job: Job, worker: LeaseId, steps: int, **changes: Any) -> RoundRecord:
     record = RoundRecord(
         job=job.id,
         parent=job.newest_record,
-        work=(Work(slot=worker.slot, generation=worker.generation, steps=steps, newest_update="22" * 32),),
+        work=(Work(slot=worker.slot, lease=worker.lease, steps=steps, newest_update="22" * 32),),
         checkpoint=secrets.token_hex(32),
         roster=(worker,),
         cursors=(job.recorded_steps + steps,),
@@ -96,15 +96,13 @@ def sign_digest(digest: str, members: Sequence[str], signers: Sequence[Party]) -
     return [signatures.get(member, b"") for member in members]
 
 
-def close_round(
-    job_id: str, verifiers: Sequence[Party], worker: GenerationId, steps: int, **changes: Any
-) -> RoundRecord:
+def close_round(job_id: str, verifiers: Sequence[Party], worker: LeaseId, steps: int, **changes: Any) -> RoundRecord:
     job = verifiers[0].chain.market.get_job(job_id)
     return send_record(job, make_record(job, worker, steps, **changes), verifiers)
 
 
-def make_report(job_id: str, reporter: Party, accused: GenerationId, **changes: Any) -> Report:
-    key = reporter.chain.market.get_generation(job_id, accused).key
+def make_report(job_id: str, reporter: Party, accused: LeaseId, **changes: Any) -> Report:
+    key = reporter.chain.market.get_lease(job_id, accused).key
     report = Report(
         job=job_id, accused=accused, key=key, reporter=reporter.account, violation="33" * 32, evidence="44" * 32
     )

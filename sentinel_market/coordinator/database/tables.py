@@ -137,7 +137,7 @@ INDEX_EVENTS: Final = Table(
     Column("kind", String, nullable=False),
     Column("account", String),
     Column("slot", BigInteger),
-    Column("generation", BigInteger),
+    Column("lease", BigInteger),
     Column("amount", String, nullable=False),
     Column("steps", BigInteger, nullable=False),
     Column("case", String, index=True),

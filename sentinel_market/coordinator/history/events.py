@@ -13,7 +13,7 @@ from typing import Any, Final
 from sentinel_market.chain.logs import ChainEvent
 from sentinel_market.chain.structs import decode_record, decode_slash
 from sentinel_market.protocol.history import Event, Round
-from sentinel_market.protocol.market import GenerationId, Slash
+from sentinel_market.protocol.market import LeaseId, Slash
 
 JOB_LOGS: Final = {
     "JobPosted": ("posted", "submitter", "budget"),
@@ -30,7 +30,7 @@ JOB_LOGS: Final = {
 class JobPast:
     """What the earlier events of a job say: the worker and the price of each claim, and the newest round."""
 
-    claims: dict[GenerationId, tuple[str, int]] = field(default_factory=dict)
+    claims: dict[LeaseId, tuple[str, int]] = field(default_factory=dict)
     newest_round: Round | None = None
 
 
@@ -88,7 +88,7 @@ def _attach_credits(logs: Sequence[ChainEvent]) -> list[tuple[ChainEvent, list[t
 def _interpret_job_log(log: ChainEvent, past: JobPast) -> Iterator[dict[str, Any]]:
     kind, account, amount = JOB_LOGS[log.name]
     if kind == "claimed":
-        past.claims[GenerationId(**log.args["id"])] = (log.args["worker"], log.args["price"])
+        past.claims[LeaseId(**log.args["id"])] = (log.args["worker"], log.args["price"])
     yield {
         "kind": kind,
         "account": log.args[account] if account else None,

@@ -25,7 +25,7 @@ from sentinel_market.protocol.history import (
     PaidRole,
     Round,
 )
-from sentinel_market.protocol.market import Domain, GenerationId, Job, Slash
+from sentinel_market.protocol.market import Domain, Job, LeaseId, Slash
 from sentinel_market.verification.cases import Case, collect_cases
 
 _JOB: Final = TypeAdapter(Job)
@@ -97,9 +97,9 @@ class History:
         with self._engine.begin() as connection:
             return read_rounds(connection, job_id, limit)
 
-    def get_worker(self, job_id: str, generation: GenerationId) -> str | None:
-        """Return the account that has claimed a generation, or None if there is no such claim."""
-        rows = self._fetch(select(INDEX_EVENTS.c.account).filter_by(job=job_id, kind="claimed", **vars(generation)))
+    def get_worker(self, job_id: str, lease: LeaseId) -> str | None:
+        """Return the account that has claimed a lease, or None if there is no such claim."""
+        rows = self._fetch(select(INDEX_EVENTS.c.account).filter_by(job=job_id, kind="claimed", **vars(lease)))
         return rows[0].account if rows else None
 
     def get_account(self, account: str) -> AccountHistory:

@@ -25,7 +25,7 @@ from sentinel_market.coordinator.database.tables import (
 )
 from sentinel_market.coordinator.history.events import Entry, JobPast
 from sentinel_market.protocol.history import Event, IndexHead, Round
-from sentinel_market.protocol.market import GenerationId, Job
+from sentinel_market.protocol.market import Job, LeaseId
 
 DAY: Final = 86_400
 ALL_DAYS: Final = -1
@@ -67,7 +67,7 @@ class IndexStore:
                 claims = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind == "claimed")
                 rows = connection.execute(claims)
                 pasts[job_id] = JobPast(
-                    {GenerationId(row.slot, row.generation): (row.account, int(row.amount)) for row in rows},
+                    {LeaseId(row.slot, row.lease): (row.account, int(row.amount)) for row in rows},
                     next(iter(read_rounds(connection, job_id, 1)), None),
                 )
             return pasts, (connection.scalar(select(func.max(INDEX_EVENTS.c.id))) or 0) + 1

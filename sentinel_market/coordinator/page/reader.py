@@ -115,14 +115,14 @@ class ViewReader:
         """Return the view of a checksummed address."""
         chain, history = self._chain, self._history
         block = chain.block_number()
-        generations = chain.market.list_held_generations(address, block=block)[:_MAX_ROWS]
+        leases = chain.market.list_held_leases(address, block=block)[:_MAX_ROWS]
         facts = AccountFacts(
             address=address,
             time=chain.reader.block_time(block),
             account=chain.vault.get_account(address, block=block),
             is_verifier=chain.registry.is_admitted(address, block=block),
             is_owner=address == chain.registry.owner(),
-            slots=[(chain.market.get_job(generation.job, block=block), generation) for generation in generations],
+            slots=[(chain.market.get_job(lease.job, block=block), lease) for lease in leases],
             totals=history.get_account(address),
             days=history.list_daily_earnings(address),
             jobs=history.list_account_jobs(address, limit=_MAX_ROWS),
@@ -182,7 +182,7 @@ class ViewReader:
 
     def _list_findings(self, job: Job) -> list[tuple[str, FindingMessage]]:
         findings = self._database.progress.list_findings(job.id, _MAX_ROWS)
-        return [(verifier, finding) for verifier, finding in findings if job.has_generation(finding.accused)]
+        return [(verifier, finding) for verifier, finding in findings if job.has_lease(finding.accused)]
 
     def _list_accusations(self, job: Job) -> list[Accusation]:
         """Return the job's findings, each with its case if it has one, and then the cases without a finding."""
@@ -204,7 +204,7 @@ class ViewReader:
         return Accusation(
             id=f"{job.number}-{number}",
             accused=finding.accused,
-            worker=self._chain.market.get_generation(job.id, finding.accused, block=job.block).worker,
+            worker=self._chain.market.get_lease(job.id, finding.accused, block=job.block).worker,
             reporter=verifier,
             finding=finding,
             case=None,

@@ -18,7 +18,7 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.services.chain_cache import FRESH, ChainCache
 from sentinel_market.coordinator.storage.limits import Party, Role
-from sentinel_market.protocol.market import Generation, GenerationId, Job
+from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import (
     FindingMessage,
     Message,
@@ -37,7 +37,7 @@ MEMBERS: Final = frozenset({Role.SUBMITTER, Role.VERIFIER, Role.WORKER})
 MEMBERS_AND_JUDGES: Final = MEMBERS | {Role.JUDGE}
 ALL_ROLES: Final = frozenset(Role)
 _MAX_FORMER_WORKERS: Final = 64
-"""Besides the newest generation of each slot, this many earlier ones are searched for a key."""
+"""Besides the newest lease of each slot, this many earlier ones are searched for a key."""
 _ACCOUNT_MAX_AGE_SECONDS: Final = 220
 """An idle worker costs a read of the chain with every fourth renewal of its listing."""
 
@@ -78,8 +78,8 @@ class Authorizer:
                 return True
             if await self._is_staker(token, max_age):
                 return True
-            generation = await self._find_generation(job, token.signer)  # A burnt deposit can leave too little stake.
-            return generation is not None and generation.worker == token.account
+            lease = await self._find_lease(job, token.signer)  # A burnt deposit can leave too little stake.
+            return lease is not None and lease.worker == token.account
 
         if status.account != token.account:
             raise HTTPException(403, f"the status is of {status.account}, and not of the sender's account")
@@ -131,9 +131,9 @@ class Authorizer:
         keys = {holder.key for holder in holders.values()}
         record = None if job.has_ended else await self._chain.get_newest_record(job)
         for member in () if record is None else record.roster:
-            generation = None if member in holders else await self._get_generation(job, member)
-            if generation is not None and not generation.dropped and not generation.slashed:
-                keys.add(generation.key)
+            lease = None if member in holders else await self._get_lease(job, member)
+            if lease is not None and not lease.dropped and not lease.slashed:
+                keys.add(lease.key)
         return keys
 
     async def _require(
@@ -162,7 +162,7 @@ class Authorizer:
         if Role.JUDGE in roles and await self._is_verifier(token, max_age) and await self._is_reported(job):
             return Party(Role.JUDGE, account)
         if Role.READER in roles:
-            is_former_worker = await self._find_generation(job, key) is not None
+            is_former_worker = await self._find_lease(job, key) is not None
             if is_former_worker or (await self._is_owner(token, max_age) and await self._is_reported(job)):
                 return Party(Role.READER, key)
         return None
@@ -173,8 +173,8 @@ class Authorizer:
         """Return the signer as a party, or None if it does not have the role that this kind of message requires."""
         message = signed.message
         if isinstance(message, StepMessage):
-            generation = await self._get_generation(job, message.worker)
-            is_author = generation is not None and generation.key == signed.signer
+            lease = await self._get_lease(job, message.worker)
+            is_author = lease is not None and lease.key == signed.signer
             return Party(Role.WORKER, signed.signer) if is_author else None
         role = Role.VERIFIER
         # An account can register anybody's key as its hot key, so several accounts may match. The sender is preferred.
@@ -208,28 +208,28 @@ class Authorizer:
     async def _is_reported(self, job: Job) -> bool:
         return await asyncio.to_thread(self._database.jobs.is_reported, job.id)
 
-    async def _get_generation(self, job: Job, worker: GenerationId) -> Generation | None:
-        """Return a current or former generation, or None if the job never had it."""
-        if not job.has_generation(worker):
+    async def _get_lease(self, job: Job, worker: LeaseId) -> Lease | None:
+        """Return a current or former lease, or None if the job never had it."""
+        if not job.has_lease(worker):
             return None
         newest = job.slots[worker.slot].newest
         if newest is not None and newest.id == worker:
             return newest
-        return await self._chain.get_generation(job.id, worker)
+        return await self._chain.get_lease(job.id, worker)
 
-    async def _find_generation(self, job: Job, key: str) -> Generation | None:
-        """Return a recent generation that has signed with this key."""
+    async def _find_lease(self, job: Job, key: str) -> Lease | None:
+        """Return a recent lease that has signed with this key."""
         newest = [slot.newest.id for slot in job.slots if slot.newest is not None]
         earlier = [
-            GenerationId(worker.slot, worker.generation - distance)
+            LeaseId(worker.slot, worker.lease - distance)
             for distance in range(1, _MAX_FORMER_WORKERS + 1)
             for worker in newest
-            if worker.generation > distance
+            if worker.lease > distance
         ]
         for worker in newest + earlier[:_MAX_FORMER_WORKERS]:
-            generation = await self._get_generation(job, worker)
-            if generation is not None and generation.key == key:
-                return generation
+            lease = await self._get_lease(job, worker)
+            if lease is not None and lease.key == key:
+                return lease
         return None
 
 

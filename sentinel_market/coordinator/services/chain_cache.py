@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar, cast
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.vault import Account
 from sentinel_market.coordinator.services.watcher import ChainWatcher
-from sentinel_market.protocol.market import Generation, GenerationId, Job, RoundRecord
+from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 
 log = logging.getLogger(__name__)
@@ -124,11 +124,11 @@ class ChainCache:
             ("account", account), lambda: self.client.vault.get_account(account), max_age, partition=self._accounts
         )
 
-    async def get_generation(self, job_id: str, worker: GenerationId) -> Generation:
-        """Return a generation (the time that one worker holds a slot). The caller must know that it exists."""
+    async def get_lease(self, job_id: str, worker: LeaseId) -> Lease:
+        """Return a lease (the time that one worker holds a slot). The caller must know that it exists."""
         return await self._read_cached(
-            ("generation", job_id, worker),
-            lambda: self.client.market.get_generation(job_id, worker),
+            ("lease", job_id, worker),
+            lambda: self.client.market.get_lease(job_id, worker),
             _RARELY_CHANGING_SECONDS,
         )
 

@@ -16,7 +16,7 @@ import pytest
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.chain.rpc import POOL_LAG, ReorganizationError
 from sentinel_market.chain.transactor import Transactor
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 from tests.support.faulty_node import MODES, SEND, Fault, FaultyNode, Request, always, error, faulty_node, result
@@ -217,7 +217,7 @@ def test_nobody_waits_for_a_record_that_was_undone(scenario: FaultScenario) -> N
     job_id = post_job(scenario.net, party, [party])
     party.chain.market.claim_slot(job_id, 0, party.account)
     with scenario.reorganized_away():
-        close_round(job_id, [party], GenerationId(0, 1), 1)
+        close_round(job_id, [party], LeaseId(0, 1), 1)
         job = client.market.get_job(job_id)
     with pytest.raises(ReorganizationError):
         client.market.list_records(job)

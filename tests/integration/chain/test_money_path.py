@@ -6,7 +6,7 @@ import secrets
 
 import pytest
 
-from sentinel_market.protocol.market import GAP, GenerationId, Report, RoundRecord, Work
+from sentinel_market.protocol.market import GAP, LeaseId, Report, RoundRecord, Work
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import TransactionRejectedError
 from tests.support.jobs_on_chain import accept_job, close_round, make_report, make_terms, post_job, slash
@@ -34,7 +34,7 @@ def test_a_job_pays_everybody_and_refunds_the_rest(localnet: LocalNet, decimals:
 
     acceptance = accept_job(job_id, verifiers)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
-    assert [held.id for held in market.list_held_generations(worker.account)] == [claim]
+    assert [held.id for held in market.list_held_leases(worker.account)] == [claim]
     assert vault.get_account(worker.account).free_stake == unit
     assert market.get_job(job_id).holders[claim].key == worker.key.address
     assert not market.get_job(job_id, block=posted.block).holders
@@ -91,7 +91,7 @@ def test_a_worker_leaves_and_the_submitter_closes(localnet: LocalNet) -> None:
     assert caught.value.name == "TooEarlyToLeave"
     net.advance_time(600)
     party.chain.market.leave_slot(job_id, claim)
-    assert party.chain.market.claim_slot(job_id, 0, party.account) == GenerationId(0, 2)
+    assert party.chain.market.claim_slot(job_id, 0, party.account) == LeaseId(0, 2)
     party.chain.market.close_job(job_id)
     job = net.reader.market.get_job(job_id)
     assert job.is_closed and not job.has_ended
@@ -106,16 +106,16 @@ def test_digests_equal_those_of_the_contracts(localnet: LocalNet) -> None:
     empty = RoundRecord(**ids, work=(), roster=(), cursors=(), dropped=(), last=False)
     full = RoundRecord(
         **ids,
-        work=tuple(Work(slot=slot, generation=2**32 - 1, steps=7, newest_update="04" * 32) for slot in (0, 65_535)),
-        roster=(GenerationId(3, 4), GAP),
+        work=tuple(Work(slot=slot, lease=2**32 - 1, steps=7, newest_update="04" * 32) for slot in (0, 65_535)),
+        roster=(LeaseId(3, 4), GAP),
         cursors=(5, 2**32 - 1),
-        dropped=(GenerationId(8, 9),),
+        dropped=(LeaseId(8, 9),),
         last=True,
     )
     for record in (empty, full):
         on_chain = chain.reader.call(chain.market.functions.recordDigest(record.to_struct()))
         assert chain.domain.record_digest(record) == on_chain.hex()
     addresses = {"key": new_key().address, "reporter": new_key().address}
-    report = Report(job="01" * 32, accused=GenerationId(2, 3), violation="04" * 32, evidence="05" * 32, **addresses)
+    report = Report(job="01" * 32, accused=LeaseId(2, 3), violation="04" * 32, evidence="05" * 32, **addresses)
     on_chain = chain.reader.call(chain.court.functions.reportDigest(report.to_struct()))
     assert chain.domain.report_digest(report) == on_chain.hex()

@@ -16,19 +16,19 @@ def test_pay_that_a_reorganization_undoes_is_no_longer_counted(localnet: LocalNe
     net, spec = localnet.deploy(), make_spec(steps=10)
     verifiers, worker = [net.party()], net.party(stake=3 * UNIT)
     job_id = post_job(net, net.party(), verifiers)
-    generation = worker.chain.market.claim_slot(job_id, 0, worker.account)
+    lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
     snapshot = poll_job(net.reader, job_id, spec, previous=None)
 
-    close_round(job_id, verifiers, generation, 2)
+    close_round(job_id, verifiers, lease, 2)
     fork = localnet.chain.rpc("evm_snapshot")
-    close_round(job_id, verifiers, generation, 3)
+    close_round(job_id, verifiers, lease, 3)
     snapshot = poll_job(net.reader, job_id, spec, previous=snapshot)
-    assert snapshot.paid_steps[generation] == 5
+    assert snapshot.paid_steps[lease] == 5
 
     localnet.chain.rpc("evm_revert", fork)
     for _ in range(3):
         localnet.chain.rpc("evm_mine")
-    assert poll_job(net.reader, job_id, spec, previous=snapshot).paid_steps[generation] == 2
+    assert poll_job(net.reader, job_id, spec, previous=snapshot).paid_steps[lease] == 2
 
 
 def test_a_removed_verifier_loses_its_keys_at_once(localnet: LocalNet) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import GAP, GenerationId, Job, Report, RoundRecord, Work
+from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
     CheckpointManifest,
     ClaimDigests,
@@ -83,23 +83,23 @@ class PostedJob:
     def read(self) -> Job:
         return self.parties.net.reader.market.get_job(self.id)
 
-    def claim(self, worker: Party, slot: int) -> GenerationId:
+    def claim(self, worker: Party, slot: int) -> LeaseId:
         return worker.chain.market.claim_slot(self.id, slot, worker.account)
 
     def accept(self) -> None:
         accept_job(self.id, self.parties.verifiers)
 
-    def leave(self, worker: Party, generation: GenerationId) -> None:
+    def leave(self, worker: Party, lease: LeaseId) -> None:
         self.parties.net.advance_time(self.parties.net.reader.deployment.min_hold_period)
-        worker.chain.market.leave_slot(self.id, generation)
+        worker.chain.market.leave_slot(self.id, lease)
 
     def build_record(
         self,
         *,
         checkpoint: str = DIGEST,
         cursor: int = 0,
-        roster: Sequence[GenerationId] = (),
-        dropped: Sequence[GenerationId] = (),
+        roster: Sequence[LeaseId] = (),
+        dropped: Sequence[LeaseId] = (),
         last: bool = False,
     ) -> RoundRecord:
         """Return the next record of a job with one replica. It pays the roster up to a cursor."""
@@ -120,7 +120,7 @@ class PostedJob:
     def close_round(self, **fields: Any) -> None:
         send_record(self.read(), self.build_record(**fields), self.parties.verifiers)
 
-    def report(self, accused: GenerationId, *, evidence: str) -> ReportMessage:
+    def report(self, accused: LeaseId, *, evidence: str) -> ReportMessage:
         """Return the first verifier's report."""
         reporter = self.parties.verifiers[0]
         report = make_report(self.id, reporter, accused, evidence=evidence)
@@ -140,14 +140,14 @@ class PostedJob:
             signature=judge.key.sign(bytes.fromhex(case_id)).hex() if outcome == "upheld" else None,
         )
 
-    def update(self, worker: GenerationId, blob: str, cursor: int = 0, *, loss: int = 1_000_000) -> UpdateMessage:
+    def update(self, worker: LeaseId, blob: str, cursor: int = 0, *, loss: int = 1_000_000) -> UpdateMessage:
         step = self.step(worker, cursor)
         return UpdateMessage(**step, previous=DIGEST, claim=CLAIM, blob=blob, loss=loss, compute_ms=1)
 
-    def tensor(self, worker: GenerationId, blob: str, cursor: int = 0) -> TensorMessage:
+    def tensor(self, worker: LeaseId, blob: str, cursor: int = 0) -> TensorMessage:
         return TensorMessage(**self.step(worker, cursor), direction="forward", microbatch=0, claim=CLAIM, blob=blob)
 
-    def step(self, worker: GenerationId, cursor: int) -> dict[str, Any]:
+    def step(self, worker: LeaseId, cursor: int) -> dict[str, Any]:
         return {"job": self.id, "worker": worker, "run": DIGEST, "replica": 0, "cursor": cursor}
 
     def vote(self, record: RoundRecord) -> VoteMessage:
@@ -156,7 +156,7 @@ class PostedJob:
     def held_out(self, checkpoint: str = DIGEST, steps: int = 0, loss: int = 2_000_000) -> HeldOutLossMessage:
         return HeldOutLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=loss)
 
-    def finding(self, accused: GenerationId, evidence: str | None = None, details: str = "") -> FindingMessage:
+    def finding(self, accused: LeaseId, evidence: str | None = None, details: str = "") -> FindingMessage:
         return FindingMessage(
             job=self.id,
             accused=accused,

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from sentinel_market.chain.market import Market
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import DivergedMessage, VoteMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
@@ -36,24 +36,24 @@ def test_nobody_reads_the_data_through_a_job_of_their_own(parties: Parties, serv
 def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, server: Server) -> None:
     job = parties.post_job(stages=2)
     worker, other_worker, _ = parties.workers
-    generation = job.claim(worker, 0)
+    lease = job.claim(worker, 0)
     job.claim(other_worker, 1)
     verifier, judge = parties.verifiers[0], parties.judge
     sender = server.client(parties.submitter)
     blob = sender.put_blob(job.id, b"blob")
     record = job.build_record(checkpoint=blob)
-    report = job.report(generation, evidence=blob)
+    report = job.report(lease, evidence=blob)
     authors = [
-        (job.update(generation, blob), worker),
-        (job.tensor(generation, blob), worker),
-        (DivergedMessage(**job.step(generation, 0)), worker),
+        (job.update(lease, blob), worker),
+        (job.tensor(lease, blob), worker),
+        (DivergedMessage(**job.step(lease, 0)), worker),
         (VoteMessage(job=job.id, record=record, signature="0" * 130, audited=(), reasons=()), verifier),
-        (job.finding(generation), verifier),
+        (job.finding(lease), verifier),
         (job.held_out(), verifier),
         (report, verifier),
         (job.ruling(report.report), judge),
-        (job.update(GenerationId(0, 2), blob), None),
-        (job.update(GenerationId(9, 1), blob), None),
+        (job.update(LeaseId(0, 2), blob), None),
+        (job.update(LeaseId(9, 1), blob), None),
     ]
     signers = (worker, other_worker, verifier, judge, parties.submitter, parties.outsider)
     pairs = [(message, author, signer) for message, author in authors for signer in signers]
@@ -73,16 +73,16 @@ def test_a_worker_that_leaves_may_finish_its_round_and_then_only_read_the_feed(
     job, worker = parties.post_job(), parties.workers[0]
     client = server.client(worker)
     assert get_status(client.read_feed, job.id) == 403
-    generation = job.claim(worker, 0)
-    job.close_round(roster=[generation])
-    job.leave(worker, generation)
+    lease = job.claim(worker, 0)
+    job.close_round(roster=[lease])
+    job.leave(worker, lease)
     update = client.put_blob(job.id, b"update")
-    envelope = server.post(worker, job.update(generation, update))
+    envelope = server.post(worker, job.update(lease, update))
 
     job.close_round()
     wait_until(lambda: get_status(client.has_blob, job.id, update) == 403)
     assert get_status(client.put_blob, job.id, b"more") == 403
-    assert get_status(server.post, worker, job.update(generation, update, cursor=1)) == 403
+    assert get_status(server.post, worker, job.update(lease, update, cursor=1)) == 403
     assert [signed.envelope for signed in client.read_feed(job.id).messages] == [envelope]
 
 

@@ -64,9 +64,9 @@ def test_a_session_reads_a_quiet_job_only_when_it_changes(
         wait_until(lambda: session._quiet_polls > polls + 20)
         assert session.snapshot.job.block == block
 
-        generation = job.claim(newcomer, 1)
-        wait_until(lambda: generation in session.snapshot.job.holders)
+        lease = job.claim(newcomer, 1)
+        wait_until(lambda: lease in session.snapshot.job.holders)
 
         server.running.stop()  # Without hints, it reads every block.
-        job.leave(newcomer, generation)
-        wait_until(lambda: generation not in session.snapshot.job.holders)
+        job.leave(newcomer, lease)
+        wait_until(lambda: lease not in session.snapshot.job.holders)

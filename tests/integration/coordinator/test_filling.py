@@ -121,18 +121,18 @@ def test_workers_that_upload_junk_and_leave_do_not_stop_the_job(parties: Parties
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
     size = plan_storage(job.spec).worker.size - MB // 10
     hog, *other_hogs = parties.workers
-    generation = job.claim(hog, 0)
+    lease = job.claim(hog, 0)
     client = server.client(hog)
     # It is the first to upload the data and a checkpoint, so it is charged for them.
     needed = [client.put_blob(job.id, DATA), *server.put_checkpoint(hog, job)]
     record = job.build_record(checkpoint=needed[1])
     server.post(verifier, VoteMessage(job=job.id, record=record, signature="0" * 130, audited=(), reasons=()))
     junk = client.put_blob(job.id, bytes(size))
-    job.leave(hog, generation)
+    job.leave(hog, lease)
     for other_hog in other_hogs:
-        generation = job.claim(other_hog, 0)
+        lease = job.claim(other_hog, 0)
         assert upload(server.client(other_hog), job, size - 1) == 200
-        job.leave(other_hog, generation)
+        job.leave(other_hog, lease)
     honest = parties.net.party(stake=job.read().terms.stake)
     job.claim(honest, 0)
 

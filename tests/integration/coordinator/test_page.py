@@ -255,9 +255,9 @@ def test_the_job_names_who_is_awaited(parties: Parties, server: Server) -> None:
     put_status(skipping, state="skipping", reason="it pays 0.07 an hour")
     wait_for("waiting", "it pays 0.07 an hour")
 
-    generation = job.claim(worker, 0)
+    lease = job.claim(worker, 0)
     put_status(first, state="working")
-    put_status(second, state="working", awaited=(Awaited(worker=generation, seconds=45, seconds_left=15),))
+    put_status(second, state="working", awaited=(Awaited(worker=lease, seconds=45, seconds_left=15),))
     wait_for("waiting", short_address(worker.account))
     for verifier in parties.verifiers:
         put_status(verifier, state="working")

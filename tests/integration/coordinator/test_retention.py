@@ -54,7 +54,7 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
 ) -> None:
     job = parties.post_job(rounds=RoundsSection(steps=2, checkpoint_steps=5, keep_history=keep_history))
     verifier, worker = parties.verifiers[0], parties.workers[0]
-    generation = job.claim(worker, 0)
+    lease = job.claim(worker, 0)
     client = server.client(verifier)
     data, evidence = client.put_blob(job.id, DATA), client.put_blob(job.id, tensor_file("weights.weights"))
     client.put_job_file(job.id, job.spec.to_bytes())
@@ -65,21 +65,21 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     # A hostile worker and a hostile verifier name what they would like to have deleted.
     hostile = client.put_blob(job.id, CheckpointManifest(stages=(data, evidence, new_update, newest[1])).to_bytes())
     for cursor, blob in ((5, old_update), (6, new_update), (0, data), (0, evidence), (0, best[1])):
-        server.post(worker, job.update(generation, blob, cursor))
+        server.post(worker, job.update(lease, blob, cursor))
     for checkpoint, cursor in ((best[0], 2), (old[0], 4), (hostile, 4), (late, 6), (newest[0], 8)):
         server.post(verifier, job.vote(job.build_record(checkpoint=checkpoint, cursor=cursor)))
     server.post(verifier, job.held_out(best[0], 2))
 
     def close_round(checkpoint: str, cursor: int) -> None:
         """Return when the retention task has seen the record, and has begun its next pass."""
-        job.close_round(checkpoint=checkpoint, cursor=cursor, roster=[generation])
+        job.close_round(checkpoint=checkpoint, cursor=cursor, roster=[lease])
         for _ in range(2):
             activation = client.put_blob(job.id, tensor_file("activation"))
-            server.post(worker, job.tensor(generation, activation))
-            job.close_round(checkpoint=checkpoint, cursor=cursor, roster=[generation])
+            server.post(worker, job.tensor(lease, activation))
+            job.close_round(checkpoint=checkpoint, cursor=cursor, roster=[lease])
             wait_until(lambda blob=activation: not client.has_blob(job.id, blob))  # type: ignore[misc]
 
-    job.close_round(checkpoint=old[0], cursor=4, roster=[generation])
+    job.close_round(checkpoint=old[0], cursor=4, roster=[lease])
     close_round(late, 6)
     assert all(client.has_blob(job.id, blob) for blob in (old_update, *old))
 
@@ -107,20 +107,20 @@ def test_a_job_that_ends_without_its_last_checkpoint_keeps_the_updates(parties: 
 
 def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> None:
     job, verifier, worker = parties.post_job(), parties.verifiers[0], parties.workers[0]
-    generation = job.claim(worker, 0)
+    lease = job.claim(worker, 0)
     client = server.client(parties.submitter)
     data = client.put_blob(job.id, DATA)
     client.put_job_file(job.id, job.spec.to_bytes())
     update = server.client(worker).put_blob(job.id, b"update")
-    server.post(worker, job.update(generation, update))
+    server.post(worker, job.update(lease, update))
     first, best, last = (server.put_checkpoint(verifier, job) for _ in range(3))
-    job.close_round(checkpoint=last[0], cursor=20, roster=[generation], last=True)
+    job.close_round(checkpoint=last[0], cursor=20, roster=[lease], last=True)
     wait_until(lambda: get_status(server.client(worker).has_blob, job.id, data) == 403)
 
     for checkpoint, steps, loss in ((first, 5, 300), (best, 10, 100), (last, 20, 200)):
         server.post(verifier, job.held_out(checkpoint[0], steps, loss))
-    server.post(verifier, job.finding(generation))
-    report = job.report(generation, evidence=server.client(verifier).put_blob(job.id, b"evidence"))
+    server.post(verifier, job.finding(lease))
+    report = job.report(lease, evidence=server.client(verifier).put_blob(job.id, b"evidence"))
     server.post(verifier, report)
     server.post(parties.judge, job.ruling(report.report))
     parties.submitter.chain.market.refund_job(job.id)

@@ -29,7 +29,7 @@ from starlette.routing import Mount
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.coordinator.gateway.rpc_filter import METHODS
 from sentinel_market.coordinator.wheel import build_wheel
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import digest_blob, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
@@ -129,7 +129,7 @@ class PreparedJob:
 
     server: Server
     job: PostedJob
-    dropped: GenerationId
+    dropped: LeaseId
     parameters: dict[str, str]
     message_digest: str
     bodies: dict[str, bytes]
@@ -192,7 +192,7 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
 @pytest.fixture(scope="module")
 def published_schema(prepared: PreparedJob) -> Iterator[schemathesis.BaseSchema]:
     schema = schemathesis.openapi.from_url(f"{prepared.server.url}/openapi.json")
-    schema.config.generation.update(with_security_parameters=False)
+    schema.config.lease.update(with_security_parameters=False)
     with pytest.MonkeyPatch.context() as patch:
         # schemathesis rewrites the tuples of a response in an old dialect, which its own validator then refuses.
         patch.setattr(responses, "to_json_schema", partial(responses.to_json_schema, convert_prefix_items=False))
@@ -392,7 +392,5 @@ def test_every_answer_conforms_to_the_published_schema(
         send(valid, {})
         send(valid, prepared.server.headers(parties.outsider))
         if request_body or "parameters" in OPERATIONS[method, path]:
-            send_generated(
-                st.one_of(operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode)
-            )
+            send_generated(st.one_of(operation.as_strategy(lease_mode=mode) for mode in schemathesis.LeaseMode))
     print(method, path, dict(sorted(statuses.items())))  # noqa: T201

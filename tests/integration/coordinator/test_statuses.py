@@ -83,10 +83,10 @@ def test_presence_renews_a_status_and_notices_an_outage(parties: Parties, server
 
 def test_a_worker_gets_only_the_statuses_that_explain_its_wait(parties: Parties, server: Server) -> None:
     job, verifier, (reader, late, _) = parties.post_job(replicas=3), parties.verifiers[0], parties.workers
-    generations = [job.claim(worker, slot) for slot, worker in enumerate(parties.workers)]
+    leases = [job.claim(worker, slot) for slot, worker in enumerate(parties.workers)]
     for worker in parties.workers:
         server.client(worker).put_status(job.id, Status(role="worker", account=worker.account, state="working"))
-    awaited = tuple(Awaited(worker=worker, seconds=1, seconds_left=worker.slot) for worker in generations[:0:-1])
+    awaited = tuple(Awaited(worker=worker, seconds=1, seconds_left=worker.slot) for worker in leases[:0:-1])
     status = Status(role="verifier", account=verifier.account, state="working", awaited=awaited)
     assert len(server.client(verifier).put_status(job.id, status)) == 4
 

@@ -50,11 +50,11 @@ def test_the_feed_keeps_its_order_and_takes_a_message_once(
 ) -> None:
     monkeypatch.setattr("sentinel_market.coordinator.database.messages.MAX_PAGE_BYTES", 5000)
     job, worker = parties.post_job(), parties.workers[0]
-    generation = job.claim(worker, 0)
+    lease = job.claim(worker, 0)
     client = server.client(worker)
-    assert get_status(server.post, worker, job.update(generation, digest_blob(b"update"))) == 409
+    assert get_status(server.post, worker, job.update(lease, digest_blob(b"update"))) == 409
     blob = client.put_blob(job.id, b"update")
-    sent = [server.post(worker, job.update(generation, blob, cursor)) for cursor in (0, 1, 2, 1)][:3]
+    sent = [server.post(worker, job.update(lease, blob, cursor)) for cursor in (0, 1, 2, 1)][:3]
     sent += [server.post(verifier, job.held_out()) for verifier in parties.verifiers]
 
     pages = [client.read_feed(job.id)]
@@ -81,7 +81,7 @@ def test_neither_a_stranger_nor_a_worker_pushes_out_data(parties: Parties, start
     server = start_server(max_job_bytes=10_000_000, max_job_messages=200)
     job, own_job = parties.post_job(replicas=2), parties.post_job(parties.outsider)
     hog, honest, successor = parties.workers
-    generation, honest_generation = job.claim(hog, 0), job.claim(honest, 1)
+    lease, honest_lease = job.claim(hog, 0), job.claim(honest, 1)
     data = server.client(parties.submitter).put_blob(job.id, DATA)
 
     def count_taken(send: Callable[[int], object]) -> int:
@@ -91,11 +91,11 @@ def test_neither_a_stranger_nor_a_worker_pushes_out_data(parties: Parties, start
 
     assert get_status(server.client(parties.outsider).put_blob, job.id, bytes(3_000_000)) == 403
     count_taken(lambda _: server.client(parties.outsider).put_blob(own_job.id, secrets.token_bytes(200_000)))
-    assert count_taken(lambda index: server.post(hog, job.update(generation, data, loss=index))) == 20
+    assert count_taken(lambda index: server.post(hog, job.update(lease, data, loss=index))) == 20
     assert count_taken(lambda _: server.client(hog).put_blob(job.id, secrets.token_bytes(200_000))) == 4
-    job.leave(hog, generation)
+    job.leave(hog, lease)
 
-    for worker, claimed in ((honest, honest_generation), (successor, job.claim(successor, 0))):
+    for worker, claimed in ((honest, honest_lease), (successor, job.claim(successor, 0))):
         server.post(worker, job.update(claimed, server.client(worker).put_blob(job.id, secrets.token_bytes(900_000))))
         assert server.client(worker).get_blob(job.id, data, max_bytes=1000) == DATA
     server.put_checkpoint(parties.verifiers[0], job)
@@ -277,10 +277,10 @@ def test_a_restart_keeps_the_feed_the_blobs_and_the_counts(parties: Parties, sta
 def test_after_a_loss_of_storage_any_party_uploads_everything_again(parties: Parties, server: Server) -> None:
     job, verifier = parties.post_job(), parties.verifiers[0]
     departed, worker, _ = parties.workers
-    generation = job.claim(departed, 0)
-    update = server.post(departed, job.update(generation, server.client(departed).put_blob(job.id, b"update")))
+    lease = job.claim(departed, 0)
+    update = server.post(departed, job.update(lease, server.client(departed).put_blob(job.id, b"update")))
     held_out = server.post(verifier, job.held_out())
-    job.leave(departed, generation)
+    job.leave(departed, lease)
     job.claim(worker, 0)
     client = server.client(worker)
     before = client.read_feed(job.id)

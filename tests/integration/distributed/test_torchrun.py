@@ -21,7 +21,7 @@ from lab.bench.programs import post_job
 from lab.harness.network import PASSWORD, LocalNetwork
 from sentinel_market.compute.device import Devices
 from sentinel_market.config.job import ModelSection
-from sentinel_market.protocol.market import GenerationId, Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.runtime.job_process import native_class
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
@@ -96,10 +96,10 @@ def find_ranks(launcher: psutil.Popen) -> list[psutil.Process]:
 def paid_steps(network: LocalNetwork, job: Job, slot: int = 0) -> int:
     """Return the paid steps of the first worker in a slot."""
     records = network.reader.market.list_records(job)
-    return sum(work.steps for record in records for work in record.work if (work.slot, work.generation) == (slot, 1))
+    return sum(work.steps for record in records for work in record.work if (work.slot, work.lease) == (slot, 1))
 
 
-def dropped(network: LocalNetwork, job: Job) -> list[GenerationId]:
+def dropped(network: LocalNetwork, job: Job) -> list[LeaseId]:
     return [worker for record in network.reader.market.list_records(job) for worker in record.dropped]
 
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from lab.harness.prompts import digits_corpus
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import GenerationId, RoundRecord
+from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
@@ -89,13 +89,13 @@ def assert_slashed(market: Market, job_id: str, cheat: Party) -> None:
 
 
 def dropped_accounts(market: Market, records: Sequence[RoundRecord]) -> set[str]:
-    generations = ((record.job, worker) for record in records for worker in record.dropped)
-    return {market.chain.market.get_generation(job_id, worker).worker for job_id, worker in generations}
+    leases = ((record.job, worker) for record in records for worker in record.dropped)
+    return {market.chain.market.get_lease(job_id, worker).worker for job_id, worker in leases}
 
 
 def paid_steps(records: list[RoundRecord], slot: int = 0) -> int:
     """Return the steps that were paid to the first worker in a slot."""
-    return sum(work.steps for record in records for work in record.work if work.worker == GenerationId(slot, 1))
+    return sum(work.steps for record in records for work in record.work if work.worker == LeaseId(slot, 1))
 
 
 def read_wait(market: Market, job_id: str) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import GenerationId, Report, RoundRecord
+from sentinel_market.protocol.market import LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import (
     Envelope,
     EvidenceIndex,
@@ -74,7 +74,7 @@ def tampering_client(market: Market, party: Party, change: Callable[[Any], Messa
 
 def post_report(market: Market, job_id: str, reporter: Party, *, violation: str, evidence: str) -> str:
     """Report the first worker of slot 0, and return the id of the case."""
-    accused = market.chain.market.get_generation(job_id, GenerationId(0, 1))
+    accused = market.chain.market.get_lease(job_id, LeaseId(0, 1))
     report = Report(
         job=job_id,
         accused=accused.id,

@@ -14,7 +14,7 @@ import torch
 from sentinel_market.compute.device import Devices
 from sentinel_market.config.job import ModelSection, RoundsSection
 from sentinel_market.models.store import add_base_model, store_folder
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage, RulingMessage, TensorMessage, UpdateMessage, VoteMessage
 from sentinel_market.runtime.evidence import judge_folder, pull_evidence
 from sentinel_market.training.config import TrainingConfig
@@ -136,7 +136,7 @@ def test_in_a_pipeline_only_the_first_false_tensor_is_guilty(
 
     assert paid_steps(records, slot) == 6
     findings = [signed.message for signed in market.messages(records[0].job, FindingMessage)]
-    assert {finding.accused for finding in findings} == {GenerationId(slot, 1)}
+    assert {finding.accused for finding in findings} == {LeaseId(slot, 1)}
     if factor < 1e30:  # After an overflow the step is incomplete, and is never screened.
         assert findings[0].cause == "screen"
         assert "outside" in findings[0].details
@@ -152,7 +152,7 @@ def test_a_gradient_that_overflows_in_the_stage_before_does_not_frame_it(market:
     )
 
     findings = [signed.message for signed in market.messages(records[0].job, FindingMessage)]
-    assert {(finding.accused, finding.cause) for finding in findings} == {(GenerationId(2, 1), "suspect")}
+    assert {(finding.accused, finding.cause) for finding in findings} == {(LeaseId(2, 1), "suspect")}
 
 
 def test_a_cheat_among_replicas_loses_only_its_own_steps(market: Market, model: ModelSection) -> None:

@@ -17,7 +17,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.compute.device import Devices
 from sentinel_market.config.job import ModelSection
 from sentinel_market.config.settings import Settings
-from sentinel_market.protocol.market import GenerationId, Report
+from sentinel_market.protocol.market import LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.runtime.evidence import judge_folder, pull_evidence
@@ -34,7 +34,7 @@ from tests.support.models import cpu_class
 
 pytestmark = pytest.mark.chain
 
-WORKER = GenerationId(0, 1)
+WORKER = LeaseId(0, 1)
 
 
 class FinishedJob:

@@ -63,7 +63,7 @@ def test_a_worker_leaves_the_job_and_keeps_its_deposit(quick_market: Market, mod
     assert not dropped_accounts(market, market.wait_for_end(hostile))
 
     assert_next_job_runs(market, model, verifier)
-    assert market.job(hostile).slots[0].newest.id.generation == 1
+    assert market.job(hostile).slots[0].newest.id.lease == 1
     assert market.chain.vault.get_account(worker.account).stake == 5 * STAKE
 
 

@@ -14,7 +14,7 @@ import pytest
 from sentinel_market.chain.client import ChainClient
 from sentinel_market.config.job import ModelSection, RoundsSection
 from sentinel_market.membership.reports import read_unslashed_cases
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage, UpdateMessage, VoteMessage, sign_message
 from sentinel_market.transport.client import CoordinatorClient, FeedPage
 from tests.integration.programs.checks import assert_complete, dropped_accounts
@@ -47,7 +47,7 @@ def test_one_verifier_of_three_lies(market: Market, model: ModelSection) -> None
         if not isinstance(message, VoteMessage):
             return message
         work = tuple(replace(work, steps=work.steps + 1) for work in message.record.work)
-        record = replace(message.record, work=work, dropped=(GenerationId(0, 1),), last=True)
+        record = replace(message.record, work=work, dropped=(LeaseId(0, 1),), last=True)
         signature = liar.key.sign(bytes.fromhex(market.chain.domain.record_digest(record))).hex()
         # Its vote for the true record carries a signature that the contract would not count.
         market.connect(liar).post_message(
@@ -59,7 +59,7 @@ def test_one_verifier_of_three_lies(market: Market, model: ModelSection) -> None
     spec = make_spec(model, steps=10)
     job_id = market.post(spec, [liar, market.start_verifier().party, market.start_verifier().party])
     finding = FindingMessage(
-        job=job_id, accused=GenerationId(0, 1), replica=0, cursor=0, cause="rule", details="", reason="", evidence=None
+        job=job_id, accused=LeaseId(0, 1), replica=0, cursor=0, cause="rule", details="", reason="", evidence=None
     )
     market.connect(liar).post_message(job_id, sign_message(liar.key, finding).envelope)
     worker = market.start_worker().party

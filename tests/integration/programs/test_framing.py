@@ -12,7 +12,7 @@ import torch
 
 from sentinel_market.compute.device import Devices
 from sentinel_market.config.job import ComputeClass, ModelSection
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.runtime import rank
 from sentinel_market.runtime.evidence import judge_folder, pull_evidence
@@ -29,7 +29,7 @@ from tests.support.models import cpu_class
 
 pytestmark = pytest.mark.chain
 
-FIRST = GenerationId(0, 1)
+FIRST = LeaseId(0, 1)
 
 
 def next_float(tensor: torch.Tensor) -> torch.Tensor:

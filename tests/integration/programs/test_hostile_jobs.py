@@ -10,7 +10,7 @@ import torch
 
 from lab.harness.workloads import tiny_workload
 from sentinel_market.config.job import JobSpec, ModelSection, StartSection
-from sentinel_market.protocol.market import GAP, GenerationId, RoundRecord
+from sentinel_market.protocol.market import GAP, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import (
     CheckpointManifest,
     TensorMessage,
@@ -35,7 +35,7 @@ from verifier.acceptance import Inspection, inspect_job
 
 pytestmark = pytest.mark.chain
 
-VICTIM = GenerationId(0, 1)
+VICTIM = LeaseId(0, 1)
 
 
 class HostileJob:
@@ -56,7 +56,7 @@ class HostileJob:
             presence.set("working")
             participant.stopping.wait()
 
-    def record(self, roster: tuple[GenerationId, ...], cursor: int, *, seed: int = 0) -> None:
+    def record(self, roster: tuple[LeaseId, ...], cursor: int, *, seed: int = 0) -> None:
         """Close a round that pays nothing, with the first weights of a seed as its checkpoint."""
         client, chain = self.market.client, self.attacker.chain
         blobs = tuple(client.put_blob(self.id, Checkpoint.initial(model, seed).to_bytes()) for model in self.stages)
@@ -91,7 +91,7 @@ def test_records_that_move_the_cursor_without_pay_lose_the_worker(market: Market
 
 def test_a_record_that_names_nobody_does_not_hold_the_worker(market: Market, model: ModelSection) -> None:
     job = HostileJob(market, make_spec(model))
-    job.record((GenerationId(0, 99),), 0)
+    job.record((LeaseId(0, 99),), 0)
 
     market.wait_until(job.has_lost_its_worker)
     spec = make_spec(model, steps=2)

@@ -21,7 +21,7 @@ from sentinel_market.client.tiny_model import tiny_model
 from sentinel_market.config.job import ModelSection, RoundsSection
 from sentinel_market.config.settings import PasswordSource, Settings
 from sentinel_market.costs.storage import max_worker_blob_bytes
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.transport.client import CoordinatorClient
@@ -41,7 +41,7 @@ from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
 
-FIRST = GenerationId(0, 1)
+FIRST = LeaseId(0, 1)
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     folder = start_sleeper(market, party, cursor=1, wake=wake).participant.directory / job_id
     try:
         market.wait_until(lambda: short_address(party.account) in read_wait(market, job_id))
-        market.wait_until(lambda: market.chain.market.get_generation(job_id, FIRST).dropped)
+        market.wait_until(lambda: market.chain.market.get_lease(job_id, FIRST).dropped)
         assert folder.exists()
     finally:
         wake.set()

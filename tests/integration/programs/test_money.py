@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from sentinel_market.config.job import ModelSection, RoundsSection
-from sentinel_market.protocol.market import NO_CHECKPOINT, GenerationId
+from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
 from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.runtime.presence import Presence
 from sentinel_market.utils.errors import TransactionRejectedError
@@ -43,8 +43,8 @@ def test_a_job_that_closes_after_the_claims_frees_the_stake_at_once(market: Mark
     assert not market.job(job_id).has_ended
 
 
-def wait_for_drop(market: Market, job_id: str, generation: GenerationId) -> None:
-    market.wait_until(lambda: market.chain.market.get_generation(job_id, generation).dropped)
+def wait_for_drop(market: Market, job_id: str, lease: LeaseId) -> None:
+    market.wait_until(lambda: market.chain.market.get_lease(job_id, lease).dropped)
 
 
 def stay_silent(market: Market, job_id: str, attacker: Party) -> None:
@@ -52,7 +52,7 @@ def stay_silent(market: Market, job_id: str, attacker: Party) -> None:
 
 
 def leave_and_claim(market: Market, job_id: str, attacker: Party) -> None:
-    """Stay in contact, and begin a new generation before the timeout."""
+    """Stay in contact, and begin a new lease before the timeout."""
     with Presence(market.start(attacker, lambda _: None).participant, job_id, "worker") as presence:
         first = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
         presence.set("working")
@@ -69,7 +69,7 @@ def do_one_step_and_stall(market: Market, job_id: str, attacker: Party) -> None:
     program = market.start_worker(attacker, trainer=hanging_trainer(1, wake))
     try:
         market.wait_until(lambda: market.job(job_id).claimed)
-        wait_for_drop(market, job_id, GenerationId(0, 1))
+        wait_for_drop(market, job_id, LeaseId(0, 1))
     finally:
         program.participant.stopping.set()
         wake.set()

@@ -14,7 +14,7 @@ from sentinel_market.chain.client import ChainClient
 from sentinel_market.config.hours import WorkingHours
 from sentinel_market.config.job import ModelSection, RoundsSection
 from sentinel_market.config.pause import PauseSwitch
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.runtime.job_process import JobProcess
 from sentinel_market.runtime.participant import Participant
@@ -67,8 +67,8 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
         def assert_paid_in_full(number: int) -> None:
             steps = 1 + max(signed.message.cursor for signed in market.messages(job_id, UpdateMessage))
             market.wait_for_steps(job_id, steps)
-            generation = market.chain.market.get_generation(job_id, GenerationId(0, number))
-            assert generation.earned and not generation.dropped
+            lease = market.chain.market.get_lease(job_id, LeaseId(0, number))
+            assert lease.earned and not lease.dropped
             assert market.chain.vault.get_account(party.account).stake == 5 * STAKE
 
         monkeypatch.setattr(client, "put_blob", hold_upload)
@@ -103,7 +103,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
 
         clock[0] = datetime.fromisoformat("2026-01-06 22:00")
         market.wait_until(lambda: market.job(job_id).holders)
-        market.wait_until(lambda: market.chain.market.get_generation(job_id, GenerationId(0, 2)).earned)
+        market.wait_until(lambda: market.chain.market.get_lease(job_id, LeaseId(0, 2)).earned)
         clock[0] = datetime.fromisoformat("2026-01-07 07:00")
         market.net.advance_time(10)
         market.wait_until(is_resting)

@@ -131,7 +131,7 @@ def test_a_worker_that_leaves_is_paid_for_all_its_updates_and_another_goes_on(
     records = market.wait_for_end(job_id)
 
     assert_complete(market, spec, records)
-    assert sum(work.steps for record in records for work in record.work if work.generation == 1) == updates < 30
+    assert sum(work.steps for record in records for work in record.work if work.lease == 1) == updates < 30
     assert not dropped_accounts(market, records)
 
 

@@ -56,7 +56,7 @@ class ScriptedJob:
         self.verifiers = [market.net.party() for _ in range(3)]
         self.job_id = market.post(self.spec, self.verifiers)
         accept_job(self.job_id, self.verifiers)
-        self.generation = self.worker.chain.market.claim_slot(self.job_id, 0, self.worker.account)
+        self.lease = self.worker.chain.market.claim_slot(self.job_id, 0, self.worker.account)
         self.checkpoints: list[str] = []
         first = self.record(0, work=())
         self.run = plan_round(self.job_id, self.spec, first, market.job(self.job_id).newest_record).replicas[0].run
@@ -67,9 +67,7 @@ class ScriptedJob:
         blob = Checkpoint.initial(self.model, seed=len(self.checkpoints)).to_bytes()
         manifest = CheckpointManifest(stages=(self.market.client.put_blob(self.job_id, blob),))
         self.checkpoints.append(self.market.client.put_blob(self.job_id, manifest.to_bytes()))
-        return close_round(
-            self.job_id, self.verifiers, self.generation, steps, checkpoint=self.checkpoints[-1], **changes
-        )
+        return close_round(self.job_id, self.verifiers, self.lease, steps, checkpoint=self.checkpoints[-1], **changes)
 
     def publish(self, party: Party, message: Message) -> None:
         with self.market.connect(party) as client:
@@ -78,7 +76,7 @@ class ScriptedJob:
     def update(self, cursor: int, loss: int, *, signer: Party | None = None, run: str = "") -> None:
         message = UpdateMessage(
             job=self.job_id,
-            worker=self.generation,
+            worker=self.lease,
             run=run or self.run,
             replica=0,
             cursor=cursor,
@@ -110,7 +108,7 @@ class ScriptedJob:
         figures = {"cause": "screen", "details": "l2 is 9.1, and the threshold is 1.2", "reason": reason}
         self.publish(
             party,
-            FindingMessage(job=self.job_id, accused=self.generation, replica=0, cursor=4, evidence=None, **figures),
+            FindingMessage(job=self.job_id, accused=self.lease, replica=0, cursor=4, evidence=None, **figures),
         )
 
 
@@ -162,19 +160,19 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
     history, (first, second, _) = script.history, script.verifiers
     for cursor in range(4):
         script.update(cursor, 5)
-    rival = make_record(script.market.job(script.job_id), script.generation, 1, checkpoint=script.checkpoints[0])
+    rival = make_record(script.market.job(script.job_id), script.lease, 1, checkpoint=script.checkpoints[0])
     script.vote(first, rival, audited=(0, 1, 2, 3))
     history.refresh()
     script.vote(first, script.record(2), audited=(0, 2))
     script.vote(second, replace(rival, parent=script.market.job(script.job_id).newest_record), audited=(2, 3))
     script.vote(second, script.record(1), audited=(2,))
     script.accuse(first, "<script>")
-    script.vote(first, script.record(0, work=(), dropped=(script.generation,), last=True), reason="it lied")
+    script.vote(first, script.record(0, work=(), dropped=(script.lease,), last=True), reason="it lied")
 
     history.refresh()
     assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 2)]
     assert (list(history.losses), history.steps_seen, history.diverged) == ([0, 1, 2], 3, False)
-    name = f"worker {short_address(history.generations[script.generation].worker)}"
+    name = f"worker {short_address(history.leases[script.lease].worker)}"
     assert describe_incidents(history)[:5] == [
         f"Step 5: the EMA check flagged {name} (l2 is 9.1, and the threshold is 1.2).",
         f"Step 5: a verifier refused the result of {name} (<script>).",

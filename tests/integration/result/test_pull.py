@@ -137,7 +137,7 @@ def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
     with pytest.raises(ConfigError, match="cannot be audited afterwards"):
         replay_result(folder, num_audits=1)
     (folder / UPDATES_FILE).write_text("".join((folder / UPDATES_FILE).read_text().splitlines(keepends=True)[1:]))
-    assert replay_result(folder).problems == ("the signed update of slot 0, generation 1 for step 1 is missing",)
+    assert replay_result(folder).problems == ("the signed update of slot 0, lease 1 for step 1 is missing",)
 
 
 @pytest.mark.usefixtures("no_audit_before_records")

@@ -26,7 +26,7 @@ from sentinel_market.config.job import ComputeClass, ModelSection, RoundsSection
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import ReportMessage, sign_message
 from sentinel_market.runtime.measurement import measure_machine
 from sentinel_market.runtime.participant import Participant
@@ -200,7 +200,7 @@ def test_all_views_follow_a_live_network(
 
     # The verifier reports an honest worker, without a finding and with junk as its evidence.
     with market.connect(verifier) as client:
-        report = make_report(job_id, verifier, GenerationId(0, 1), evidence=client.put_blob(job_id, b"junk"))
+        report = make_report(job_id, verifier, LeaseId(0, 1), evidence=client.put_blob(job_id, b"junk"))
         case_id = market.chain.domain.report_digest(report)
         message = ReportMessage(job=job_id, report=report, signature=verifier.key.sign(bytes.fromhex(case_id)).hex())
         client.post_message(job_id, sign_message(verifier.key, message).envelope)

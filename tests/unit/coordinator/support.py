@@ -15,13 +15,13 @@ from sentinel_market.config.job import (
     TrainingSection,
 )
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
-from sentinel_market.protocol.market import GenerationId, Terms
+from sentinel_market.protocol.market import LeaseId, Terms
 from sentinel_market.protocol.messages import ClaimDigests, UpdateMessage, digest_blob
 
 DATA = b"the private examples of the submitter"
 DIGEST = "ab" * 32
 PRICE = 10**16
-WORKER = GenerationId(2**16 - 1, 2**32 - 1)
+WORKER = LeaseId(2**16 - 1, 2**32 - 1)
 COMPUTE_CLASS = ComputeClass(id="c" * 64, name="Some CPU, 1 thread", kind="cpu", threads=1)
 _MODEL = ModelSection(
     name="tiny",

@@ -13,7 +13,7 @@ from sentinel_market.config.job import (
     RoundsSection,
     TrainingSection,
 )
-from sentinel_market.protocol.market import Generation, GenerationId, Job, RoundRecord, Slot, Terms, Work
+from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Slot, Terms, Work
 
 JOB = "1" * 64
 PARENT = "2" * 64
@@ -33,24 +33,24 @@ def make_spec(*, stages: int = 1, replicas: int = 1, steps: int = 100, round_ste
     )
 
 
-def first_generations(*slots: int) -> tuple[GenerationId, ...]:
-    """Return the first generation of each of these slots."""
-    return tuple(GenerationId(slot, 1) for slot in slots)
+def first_leases(*slots: int) -> tuple[LeaseId, ...]:
+    """Return the first lease of each of these slots."""
+    return tuple(LeaseId(slot, 1) for slot in slots)
 
 
-def make_record(roster: tuple[GenerationId, ...], cursors: tuple[int, ...], work: tuple[Work, ...] = ()) -> RoundRecord:
+def make_record(roster: tuple[LeaseId, ...], cursors: tuple[int, ...], work: tuple[Work, ...] = ()) -> RoundRecord:
     return RoundRecord(
         job=JOB, parent=JOB, work=work, checkpoint="4" * 64, roster=roster, cursors=cursors, dropped=(), last=False
     )
 
 
-def make_job(spec: JobSpec, holders: Iterable[GenerationId], *, closed: bool = False, account: str = "") -> Job:
-    """Return a job in which these generations hold their slots, each for its own account unless one is given."""
+def make_job(spec: JobSpec, holders: Iterable[LeaseId], *, closed: bool = False, account: str = "") -> Job:
+    """Return a job in which these leases hold their slots, each for its own account unless one is given."""
     slots = tuple(
         Slot(
             vacant=False,
             price=1,
-            newest=Generation(
+            newest=Lease(
                 job=JOB,
                 id=holder,
                 worker=account or str(holder),

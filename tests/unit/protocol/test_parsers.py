@@ -27,11 +27,11 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.signing import SigningKey, collect_signatures
 from sentinel_market.runtime.session import require_job_file
 from sentinel_market.utils.errors import JobSpecError, MalformedError
-from tests.unit.protocol.support import JOB, first_generations, make_record, make_spec
+from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
 
 KEY = SigningKey(b"\x01" * 32)
 VOTE = VoteMessage(
-    job=JOB, record=make_record(first_generations(0), (0,)), signature="0" * 130, audited=((0, 1),), reasons=("a",)
+    job=JOB, record=make_record(first_leases(0), (0,)), signature="0" * 130, audited=((0, 1),), reasons=("a",)
 )
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),

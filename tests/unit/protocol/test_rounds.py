@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import GAP, GenerationId, Job, Work
+from sentinel_market.protocol.market import GAP, Job, LeaseId, Work
 from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, plan_round
 from sentinel_market.utils.errors import MalformedError
-from tests.unit.protocol.support import JOB, PARENT, first_generations, make_job, make_record, make_spec
+from tests.unit.protocol.support import JOB, PARENT, first_leases, make_job, make_record, make_spec
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
 
 
-def make_plan(spec: JobSpec, roster: tuple[GenerationId, ...], cursors: tuple[int, ...]) -> RoundPlan:
+def make_plan(spec: JobSpec, roster: tuple[LeaseId, ...], cursors: tuple[int, ...]) -> RoundPlan:
     return plan_round(JOB, spec, make_record(roster, cursors), PARENT)
 
 
@@ -36,7 +36,7 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
 
 def test_replicas_share_the_remaining_steps_and_the_schedule() -> None:
     spec = make_spec(replicas=4)
-    plan = make_plan(spec, (*first_generations(0, 1), GAP, *first_generations(3)), (40, 30, 13, 10))
+    plan = make_plan(spec, (*first_leases(0, 1), GAP, *first_leases(3)), (40, 30, 13, 10))
 
     assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [
         (0, 40, 3),
@@ -47,19 +47,19 @@ def test_replicas_share_the_remaining_steps_and_the_schedule() -> None:
 
 
 def test_a_round_is_never_longer_than_a_workers_limit_of_unrecorded_work() -> None:
-    assert [
-        make_plan(make_spec(steps=steps), first_generations(0), (0,)).replicas[0].steps for steps in (3, 20, 100)
-    ] == [1, 4, 10]
+    assert [make_plan(make_spec(steps=steps), first_leases(0), (0,)).replicas[0].steps for steps in (3, 20, 100)] == [
+        1,
+        4,
+        10,
+    ]
 
 
 def test_a_single_replica_continues_until_a_member_changes() -> None:
     spec = make_spec(stages=2)
-    work = tuple(Work(slot=slot, generation=1, steps=10, newest_update=str(slot) * 64) for slot in (0, 1))
-    (start,) = make_plan(spec, first_generations(0, 1), (0,)).replicas
-    (same,) = plan_round(JOB, spec, make_record(first_generations(0, 1), (10,), work), "5" * 64).replicas
-    (changed,) = plan_round(
-        JOB, spec, make_record((*first_generations(0), GenerationId(1, 2)), (10,), work), "5" * 64
-    ).replicas
+    work = tuple(Work(slot=slot, lease=1, steps=10, newest_update=str(slot) * 64) for slot in (0, 1))
+    (start,) = make_plan(spec, first_leases(0, 1), (0,)).replicas
+    (same,) = plan_round(JOB, spec, make_record(first_leases(0, 1), (10,), work), "5" * 64).replicas
+    (changed,) = plan_round(JOB, spec, make_record((*first_leases(0), LeaseId(1, 2)), (10,), work), "5" * 64).replicas
 
     assert (same.run, same.previous) == (start.run, ("0" * 64, "1" * 64))
     assert changed.run != start.run
@@ -69,86 +69,86 @@ def test_a_single_replica_continues_until_a_member_changes() -> None:
 @pytest.mark.parametrize(
     ("roster", "cursors"),
     [
-        (first_generations(0), (0, 0)),
-        (first_generations(0, 1, 2, 3), (0,)),
-        (first_generations(0, 1, 2, 3), (2**31, 0)),
-        (first_generations(1, 0, 2, 3), (0, 0)),
-        (first_generations(0, 1, 0, 1), (0, 0)),
+        (first_leases(0), (0, 0)),
+        (first_leases(0, 1, 2, 3), (0,)),
+        (first_leases(0, 1, 2, 3), (2**31, 0)),
+        (first_leases(1, 0, 2, 3), (0, 0)),
+        (first_leases(0, 1, 0, 1), (0, 0)),
     ],
 )
 def test_a_record_that_does_not_fit_the_job_gives_no_plan(
-    roster: tuple[GenerationId, ...], cursors: tuple[int, ...]
+    roster: tuple[LeaseId, ...], cursors: tuple[int, ...]
 ) -> None:
     with pytest.raises(MalformedError):
         make_plan(make_spec(stages=2, replicas=2), roster, cursors)
 
 
 def test_workers_of_similar_speed_share_a_pipeline() -> None:
-    speeds = dict(zip(first_generations(0, 1, 2, 3), (900, 100, 100, 900), strict=True))
+    speeds = dict(zip(first_leases(0, 1, 2, 3), (900, 100, 100, 900), strict=True))
 
-    assert build_roster(make_spec(stages=2, replicas=3), first_generations(0, 1, 2, 3, 4), speeds) == (
-        *first_generations(2, 1, 0, 3, 4),
+    assert build_roster(make_spec(stages=2, replicas=3), first_leases(0, 1, 2, 3, 4), speeds) == (
+        *first_leases(2, 1, 0, 3, 4),
         GAP,
     )
 
 
 def test_a_record_is_due_when_all_have_finished_or_the_time_is_over() -> None:
     spec = make_spec(replicas=2)
-    plan, job = make_plan(spec, first_generations(0, 1), (0, 0)), make_job(spec, first_generations(0, 1))
+    plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
     assert not decide_ends(spec, plan, job, [10, 9], seconds=99)
     assert not decide_ends(spec, plan, job, [0, 0], seconds=1000)
     assert decide_ends(spec, plan, job, [10, 10])
     assert decide_ends(spec, plan, job, [10, 0], seconds=100)
-    assert decide_ends(spec, plan, make_job(spec, first_generations(0)), [10, 3])
+    assert decide_ends(spec, plan, make_job(spec, first_leases(0)), [10, 3])
 
 
 def test_a_claimed_slot_ends_a_round_only_if_it_lets_a_replica_work() -> None:
     spec = make_spec(stages=2, replicas=2)
-    roster = (*first_generations(0, 1), GAP, GAP)
+    roster = (*first_leases(0, 1), GAP, GAP)
 
-    assert not decide_ends(spec, make_plan(spec, roster, (0, 0)), make_job(spec, first_generations(0, 1, 2)), [0])
-    assert decide_ends(spec, make_plan(spec, roster, (0, 0)), make_job(spec, first_generations(0, 1, 2, 3)), [0])[
+    assert not decide_ends(spec, make_plan(spec, roster, (0, 0)), make_job(spec, first_leases(0, 1, 2)), [0])
+    assert decide_ends(spec, make_plan(spec, roster, (0, 0)), make_job(spec, first_leases(0, 1, 2, 3)), [0])[
         0
-    ].roster == first_generations(0, 1, 2, 3)
-    assert not decide_ends(spec, make_plan(spec, roster, (99, 0)), make_job(spec, first_generations(0, 1, 2, 3)), [0])
+    ].roster == first_leases(0, 1, 2, 3)
+    assert not decide_ends(spec, make_plan(spec, roster, (99, 0)), make_job(spec, first_leases(0, 1, 2, 3)), [0])
 
 
 def test_a_worker_that_has_left_stays_on_the_roster_until_its_steps_are_paid() -> None:
     spec = make_spec()
-    plan, job = make_plan(spec, first_generations(0), (0,)), make_job(spec, [], closed=True)
+    plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, [], closed=True)
 
-    assert [(end.roster, end.last) for end in decide_ends(spec, plan, job, [10])] == [(first_generations(0), False)]
+    assert [(end.roster, end.last) for end in decide_ends(spec, plan, job, [10])] == [(first_leases(0), False)]
     assert [(end.roster, end.last) for end in decide_ends(spec, plan, job, [9])] == [((GAP,), True)]
 
 
 def test_a_verifier_that_saw_a_timeout_also_signs_the_record_without_it() -> None:
     spec = make_spec(replicas=2)
-    plan, job = make_plan(spec, first_generations(0, 1), (0, 0)), make_job(spec, first_generations(0, 1))
+    plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
-    strict, lenient = decide_ends(spec, plan, job, [10, 1], seconds=100, timed_out={GenerationId(1, 1): "silent"})
+    strict, lenient = decide_ends(spec, plan, job, [10, 1], seconds=100, timed_out={LeaseId(1, 1): "silent"})
 
     assert [lenient] == decide_ends(spec, plan, job, [10, 1], seconds=100)
-    assert (list(strict.dropped), strict.roster) == ([GenerationId(1, 1)], (*first_generations(0), GAP))
+    assert (list(strict.dropped), strict.roster) == ([LeaseId(1, 1)], (*first_leases(0), GAP))
 
 
 def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:
     spec = make_spec(replicas=2)
-    job = make_job(spec, first_generations(0, 1), account="same")
+    job = make_job(spec, first_leases(0, 1), account="same")
 
     (end,) = decide_ends(
-        spec, make_plan(spec, first_generations(0, 1), (0, 0)), job, [1, 1], faulty={GenerationId(0, 1): "false"}
+        spec, make_plan(spec, first_leases(0, 1), (0, 0)), job, [1, 1], faulty={LeaseId(0, 1): "false"}
     )
 
-    assert end.roster == (*first_generations(1), GAP)
+    assert end.roster == (*first_leases(1), GAP)
 
 
 def test_verifiers_that_disagree_about_an_update_come_to_one_record_after_a_timeout() -> None:
     spec = make_spec()
     plan, job, worker = (
-        make_plan(spec, first_generations(0), (0,)),
-        make_job(spec, first_generations(0)),
-        GenerationId(0, 1),
+        make_plan(spec, first_leases(0), (0,)),
+        make_job(spec, first_leases(0)),
+        LeaseId(0, 1),
     )
 
     def find_common_ends(seconds: int) -> list[RoundEnd]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from sentinel_market.protocol.market import GenerationId, Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.status import Awaited, SeenStatus
 from sentinel_market.protocol.waits import describe_wait, verifier_silence
 from sentinel_market.utils.text import short_address
@@ -26,7 +26,7 @@ def describe(job: Job, *statuses: SeenStatus, step_seconds: float = 0) -> str:
     return describe_wait(job, statuses, contact_seconds=CONTACT_SECONDS, step_seconds=step_seconds) or ""
 
 
-def awaiting(seconds: int, worker: GenerationId = FIRST) -> SeenStatus:
+def awaiting(seconds: int, worker: LeaseId = FIRST) -> SeenStatus:
     return verifier_status("working", awaited=(Awaited(worker=worker, seconds=seconds, seconds_left=30),))
 
 
@@ -61,7 +61,7 @@ def test_a_worker_is_named_when_it_is_out_of_contact_or_slower_than_a_step() -> 
     assert not describe(job, awaiting(100), in_contact, step_seconds=300)
     assert WORKER in describe(job, awaiting(100), in_contact)
     assert WORKER in describe(job, awaiting(5), worker_status("working", age=40), step_seconds=300)
-    assert not describe(job, awaiting(100, GenerationId(7, 1)), in_contact)
+    assert not describe(job, awaiting(100, LeaseId(7, 1)), in_contact)
 
 
 def test_the_line_changes_rarely() -> None:

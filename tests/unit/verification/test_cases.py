@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from sentinel_market.protocol.market import Domain, GenerationId, Report, Slash
+from sentinel_market.protocol.market import Domain, LeaseId, Report, Slash
 from sentinel_market.protocol.messages import ReportMessage, RulingMessage, Signed, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.verification.cases import collect_cases
@@ -14,7 +14,7 @@ JOB = "1" * 64
 REPORTER, JUDGE, OTHER = (SigningKey(bytes([number]) * 32) for number in (1, 2, 3))
 DOMAIN = Domain(chain_id=1, market=OTHER.address, court=OTHER.address)
 REPORT = Report(
-    job=JOB, accused=GenerationId(0, 1), key=OTHER.address, reporter=REPORTER.address, violation=JOB, evidence=JOB
+    job=JOB, accused=LeaseId(0, 1), key=OTHER.address, reporter=REPORTER.address, violation=JOB, evidence=JOB
 )
 
 

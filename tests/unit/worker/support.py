@@ -6,9 +6,9 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
-from sentinel_market.protocol.market import GenerationId, Job, Slot
+from sentinel_market.protocol.market import Job, LeaseId, Slot
 from sentinel_market.protocol.status import SeenStatus, Status
-from tests.unit.protocol.support import first_generations, make_job, make_spec
+from tests.unit.protocol.support import first_leases, make_job, make_spec
 
 CONTACT_SECONDS = 60
 VERIFIERS = tuple("0x" + digit * 40 for digit in "abc")
@@ -22,7 +22,7 @@ def accepted_job(
     held: Collection[int] = (), *, stages: int = 1, replicas: int = 1, verifiers: int = 1, **changes: Any
 ) -> Job:
     """Return a job at time 1000 in which these slots are held, each by `worker_address(slot)`."""
-    job = make_job(make_spec(stages=stages, replicas=replicas), first_generations(*range(stages * replicas)))
+    job = make_job(make_spec(stages=stages, replicas=replicas), first_leases(*range(stages * replicas)))
     slots = []
     for number, slot in enumerate(job.slots):
         assert slot.newest is not None
@@ -43,4 +43,4 @@ def worker_status(state: Any, number: int = 0, *, age: int = 0, reason: str = ""
     return SeenStatus(status=Status(role="worker", account=account, state=state, reason=reason), key=account, age=age)
 
 
-FIRST = GenerationId(0, 1)
+FIRST = LeaseId(0, 1)

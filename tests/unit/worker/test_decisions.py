@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.protocol.market import GAP, GenerationId, Job
+from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.protocol.support import JOB, PARENT, first_generations, make_record, make_spec
+from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
 from tests.unit.worker.support import VERIFIERS, accepted_job, verifier_status
 from worker.job_selection import (
     Opening,
@@ -36,7 +36,7 @@ def best_opening(job: Job, *statuses: SeenStatus, hourly_pay: int = 0) -> Openin
 
 
 def standstill(job: Job, slot: int, *statuses: SeenStatus, plan: RoundPlan = NO_PLAN) -> Standstill | None:
-    return find_standstill(job, plan, job.holders[GenerationId(slot, 1)], statuses)
+    return find_standstill(job, plan, job.holders[LeaseId(slot, 1)], statuses)
 
 
 def switches(own: Standstill, other: Opening, *, has_left_before: bool = False) -> bool:
@@ -66,7 +66,7 @@ def test_only_spare_and_queued_workers_stand_still() -> None:
     job = accepted_job([0, 1, 2], stages=2, replicas=2)
     assert [standstill(job, slot) is None for slot in range(3)] == [True, True, False]
     spec = make_spec(stages=2, replicas=2)
-    plan = plan_round(JOB, spec, make_record((*first_generations(2, 1, 0), GAP), (0, 0)), PARENT)
+    plan = plan_round(JOB, spec, make_record((*first_leases(2, 1, 0), GAP), (0, 0)), PARENT)
     assert [standstill(job, slot, plan=plan) is None for slot in range(3)] == [False, True, True]
     abandoned = standstill(accepted_job([2], stages=2, replicas=2), 2, plan=plan)
     assert abandoned is not None and (abandoned.missing, abandoned.waiting) == (1, 1)

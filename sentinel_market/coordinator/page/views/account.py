@@ -14,7 +14,7 @@ from sentinel_market.coordinator.database.listings import LastListing
 from sentinel_market.coordinator.history.queries import JobCase
 from sentinel_market.coordinator.page.views.market import ListingView, build_listing_view
 from sentinel_market.protocol.history import AccountHistory, AccountJob, DailyEarnings
-from sentinel_market.protocol.market import Generation, Job
+from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
 
 _DAY_SECONDS: Final = 86_400
@@ -112,7 +112,7 @@ class AccountFacts:
     account: Account
     is_verifier: bool
     is_owner: bool
-    slots: Sequence[tuple[Job, Generation]]
+    slots: Sequence[tuple[Job, Lease]]
     totals: AccountHistory
     days: Sequence[DailyEarnings]
     jobs: Sequence[AccountJob]
@@ -137,7 +137,7 @@ def build_account_view(facts: AccountFacts, names: dict[str, str]) -> AccountVie
         unbonding=show_amount(account.unbonding),
         unbonding_ends_at=account.unbonding_ends_at if account.unbonding else None,
         burnt_deposits=show_amount(facts.totals.burnt_deposits),
-        reservations=[_build_reservation_view(job, generation) for job, generation in facts.slots],
+        reservations=[_build_reservation_view(job, lease) for job, lease in facts.slots],
         jobs=[
             AccountJobView(
                 number=row.job.number, roles=list(row.roles), steps=row.steps, earned=show_amount(row.earned)
@@ -155,10 +155,10 @@ def build_account_view(facts: AccountFacts, names: dict[str, str]) -> AccountVie
     )
 
 
-def _build_reservation_view(job: Job, generation: Generation) -> ReservationView:
+def _build_reservation_view(job: Job, lease: Lease) -> ReservationView:
     return ReservationView(
         job=job.number,
-        slot=generation.id.slot,
+        slot=lease.id.slot,
         amount=show_amount(job.terms.stake),
         deposit=show_amount(job.terms.deposit),
     )

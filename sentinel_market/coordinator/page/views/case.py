@@ -11,7 +11,7 @@ from typing import Final
 
 from sentinel_market.chain.deployment import Deployment
 from sentinel_market.config.job import PPM
-from sentinel_market.protocol.market import GenerationId, Job, Slash
+from sentinel_market.protocol.market import Job, LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case
@@ -36,13 +36,13 @@ class Accusation:
 
     Attributes:
         id: The case's id. Without a case, it is the numbers of the job and of the finding, such as `7-1`.
-        accused: The worker's slot (its place in the job), and its generation, which counts the holders of that slot.
+        accused: The worker's slot (its place in the job), and its lease, which counts the holders of that slot.
         worker: The account of the accused worker.
         reporter: The account of the accuser.
     """
 
     id: str
-    accused: GenerationId
+    accused: LeaseId
     worker: str
     reporter: str
     finding: FindingMessage | None

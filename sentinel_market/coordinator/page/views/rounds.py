@@ -14,7 +14,7 @@ from typing import Final
 from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.page.views.case import Accusation, ScreenPoint, ScreenView, build_screen_view
 from sentinel_market.protocol.history import Event, Round
-from sentinel_market.protocol.market import GenerationId
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage
 from sentinel_market.utils.amounts import show_amount
 
@@ -131,7 +131,7 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
 
 def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> list[EventView]:
     """Return the event log, newest first like `events`. A drop has the verifier's reason while its vote is recent."""
-    reasons: dict[GenerationId, str] = {}
+    reasons: dict[LeaseId, str] = {}
     for voted in rounds:
         reasons |= zip(voted.votes[0].record.dropped, voted.votes[0].reasons, strict=False)
 
@@ -140,7 +140,7 @@ def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> li
         if event.kind == "round" and not event.amount:  # It has only changed the roster, which other events show.
             continue
         text = _EVENT_TEXTS[event.kind].format(amount=show_amount(event.amount), slot=event.slot, steps=event.steps)
-        worker = GenerationId(event.slot or 0, event.generation or 0)
+        worker = LeaseId(event.slot or 0, event.lease or 0)
         if event.kind == "dropped" and worker in reasons:
             text += f" Reason: {reasons[worker].rstrip('.')}."
         account = event.account if text[0].islower() else None

@@ -2,7 +2,7 @@
 
 Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
 to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
-round. `worker.loop` and `worker.service` call `Tenure.update` between steps and while they wait.
+round. `worker.loop` and `worker.service` call `LeaseKeeper.update` between steps and while they wait.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.market import Generation, Job
+from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, describe_wait, verifier_silence
@@ -37,8 +37,8 @@ class JobIdleError(Exception):
     """The job cannot train at present. The worker leaves, and may come back."""
 
 
-class Tenure:
-    """A generation of this worker, and its decision to leave.
+class LeaseKeeper:
+    """A lease of this worker, and its decision to leave.
 
     Args:
         presence: It must stay open for as long as the slot is held.
@@ -54,7 +54,7 @@ class Tenure:
         self,
         participant: Participant,
         job: Job,
-        generation: Generation,
+        lease: Lease,
         *,
         presence: Presence,
         availability: Availability,
@@ -62,7 +62,7 @@ class Tenure:
         find_other_work: Callable[[Standstill], int | None],
     ) -> None:
         self.job = job
-        self.generation = generation
+        self.lease = lease
         self.reason: Exception | None = None
         self._participant = participant
         self._presence = presence
@@ -70,7 +70,7 @@ class Tenure:
         self._abandoning = abandoning
         self._find_other_work = find_other_work
         self._contact_seconds = participant.chain.network.contact_seconds
-        self._hold_ends_at = generation.claimed_at + participant.chain.deployment.min_hold_period
+        self._hold_ends_at = lease.claimed_at + participant.chain.deployment.min_hold_period
         self._warnings = WarningLog(log)
         self._has_left = False
         self._is_excused = False
@@ -87,15 +87,15 @@ class Tenure:
 
     @property
     def _is_held(self) -> bool:
-        holder = self.job.holders.get(self.generation.id)
+        holder = self.job.holders.get(self.lease.id)
         # After a reorganization of the chain, the same id can belong to another worker.
-        return holder is not None and holder.key == self.generation.key
+        return holder is not None and holder.key == self.lease.key
 
     def leave(self, reason: Exception) -> None:
         """Decide to leave. The first reason counts."""
         if self.reason is None:
             self.reason = reason
-            log.info("Job %d: leaving slot %d: %s.", self.job.number, self.generation.id.slot, reason)
+            log.info("Job %d: leaving slot %d: %s.", self.job.number, self.lease.id.slot, reason)
 
     def excuse(self) -> None:
         """Note that the worker owes no further step."""
@@ -108,14 +108,14 @@ class Tenure:
             has_delivered: Whether the first step of the current run has been uploaded.
         """
         self.job = job = snapshot.job
-        replica = snapshot.plan.find_replica(self.generation.id)
+        replica = snapshot.plan.find_replica(self.lease.id)
         is_held = self._is_held
         if job.is_closed or self._abandoning.is_set() or (not is_held and self.reason is None):
             return False
 
         statuses = self._presence.statuses if self._presence.is_current else None
         is_verified = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
-        standstill = find_standstill(job, snapshot.plan, self.generation, statuses or ())
+        standstill = find_standstill(job, snapshot.plan, self.lease, statuses or ())
         try:
             if standstill is not None:
                 pay.excuse_wait()
@@ -168,12 +168,12 @@ class Tenure:
         """Leave the slot on the chain, unless the minimum hold lasts. Return whether the worker has left."""
         if not self._has_left and (self.job.is_closed or self.job.time >= self._hold_ends_at):
             try:
-                self._participant.chain.market.leave_slot(self.job.id, self.generation.id)
+                self._participant.chain.market.leave_slot(self.job.id, self.lease.id)
                 self._has_left = True
             except RecoverableError as error:
                 self._warnings.warn(error)
             except TransactionRejectedError as error:
-                if error.name != "GenerationHasEnded":  # It has ended a moment ago, or an earlier try has arrived.
+                if error.name != "LeaseHasEnded":  # It has ended a moment ago, or an earlier try has arrived.
                     self._warnings.warn(error)
         return self._has_left
 
