@@ -20,7 +20,7 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 HARDHAT := $(BIN)/node node_modules/hardhat/dist/src/cli.js
 SOLIDITY := $(shell find contracts -name '*.sol' -not -path 'contracts/test/*' 2>/dev/null)
 SOLIDITY_TESTS := $(shell find contracts/test -name '*.sol' 2>/dev/null)
-ABI := sentinel_market/chain/abi
+ABI := sentinel_market/network/chain/abi
 VENDOR := sentinel_market/coordinator/static/vendor
 
 # npm's own scripts must run under the wheel's Node, not under whatever the system has.
@@ -176,7 +176,7 @@ test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Chrom
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
 
 test-ptx: setup-dev triton ## compile the kernels of the portable class for an NVIDIA GPU, and check their instructions
-	@$(BIN)/python -m pytest -rfE -n 2 -m ptx tests/unit/compute/test_ptx.py $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -rfE -n 2 -m ptx tests/unit/train/compute/test_ptx.py $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py
@@ -233,7 +233,7 @@ fmt: $(VENV)/.dev ## sort imports and format
 reference: $(VENV)/.dev ## the generated pages in docs/reference
 	@$(BIN)/python scripts/reference.py
 
-abi: artifacts/.compiled ## the contracts' ABI and bytecode in sentinel_market/chain/abi
+abi: artifacts/.compiled ## the contracts' ABI and bytecode in sentinel_market/network/chain/abi
 	@$(BIN)/node scripts/export_abi.mjs
 
 clean: ## remove what was built and installed; runs/ and ~/.sentinel/ (keys!) stay

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from peft import AutoPeftModelForCausalLM
 from transformers import AutoTokenizer
 
-from sentinel_market.client import Client, Options, read_options
+from sentinel_market.submitter import Client, Options, read_options
 from sentinel_market.utils.errors import ConfigError, SentinelError
 
 NUM_FEATURES = 2048

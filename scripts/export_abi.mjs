@@ -1,4 +1,4 @@
-// Writes the ABI of each contract to sentinel_market/chain/abi/, byte for byte the same on every machine.
+// Writes the ABI of each contract to sentinel_market/network/chain/abi/, byte for byte the same on every machine.
 // Only the court and the test token come with bytecode, because deploying the court deploys the other contracts.
 import fs from "node:fs";
 import path from "node:path";
@@ -14,7 +14,7 @@ const sources = {
   Court: "Court",
 };
 const deployed = ["Token", "Court"];
-const out = path.join(root, "sentinel_market", "chain", "abi");
+const out = path.join(root, "sentinel_market", "network", "chain", "abi");
 const key = (item) => `${item.type}:${item.name ?? ""}:${JSON.stringify(item.inputs ?? [])}`;
 
 fs.mkdirSync(out, { recursive: true });

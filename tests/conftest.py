@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before a test imports eth-account.
-from sentinel_market.compute.device import with_deterministic_settings
+from sentinel_market.utils.startup import with_deterministic_settings
 from tests.support.simulated_cuda.build import SKIP_PREFIX
 
 # Properties are held to what they compute, not to how fast: a busy machine stands still for seconds. And they are tried
@@ -54,7 +54,7 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 def pytest_collection_finish() -> None:
     """All libraries are imported by now. The garbage collector need not walk through them again and again."""
-    from sentinel_market.compute.classes import apply_settings
+    from sentinel_market.train.compute.classes import apply_settings
 
     apply_settings(threads=1)
     gc.freeze()

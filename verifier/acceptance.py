@@ -11,35 +11,36 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import JobSpec
-from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
-from sentinel_market.costs import fees, rates
-from sentinel_market.costs.estimates import can_audit_in_time, verifier_seconds, workload_on
-from sentinel_market.costs.workload import checking_seconds
-from sentinel_market.models.architecture import require_valid_architecture
-from sentinel_market.models.base_model import missing_disk_bytes
-from sentinel_market.models.store import list_downloaded_models, store_folder
+from sentinel_market.node import rank
+from sentinel_market.node.estimates import can_audit_in_time, verifier_seconds, workload_on
+from sentinel_market.node.job_process import choose_rank_devices
+from sentinel_market.node.policy import JobPolicy, ModelPolicy, require_public_model
+from sentinel_market.protocol.costs import fees, rates
+from sentinel_market.protocol.costs.workload import checking_seconds
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, CheckpointManifest
-from sentinel_market.runtime import rank
-from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
-from sentinel_market.runtime.job_process import choose_rank_devices
-from sentinel_market.runtime.policy import JobPolicy, ModelPolicy, require_public_model
-from sentinel_market.runtime.self_test import require_implementation
-from sentinel_market.training.checks import require_trainable_job
-from sentinel_market.training.job import read_corpus, require_valid_reference
-from sentinel_market.training.memory import PROGRAM_BYTES
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.inputs import read_corpus, require_valid_reference
+from sentinel_market.train.engine.memory import PROGRAM_BYTES
+from sentinel_market.train.engine.self_test import require_implementation
+from sentinel_market.train.models.architecture import require_valid_architecture
+from sentinel_market.train.models.base_model import missing_disk_bytes
+from sentinel_market.train.models.store import list_downloaded_models, store_folder
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
+from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.text import format_duration, format_gigabytes
 from verifier.capacity import Resources
 
 if TYPE_CHECKING:  # The child of each inspection imports this module, and should not wait for web3.
-    from sentinel_market.runtime.participant import Participant
-    from sentinel_market.transport.client import CoordinatorClient
+    from sentinel_market.network.transport.client import CoordinatorClient
+    from sentinel_market.node.participant import Participant
 
 INSPECTION_SECONDS: Final = 60.0
 """A job whose skeleton and data take longer than this is refused."""

@@ -12,16 +12,17 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Cause, ScreenHistory
-from sentinel_market.training.job import training_config
-from sentinel_market.training.pipeline import boundary_shape, decode_published
-from sentinel_market.training.stage import Stage
+from sentinel_market.protocol.rounds import audit_rate
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
+from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.audit import AuditResult, audit_claim
+from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.rules import find_broken_rule
-from sentinel_market.verification.sampling import audit_rate, is_drawn
 from sentinel_market.verification.screen import ScreenFlag, Screening, TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_log import ScreenLog, build_history, log_step
 from sentinel_market.verification.screen_metrics import Baseline

@@ -4,7 +4,7 @@ Each vote carries the manifest of its checkpoint, which is small. The tensors ar
 
 - before the vote, for the last record, and for every record of a job with several replicas (see `votes`);
 - in the background, once in `checkpoint_steps`, so that catching up stays short and older blobs can be deleted;
-- when the coordinator lacks something that `runtime.catch_up` needs, and before the verifier leaves an idle job.
+- when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
-from sentinel_market.runtime.catch_up import BlobMissingError, CheckpointSource
-from sentinel_market.runtime.outbox import read_blob
-from sentinel_market.runtime.retry import WarningLog
-from sentinel_market.runtime.session import RETRY_SECONDS, JobSession
-from sentinel_market.runtime.snapshot import JobSnapshot
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.stage import Stage
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
+from sentinel_market.node.outbox import read_blob
+from sentinel_market.node.session import RETRY_SECONDS, JobSession
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import RecoverableError, StoppedError
 from sentinel_market.utils.files import write_atomically
 

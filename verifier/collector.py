@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
+from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
@@ -20,14 +21,13 @@ from sentinel_market.protocol.messages import (
     to_micronats,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.runtime.session import JobSession
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.job import training_config
-from sentinel_market.training.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.step import Update, step_loss
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import Update, step_loss
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import StepClaim, digest_weights
 from sentinel_market.verification.rules import require_signed_claim

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, count_staffed_replicas
 

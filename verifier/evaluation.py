@@ -14,16 +14,16 @@ from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.config.job import PPM
+from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.messages import (
     HeldOutLossMessage,
     to_micronats,
 )
-from sentinel_market.runtime.snapshot import JobSnapshot
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.job import held_out_batch, training_config
-from sentinel_market.training.step import evaluate
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.train.config.spec import PPM
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import held_out_batch, training_config
+from sentinel_market.train.engine.step import evaluate
+from sentinel_market.train.engine.tensors import NonFiniteError
 from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
 

@@ -21,16 +21,16 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal
 
+from sentinel_market.node.availability import Availability
+from sentinel_market.node.job_process import JobProcess, require_working_devices
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import Presence, send_status
+from sentinel_market.node.session import JobSession, require_job_file
+from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus, State
-from sentinel_market.runtime.availability import Availability
-from sentinel_market.runtime.job_process import JobProcess, require_working_devices
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.runtime.presence import Presence, send_status
-from sentinel_market.runtime.session import JobSession, require_job_file
-from sentinel_market.runtime.snapshot import poll_job
-from sentinel_market.training.job import read_corpus
+from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.utils.errors import (
     ConfigError,
     DeviceError,

@@ -17,25 +17,25 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
-from sentinel_market.config.limits import REPLAY_SHARE
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.evidence import judge_folder, pull_evidence
+from sentinel_market.node.job_process import require_working_devices
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.session import require_job_file
+from sentinel_market.node.snapshot import read_signing_keys
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import (
     CASES_TOPIC,
     ReportMessage,
     RulingMessage,
     Signed,
-    digest_blob,
     sign_message,
     to_printable,
 )
-from sentinel_market.runtime.evidence import judge_folder, pull_evidence
-from sentinel_market.runtime.job_process import require_working_devices
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.runtime.retry import WarningLog
-from sentinel_market.runtime.session import require_job_file
-from sentinel_market.runtime.snapshot import read_signing_keys
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     DeviceError,
     JobSpecError,

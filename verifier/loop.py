@@ -16,14 +16,14 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.job_process import require_working_devices
+from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.protocol.rounds import ReplicaResult
 from sentinel_market.protocol.status import Awaited
-from sentinel_market.runtime.job_process import require_working_devices
-from sentinel_market.runtime.retry import WarningLog
-from sentinel_market.runtime.snapshot import JobSnapshot
-from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.utils.errors import (
     JobUnavailableError,
     ProcessFailedError,

@@ -13,7 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import StepEvidence, digest_blob
+from sentinel_market.protocol.messages import StepEvidence
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.evidence import encode_evidence

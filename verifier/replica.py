@@ -12,18 +12,18 @@ import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from sentinel_market.data.corpus import Corpus
+from sentinel_market.node.job_process import JobProcess, RemoteStage
+from sentinel_market.node.presence import Presence
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
-from sentinel_market.runtime.job_process import JobProcess, RemoteStage
-from sentinel_market.runtime.presence import Presence
-from sentinel_market.runtime.session import JobSession
-from sentinel_market.runtime.snapshot import JobSnapshot
-from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.step import train_pipeline_step
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.step import train_pipeline_step
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.screen_log import ScreenLog
 from verifier.checker import StageFault, StepChecker

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 
+from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import Lease, LeaseId, Report
-from sentinel_market.protocol.messages import EvidenceIndex, FindingMessage, ReportMessage, digest_blob, to_printable
-from sentinel_market.runtime.session import JobSession
+from sentinel_market.protocol.messages import EvidenceIndex, FindingMessage, ReportMessage, to_printable
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import short_address
 from verifier.checker import FailedAudit, StageFault
 from verifier.qualification import Qualifications, pack_step

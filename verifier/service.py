@@ -13,13 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
 
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.availability import Availability
+from sentinel_market.node.discovery import ListingHeartbeat
+from sentinel_market.node.maintenance import collect_money, remove_old_files
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.waits import describe_admission_wait, describe_removal
-from sentinel_market.runtime.availability import Availability
-from sentinel_market.runtime.discovery import ListingHeartbeat
-from sentinel_market.runtime.maintenance import collect_money, remove_old_files
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.runtime.retry import WarningLog
 from sentinel_market.utils.errors import FatalError, RecoverableError, TransactionRejectedError
 from sentinel_market.utils.text import short_address
 from verifier.jobs import JobTable

@@ -14,7 +14,7 @@ from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.config.job import RoundsSection
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 

@@ -10,23 +10,17 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Job, RoundRecord
-from sentinel_market.protocol.messages import (
-    ScreenHistory,
-    Signed,
-    VoteMessage,
-    digest_blob,
-    sign_message,
-    to_printable,
-)
+from sentinel_market.protocol.messages import ScreenHistory, Signed, VoteMessage, sign_message, to_printable
 from sentinel_market.protocol.rounds import RoundPlan, build_record
 from sentinel_market.protocol.signing import collect_signatures
-from sentinel_market.runtime.feed import Feed
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.session import JobSession
-from sentinel_market.runtime.snapshot import JobSnapshot, poll_job
-from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import TransactionRejectedError
 from sentinel_market.verification.screen_log import summarize_round
 from verifier.checkpoints import CheckpointManager

@@ -15,24 +15,24 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Final, Literal
 
-from sentinel_market import __version__
-from sentinel_market.compute.classes import class_fields, portable_class
-from sentinel_market.compute.device import Devices, is_cpu
-from sentinel_market.compute.fusion import Implementation
-from sentinel_market.config.job import ComputeClass, Precision
-from sentinel_market.runtime.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
-from sentinel_market.runtime.job_process import native_class
-from sentinel_market.runtime.measurement import choose_timed_model, measure_native_flops, measure_portable_flops
-from sentinel_market.runtime.self_test import (
+from sentinel_market.node.job_process import native_class
+from sentinel_market.node.measurement import choose_timed_model, measure_native_flops, measure_portable_flops
+from sentinel_market.train.compute.classes import class_fields, portable_class
+from sentinel_market.train.compute.device import Devices, is_cpu
+from sentinel_market.train.compute.fusion import Implementation
+from sentinel_market.train.config.spec import ComputeClass, Precision
+from sentinel_market.train.engine import vectors
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.self_test import (
     COMPILE_SECONDS,
     JOB_VECTORS,
     enter_implementation,
     prepare_child,
     run_self_test,
 )
-from sentinel_market.training.model import StageModel
 from sentinel_market.utils.errors import SentinelError
-from sentinel_market.verification import vectors
+from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
+from sentinel_market.utils.version import __version__
 
 Arithmetic = Literal["fp32", "bf16", "portable"]
 """A precision of the native class, or the portable class."""

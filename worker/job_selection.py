@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
-from sentinel_market.costs.estimates import is_fast_enough, worker_seconds
-from sentinel_market.costs.rates import hourly_price, step_price
+from sentinel_market.node.estimates import is_fast_enough, worker_seconds
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.rates import hourly_price, step_price
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
-from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 

@@ -13,16 +13,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.availability import Availability
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.presence import Presence
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, describe_wait, verifier_silence
-from sentinel_market.runtime.availability import Availability
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.presence import Presence
-from sentinel_market.runtime.retry import WarningLog
-from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.utils.errors import RecoverableError, StoppedError, TransactionRejectedError
 from worker.job_selection import Standstill, find_standstill
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker

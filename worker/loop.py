@@ -1,7 +1,7 @@
 """The worker's training loop. It publishes each step, and continues without waiting for the verifiers.
 
 `worker.service` calls `TrainingRun.train`. The worker trains one pipeline stage of one replica (a copy of the model).
-It computes each step with `training.step.train_step`, and publishes signed messages in the job's feed. Verifiers
+It computes each step with `train.engine.step.train_step`, and publishes signed messages in the job's feed. Verifiers
 check the steps later, and put a round record on the chain, which pays them and fixes the plan of the next round.
 """
 
@@ -14,31 +14,26 @@ from typing import Any, NoReturn
 
 import torch
 
-from sentinel_market.config.boundaries import Direction
-from sentinel_market.data.corpus import Corpus
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.catch_up import CheckpointSource
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Lease
-from sentinel_market.protocol.messages import (
-    ClaimDigests,
-    DivergedMessage,
-    UpdateMessage,
-    digest_blob,
-    to_micronats,
-)
-from sentinel_market.runtime.catch_up import CheckpointSource
-from sentinel_market.runtime.retry import WarningLog
-from sentinel_market.runtime.session import JobSession
-from sentinel_market.runtime.snapshot import JobSnapshot
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.training.codecs.gradients import QuantizedGradient
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.payloads import (
+from sentinel_market.protocol.messages import ClaimDigests, DivergedMessage, UpdateMessage, to_micronats
+from sentinel_market.train.config.boundaries import Direction
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.payloads import (
     decode_update,
     encode_update,
     max_update_bytes,
 )
-from sentinel_market.training.step import Update, step_loss, train_step
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.train.engine.step import Update, step_loss, train_step
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
 from worker.lease import LeaseKeeper
 from worker.link import StepLink

@@ -11,11 +11,11 @@ import math
 import time
 from typing import Final, NamedTuple
 
-from sentinel_market.config.job import JobSpec
-from sentinel_market.costs.rates import hourly_price
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.costs.rates import hourly_price
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
-from sentinel_market.runtime.snapshot import JobSnapshot
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.logs import show_progress
 

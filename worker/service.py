@@ -18,26 +18,26 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.config.job import JobSpec, require_current_version
-from sentinel_market.config.limits import STOP_SECONDS
-from sentinel_market.costs.estimates import worker_seconds
-from sentinel_market.costs.fees import claim_deposit
-from sentinel_market.data.corpus import Corpus
+from sentinel_market.network.retry import SkippedJobs, WarningLog
+from sentinel_market.node.availability import Availability
+from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
+from sentinel_market.node.estimates import worker_seconds
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.job_process import JobProcess, require_working_devices
+from sentinel_market.node.maintenance import collect_money, remove_old_files
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import Presence, send_status
+from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
+from sentinel_market.node.snapshot import read_signing_keys
+from sentinel_market.protocol.costs.fees import claim_deposit
+from sentinel_market.protocol.job import JobSpec, require_current_version
+from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, FindingMessage, VoteMessage, stage_topic
 from sentinel_market.protocol.waits import verifier_silence
-from sentinel_market.runtime.availability import Availability
-from sentinel_market.runtime.discovery import ListingHeartbeat, OpenJobsPoller
-from sentinel_market.runtime.feed import Feed
-from sentinel_market.runtime.job_process import JobProcess, require_working_devices
-from sentinel_market.runtime.maintenance import collect_money, remove_old_files
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.runtime.presence import Presence, send_status
-from sentinel_market.runtime.retry import SkippedJobs, WarningLog
-from sentinel_market.runtime.session import FLUSH_SECONDS, JobSession, require_job_file
-from sentinel_market.runtime.snapshot import read_signing_keys
-from sentinel_market.training.job import read_corpus, training_config
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import (
     ConfigError,

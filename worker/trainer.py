@@ -7,13 +7,13 @@ from typing import Final
 
 import torch
 
-from sentinel_market.runtime.job_process import RemoteStage
-from sentinel_market.training.batches import Batch, Microbatch, count_targets
-from sentinel_market.training.codecs.boundaries import get_codec
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.step import run_passes
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.node.job_process import RemoteStage
+from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
+from sentinel_market.train.engine.codecs.boundaries import get_codec
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import run_passes
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError
 
 _TRIAL_TOKENS: Final = 8

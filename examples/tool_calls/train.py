@@ -11,7 +11,7 @@ from typing import Any
 from peft import AutoPeftModelForCausalLM
 from transformers import AutoTokenizer
 
-from sentinel_market.client import Client, Options
+from sentinel_market.submitter import Client, Options
 
 MODEL = os.environ.get("MODEL", "HuggingFaceTB/SmolLM2-135M-Instruct")
 STEPS = int(os.environ.get("STEPS", "20"))

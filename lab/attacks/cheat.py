@@ -13,10 +13,10 @@ from torch import Tensor
 from lab.attacks.lazy import SHORTCUTS, take_shortcut
 from lab.attacks.updates import ATTACKS, AttackContext
 from lab.harness.pipeline import Lie, compute_claims
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.model import StageModel
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.model import StageModel
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.screen import TensorStream
 from sentinel_market.verification.screen_metrics import Baseline

@@ -9,9 +9,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from sentinel_market.config.graders import MAX_REWARD
-from sentinel_market.config.job import SamplingSection
-from sentinel_market.training.completions import PADDING, Completions, Prompts, grade_completions
+from sentinel_market.train.config.graders import MAX_REWARD
+from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
 
 Sampler = Callable[[Prompts], Completions]
 """It samples and grades honestly."""

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from lab.attacks.completions import SAMPLING_ATTACKS
-from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.completions import Completions, Prompts
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
 from worker.trainer import StageTrainer
 
 _ACTIVATION_SCALE: Final = 32.0

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.data.corpus import IGNORED
-from sentinel_market.models.layout import stage_layers
-from sentinel_market.training.batches import Batch, Microbatch, count_targets
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import Update, compute_gradient, mean_loss
+from sentinel_market.train.data.corpus import IGNORED
+from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import Update, compute_gradient, mean_loss
+from sentinel_market.train.models.layout import stage_layers
 from sentinel_market.verification.screen import TensorStream, screen_step
 from sentinel_market.verification.screen_metrics import Baseline
 

@@ -9,10 +9,10 @@ from typing import get_args
 
 from lab.harness.pipeline import build_stages, evaluate_loss
 from lab.harness.workloads import Workload, gsm8k_workload
-from sentinel_market.config.boundaries import ActivationBits, boundary_bytes
-from sentinel_market.training.batches import load_batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.step import train_pipeline_step
+from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
+from sentinel_market.train.engine.batches import load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.step import train_pipeline_step
 
 _BITS = (32, *reversed(get_args(ActivationBits)))
 

@@ -18,11 +18,12 @@ from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss
 from lab.harness.tables import print_table
 from lab.harness.workloads import Workload, sampling_spec, tiny_workload
 from lab.sim.verifier import find_guilty_stage
-from sentinel_market.config.job import Precision
-from sentinel_market.training.batches import Batch, load_batch
-from sentinel_market.training.checkpoint import Checkpoint
+from sentinel_market.protocol.rounds import audit_rate
+from sentinel_market.train.config.spec import Precision
+from sentinel_market.train.engine.batches import Batch, load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.verification.claims import StepClaim, digest_update
-from sentinel_market.verification.sampling import audit_rate, is_drawn
+from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.screen import Screening, TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_metrics import Baseline
 

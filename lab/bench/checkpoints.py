@@ -16,9 +16,9 @@ from pathlib import Path
 
 from lab.bench.link import Link
 from lab.bench.programs import VERIFIER, make_model, run_job
-from sentinel_market.client.quoting.rounds import choose_checkpoint_steps
-from sentinel_market.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER
+from sentinel_market.protocol.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER
 from sentinel_market.protocol.market import Job
+from sentinel_market.submitter.quoting.rounds import choose_checkpoint_steps
 
 _STEPS_PER_UPLOAD = 12
 _ROUND_STEPS = 8

@@ -16,12 +16,12 @@ from torch import Tensor
 from lab.harness.pipeline import evaluate_loss
 from lab.harness.workloads import tiny_workload
 from sentinel_market.protocol.rounds import schedule_position
-from sentinel_market.training.batches import Batch, batch_index, load_batch
-from sentinel_market.training.checkpoint import Checkpoint, apply_gradient, merge_replicas
-from sentinel_market.training.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import compute_gradient
+from sentinel_market.train.engine.batches import Batch, batch_index, load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
+from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import compute_gradient
 
 _NUM_REPLICAS = 2
 _NUM_ROUNDS = 10

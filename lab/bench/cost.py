@@ -24,16 +24,17 @@ from lab.bench.programs import cpu_seconds
 from lab.demo.plan import DATA
 from lab.harness.network import LocalNetwork
 from lab.harness.workloads import REAL_MODEL
-from sentinel_market.client.client import Client
-from sentinel_market.client.options import Options
-from sentinel_market.client.quoting.quote import with_base_digest
-from sentinel_market.config.job import JobSpec, Precision
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.models.base_model import resolve_model
-from sentinel_market.models.initialization import make_initial_weights
-from sentinel_market.models.layout import get_parameter_specs
-from sentinel_market.training.job import held_out_batch, job_batch, read_corpus, training_config
-from sentinel_market.training.precision import DTYPES
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.client import Client
+from sentinel_market.submitter.quoting.quote import with_base_digest
+from sentinel_market.train.config.options import Options
+from sentinel_market.train.config.spec import Precision
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
+from sentinel_market.train.engine.precision import DTYPES
+from sentinel_market.train.models.base_model import resolve_model
+from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.models.layout import get_parameter_specs
 
 
 @dataclass(frozen=True)

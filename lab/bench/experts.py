@@ -24,15 +24,15 @@ from lab.demo.plan import DATA
 from lab.harness.corpus import standard_library
 from lab.harness.pipeline import evaluate_loss
 from lab.harness.workloads import REAL_MODEL
-from sentinel_market.client import Client, Options, Quote
-from sentinel_market.client.quoting.quote import with_base_digest
-from sentinel_market.client.tiny_model import tiny_model
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.training.batches import make_batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.job import job_batch, read_corpus, training_config
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import train_step
+from sentinel_market.submitter import Client, Options, Quote
+from sentinel_market.submitter.quoting.quote import with_base_digest
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine.batches import make_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import train_step
+from sentinel_market.train.planning.tiny_model import tiny_model
 
 _MAX_CHARACTERS = 300
 _HELD_OUT_EXAMPLES = 24

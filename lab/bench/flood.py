@@ -24,14 +24,15 @@ from lab.bench.link import Link
 from lab.bench.programs import VERIFIER, RunningJob, cpu_seconds, make_model, post_job
 from lab.harness.corpus import standard_library
 from lab.harness.network import COORDINATOR, LocalNetwork
-from sentinel_market.chain.rpc import FallbackProvider
-from sentinel_market.chain.testnet.process import HOST, find_free_port
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import DataSection, JobSpec, RoundsSection, TrainingSection
-from sentinel_market.config.tls import client_context
 from sentinel_market.coordinator.gateway.rpc_filter import MAX_REQUEST_BYTES
-from sentinel_market.local.certificate import leaf_certificate, make_certificate
-from sentinel_market.runtime.job_process import native_class
+from sentinel_market.network.chain.rpc import FallbackProvider
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.node.job_process import native_class
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import DataSection, TrainingSection
 
 WORKER = "worker-0"
 PACE_SECONDS = 0.25

@@ -22,17 +22,18 @@ from lab.bench.grpo_loss import compare_with_trl
 from lab.bench.programs import cpu_seconds
 from lab.harness.network import LocalNetwork
 from lab.harness.workloads import REAL_MODEL
-from sentinel_market.client import Client, Options
-from sentinel_market.client.quoting.quote import with_base_digest
-from sentinel_market.config.job import JobSpec, ModelSection
-from sentinel_market.config.settings import load_settings
-from sentinel_market.data.corpus import Corpus
-from sentinel_market.models.architecture import lora_config
-from sentinel_market.models.base_model import require_base_model, resolve_model
-from sentinel_market.training.completions import PADDING, pad_rows
-from sentinel_market.training.job import job_batch, read_corpus, training_config
-from sentinel_market.training.model import StageModel
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter import Client, Options
+from sentinel_market.submitter.quoting.quote import with_base_digest
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.completions import PADDING, pad_rows
+from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.models.architecture import lora_config
+from sentinel_market.train.models.base_model import require_base_model, resolve_model
 from sentinel_market.utils.memory import reuse_freed_memory
+from sentinel_market.utils.settings import load_settings
 
 DATA: Final = Path(__file__).parents[2] / "examples" / "arithmetic"
 OPTIONS: Final = Options(

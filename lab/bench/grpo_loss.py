@@ -16,16 +16,16 @@ from unittest import mock
 
 import torch
 
-from sentinel_market.config.graders import MAX_REWARD
-from sentinel_market.config.job import JobSpec
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.data.corpus import Corpus
-from sentinel_market.models.architecture import lora_config
-from sentinel_market.training.completions import Completions, Prompts
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.objectives.grpo import make_policy_batch
-from sentinel_market.training.step import run_passes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.config.graders import MAX_REWARD
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.objectives.grpo import make_policy_batch
+from sentinel_market.train.engine.step import run_passes
+from sentinel_market.train.models.architecture import lora_config
 
 
 @dataclass(frozen=True)

@@ -26,22 +26,15 @@ from lab.harness.corpus import standard_library
 from lab.harness.pipeline import apply_claims, compute_claims
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from lab.harness.workloads import commands_workload, tiny_base
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import (
-    DataSection,
-    JobSpec,
-    ModelSection,
-    ParallelismSection,
-    Precision,
-    RoundsSection,
-    TrainingSection,
-)
-from sentinel_market.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.runtime.job_process import JobProcess, native_class
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.precision import DTYPES
-from sentinel_market.training.step import compute_update
+from sentinel_market.node.job_process import JobProcess, native_class
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.precision import DTYPES
+from sentinel_market.train.engine.step import compute_update
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim

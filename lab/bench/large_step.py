@@ -28,19 +28,20 @@ import torch
 
 from lab.bench.programs import cpu_seconds, process_tree
 from lab.harness.shapes import llama_config, llama_spec
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import JobSpec, ModelSection
-from sentinel_market.models import store
-from sentinel_market.models.architecture import get_meta_model, with_architecture
-from sentinel_market.models.base_model import resolve_model, store_weights
-from sentinel_market.models.catalog import Catalog
-from sentinel_market.runtime import rank
-from sentinel_market.runtime.job_process import JobProcess, RemoteStage, native_class
-from sentinel_market.training.batches import Batch, Microbatch
-from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.training.job import training_config
-from sentinel_market.training.payloads import decode_update, encode_update
-from sentinel_market.training.step import compute_update, mean_loss
+from sentinel_market.node import rank
+from sentinel_market.node.job_process import JobProcess, RemoteStage, native_class
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.payloads import decode_update, encode_update
+from sentinel_market.train.engine.step import compute_update, mean_loss
+from sentinel_market.train.models import store
+from sentinel_market.train.models.architecture import get_meta_model, with_architecture
+from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.catalog import Catalog
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_claim

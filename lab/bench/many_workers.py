@@ -20,7 +20,7 @@ from functools import partial
 import click
 
 from lab.bench.simulation import Load, SimulatedJob, SimulatedParty, Simulation, stay_online
-from sentinel_market.chain.network import Network
+from sentinel_market.network.manifest import Network
 from sentinel_market.protocol.listing import LISTING_SECONDS, ListedRole
 
 STAGES = 11

@@ -21,8 +21,8 @@ import psutil
 
 from lab.bench.programs import process_tree
 from lab.harness.network import SUBMITTER, LocalNetwork
-from sentinel_market.result.receipt import read_receipt
-from sentinel_market.training.memory import mapped_bytes, verifier_bytes, worker_bytes
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.train.engine.memory import mapped_bytes, verifier_bytes, worker_bytes
 
 _POLL_SECONDS = 0.5
 

@@ -11,10 +11,10 @@ import torch
 from lab.harness.pipeline import evaluate_loss
 from lab.harness.workloads import Workload, tiny_workload
 from sentinel_market.protocol.rounds import schedule_position
-from sentinel_market.training.batches import batch_index, load_batch
-from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import train_step
+from sentinel_market.train.engine.batches import batch_index, load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import train_step
 
 
 def train_replicas(workload: Workload, num_replicas: int, local_steps: int, *, moments: str) -> float:

@@ -13,10 +13,10 @@ from unittest import mock
 
 from torch import Tensor
 
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.settings import load_settings
-from sentinel_market.runtime.participant import open_participant
-from sentinel_market.training.config import TrainingConfig
+from sentinel_market.node.participant import open_participant
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.utils.settings import load_settings
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from verifier import service as verifier_service
 from worker import service as worker_service

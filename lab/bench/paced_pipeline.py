@@ -17,13 +17,13 @@ import torch
 from torch import Tensor
 
 from lab.bench import paced
-from sentinel_market.data.corpus import IGNORED
-from sentinel_market.runtime.job_process import JobProcess
-from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.pipeline import boundary_shape
-from sentinel_market.transport import http
+from sentinel_market.network.transport import http
+from sentinel_market.node.job_process import JobProcess
+from sentinel_market.train.data.corpus import IGNORED
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.pipeline import boundary_shape
 from worker.trainer import StageTrainer
 
 SCALE = 16

@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.config.job import ModelSection
-from sentinel_market.data.corpus import IGNORED, position_ids, token_ids
-from sentinel_market.models.architecture import lora_config
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.precision import DTYPES, autocast
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import IGNORED, position_ids, token_ids
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.precision import DTYPES, autocast
+from sentinel_market.train.models.architecture import lora_config
 
 
 class PeftLoop:

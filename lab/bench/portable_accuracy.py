@@ -16,14 +16,14 @@ from torch.nn import functional
 
 from lab.harness.arithmetic import coarse_rounding, rounded_products
 from lab.harness.workloads import Workload, gsm8k_workload
-from sentinel_market.compute.classes import apply_settings
-from sentinel_market.data.corpus import IGNORED, position_ids, token_ids
-from sentinel_market.models.architecture import get_layers
-from sentinel_market.result.weights import trained_tensors, write_adapter
-from sentinel_market.training.batches import Batch, Microbatch, count_targets, load_batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import compute_gradient, train_step
+from sentinel_market.train.compute.classes import apply_settings
+from sentinel_market.train.data.corpus import IGNORED, position_ids, token_ids
+from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets, load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import compute_gradient, train_step
+from sentinel_market.train.models.architecture import get_layers
+from sentinel_market.train.output.weights import trained_tensors, write_adapter
 from sentinel_market.utils.memory import reuse_freed_memory
 
 _ADAPTER_STD: Final = 0.003
@@ -58,10 +58,10 @@ def compare_gradients(workload: Workload, folder: Path, gsm8k: Path) -> None:
         *(tokenizer(part).input_ids for part in (rows[0]["question"], rows[0]["answer"], rows[1]["answer"]))
     )
     cases: dict[str, tuple[Microbatch, Any]] = {
-        "512 tokens": (Microbatch(text[:, :512], text[:, 1:513]), "cross_entropy"),
-        "2,048 tokens": (Microbatch(text[:, :2048], text[:, 1:2049]), "cross_entropy"),
+        "512 tokens": (Microbatch(text[:, :512], text[:, 1:513]), "sft"),
+        "2,048 tokens": (Microbatch(text[:, :2048], text[:, 1:2049]), "sft"),
         "DPO": (pair, "dpo"),
-        "key bias": (Microbatch(text[:, :512], text[:, 1:513]), "cross_entropy"),
+        "key bias": (Microbatch(text[:, :512], text[:, 1:513]), "sft"),
     }
     for name, (microbatch, objective) in cases.items():
         native, portable = StageModel(workload.section), StageModel(workload.section, portable=True)

@@ -17,15 +17,15 @@ from typing import Final
 import torch
 
 from lab.harness.workloads import REAL_MODEL
-from sentinel_market.compute.classes import apply_settings
-from sentinel_market.compute.fusion import Implementation, use_implementation
-from sentinel_market.config.graders import Grader
-from sentinel_market.config.job import ModelSection, SamplingSection
-from sentinel_market.models.base_model import resolve_model, store_weights
-from sentinel_market.training.batches import Batch, Microbatch
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import compute_gradient
+from sentinel_market.train.compute.classes import apply_settings
+from sentinel_market.train.compute.fusion import Implementation, use_implementation
+from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.spec import ModelSection, SamplingSection
+from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import compute_gradient
+from sentinel_market.train.models.base_model import resolve_model, store_weights
 from sentinel_market.utils.memory import reuse_freed_memory
 
 _TOKENS: Final = 512

@@ -14,19 +14,26 @@ from typing import Any, Final
 from lab.harness.machines import MACHINES
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
-from sentinel_market.client.options import NATIVE, PORTABLE, Options
-from sentinel_market.client.quoting.bids import OnlineListings
-from sentinel_market.client.quoting.planner import plan_job
-from sentinel_market.client.quoting.pricing import plan_terms, total_cost
-from sentinel_market.client.quoting.request import LOCAL_RULES, DataShape, JobPlan, JobRequest, NetworkRules
-from sentinel_market.config.job import ComputeClass, DataSection, ModelSection, Quantization, StartSection, WeightFile
-from sentinel_market.costs.hardware import JobMachines, usual_hourly_price
-from sentinel_market.costs.workload import Workload, stored_base_bytes
-from sentinel_market.local.manifest_options import ManifestOptions
-from sentinel_market.models.architecture import with_architecture
+from sentinel_market.network.hosting.manifest_options import ManifestOptions
+from sentinel_market.protocol.costs.hardware import JobMachines, usual_hourly_price
+from sentinel_market.protocol.costs.workload import Workload, stored_base_bytes
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.training import memory
+from sentinel_market.submitter.quoting.bids import OnlineListings
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
+from sentinel_market.submitter.quoting.request import LOCAL_RULES, DataShape, JobPlan, JobRequest, NetworkRules
+from sentinel_market.train.config.options import NATIVE, PORTABLE, Options
+from sentinel_market.train.config.spec import (
+    ComputeClass,
+    DataSection,
+    ModelSection,
+    Quantization,
+    StartSection,
+    WeightFile,
+)
+from sentinel_market.train.engine import memory
+from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
 NUM_TOKENS: Final = 10_000_000

@@ -18,23 +18,16 @@ from lab.bench.link import Link
 from lab.bench.paced import STEP_MARK
 from lab.harness.corpus import standard_library
 from lab.harness.network import PASSWORD, SUBMITTER, LocalNetwork
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.keys.keystore import Keystore
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import (
-    DataSection,
-    JobSpec,
-    ModelSection,
-    ParallelismSection,
-    RoundsSection,
-    TrainingSection,
-    VerificationSection,
-)
-from sentinel_market.local.manifest_options import ManifestOptions
-from sentinel_market.models.base_model import resolve_model, store_weights
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.hosting.manifest_options import ManifestOptions
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.job_process import native_class
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.runtime.job_process import native_class
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import DataSection, ModelSection, ParallelismSection, TrainingSection
+from sentinel_market.train.models.base_model import resolve_model, store_weights
 
 VERIFIER = "verifier-1"
 _WIDTH = 256

@@ -17,18 +17,18 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from lab.harness.pipeline import evaluate_loss
 from lab.harness.workloads import Workload, gsm8k_workload
-from sentinel_market.config.job import ModelSection
-from sentinel_market.models.base_model import resolve_model, store_weights
-from sentinel_market.models.initialization import make_initial_weights
-from sentinel_market.models.quantized_base import load_decoded
-from sentinel_market.models.quantized_files import get_quantized_parameters
-from sentinel_market.result.generation import TextGenerator, load_tokenizer
-from sentinel_market.result.receipt import JobSources
-from sentinel_market.result.weights import trained_tensors, write_adapter, write_full_model
-from sentinel_market.training.batches import load_batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import train_step
+from sentinel_market.submitter.receipt import JobSources
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.batches import load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import train_step
+from sentinel_market.train.evaluation.generation import TextGenerator, load_tokenizer
+from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.models.quantized_base import load_decoded
+from sentinel_market.train.models.quantized_files import get_quantized_parameters
+from sentinel_market.train.output.weights import trained_tensors, write_adapter, write_full_model
 
 _QUESTION = "Tom has 3 boxes with 12 pencils each. How many pencils does he have?"
 _ANSWER_TOKENS = 16

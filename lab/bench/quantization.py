@@ -12,10 +12,10 @@ import torch
 from lab.bench.peft_loop import PeftLoop
 from lab.harness.pipeline import evaluate_loss
 from lab.harness.workloads import gsm8k_workload
-from sentinel_market.training.batches import load_batch
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import mean_loss, train_step
+from sentinel_market.train.engine.batches import load_batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import mean_loss, train_step
 
 
 def main() -> None:

@@ -20,13 +20,13 @@ from unittest import mock
 from lab.bench.link import Link
 from lab.harness.network import LocalNetwork
 from sentinel_market.cli.main import cli
-from sentinel_market.client import Client, Options
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.node.job_process import RemoteStage
+from sentinel_market.node.measurement import measure_machine
 from sentinel_market.protocol.listing import Machine
-from sentinel_market.runtime.job_process import RemoteStage
-from sentinel_market.runtime.measurement import measure_machine
-from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.submitter import Client, Options
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.gradient import MicrobatchOutput
 
 PACE_FLOPS: Final = 4e9
 STEPS: Final = 120
@@ -63,7 +63,7 @@ def run_paced_worker(name: str, coordinator: str, rpc: str) -> None:
     with (
         mock.patch.dict("os.environ", SENTINEL_COORDINATOR=coordinator, SENTINEL_RPC=rpc),
         mock.patch.object(RemoteStage, "run_microbatches", paced),
-        mock.patch("sentinel_market.runtime.measurement.measure_machine", measure_paced),
+        mock.patch("sentinel_market.node.measurement.measure_machine", measure_paced),
     ):
         cli.main(["run", "worker", name, "--min-pay", "0.1"])
 

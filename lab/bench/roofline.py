@@ -18,16 +18,16 @@ import torch
 from lab.harness.shapes import llama_config, llama_spec
 from lab.harness.step_count import count_steps
 from lab.harness.tables import print_table
-from sentinel_market.compute import attention, products
-from sentinel_market.compute.classes import apply_settings, portable_class
-from sentinel_market.compute.fusion import Implementation, use_implementation
-from sentinel_market.config.job import JobSpec
-from sentinel_market.training import memory
-from sentinel_market.training.base_weights import layers
-from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.job import training_config
-from sentinel_market.training.objectives import losses
-from sentinel_market.verification.vectors import StepCase, temporary_store
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute import attention, products
+from sentinel_market.train.compute.classes import apply_settings, portable_class
+from sentinel_market.train.compute.fusion import Implementation, use_implementation
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.base_weights import layers
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.objectives import losses
+from sentinel_market.train.engine.vectors import StepCase, temporary_store
 
 _SHRINKAGE: Final = 64
 _REPEATS: Final = 3
@@ -51,7 +51,7 @@ def time_python(spec: JobSpec) -> float:
         patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
         patch.object(losses, "MAX_LOGITS", losses.MAX_LOGITS // _SHRINKAGE**2),
         patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
-        patch("sentinel_market.training.model.release_free_memory"),  # A GPU's layers skip it.
+        patch("sentinel_market.train.engine.model.release_free_memory"),  # A GPU's layers skip it.
     ):
         for _ in range(_REPEATS):
             start = time.process_time()

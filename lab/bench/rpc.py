@@ -14,11 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 from unittest import mock
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.rpc import FallbackProvider
-from sentinel_market.chain.testnet.hardhat import start_hardhat_node
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import HOST, find_free_port
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.rpc import FallbackProvider
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import HOST, find_free_port
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.signing import SigningKey
 

@@ -11,7 +11,7 @@ import statistics
 
 from lab.bench.programs import VERIFIER, RunningJob, cpu_seconds, make_model, run_job
 from lab.harness.tables import print_table
-from sentinel_market.config.job import ModelSection
+from sentinel_market.train.config.spec import ModelSection
 
 _ROUND_STEPS = 8
 _ROUNDS = 5

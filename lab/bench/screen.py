@@ -12,7 +12,7 @@ from lab.bench.caught import AttackedJob, digest_updates
 from lab.harness.tables import print_table
 from lab.harness.workloads import Workload, commands_workload, tiny_workload
 from lab.sim.table import PAPER_ATTACKS
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.verification.screen import Screening, screen_step
 from sentinel_market.verification.screen_metrics import METRICS
 

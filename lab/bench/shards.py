@@ -25,8 +25,8 @@ from lab.bench.programs import VERIFIER, process_tree
 from lab.harness.hub import serve_hub
 from lab.harness.network import OWNER, SUBMITTER, LocalNetwork
 from lab.harness.tables import print_table
-from sentinel_market.models.layout import get_stage_parameters
-from sentinel_market.result.receipt import ResultReceipt, read_receipt
+from sentinel_market.submitter.receipt import ResultReceipt, read_receipt
+from sentinel_market.train.models.layout import get_stage_parameters
 
 _POLL_SECONDS = 0.5
 

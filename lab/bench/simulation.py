@@ -27,30 +27,32 @@ import psycopg
 import safetensors.numpy
 from prometheus_client.parser import text_string_to_metric_families
 
-from sentinel_market.chain import reader
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.logs import LogReader
-from sentinel_market.chain.network import Network
-from sentinel_market.chain.testnet.hardhat import start_hardhat_node
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import HOST, ChildProcess, find_free_port, wait_until_ready
-from sentinel_market.config import job as job_file
-from sentinel_market.config.settings import environment_without_settings
-from sentinel_market.config.tls import client_context
-from sentinel_market.local.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.chain import reader
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.logs import LogReader
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.manifest import Network
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import HOST, ChildProcess, find_free_port, wait_until_ready
+from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
+from sentinel_market.node.maintenance import collect_money
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import Presence
+from sentinel_market.node.session import JobSession
 from sentinel_market.protocol import messages
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Lease, LeaseId, RoundRecord, Terms
-from sentinel_market.protocol.messages import TensorMessage, UpdateMessage, digest_blob
+from sentinel_market.protocol.messages import TensorMessage, UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaResult, build_record
 from sentinel_market.protocol.signing import SigningKey, keccak256
-from sentinel_market.runtime.discovery import ListingHeartbeat, OpenJobsPoller
-from sentinel_market.runtime.maintenance import collect_money
-from sentinel_market.runtime.participant import Participant, connect_coordinator
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.runtime.presence import Presence
-from sentinel_market.runtime.session import JobSession
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.train.config import spec as job_file
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.settings import environment_without_settings
 
 M = TypeVar("M", UpdateMessage, TensorMessage)
 
@@ -110,12 +112,12 @@ class Simulation:
         self._stake_storage = self._find_stake_storage()
         self._node.rpc("evm_setIntervalMining", 1000 * BLOCK_SECONDS)
         # A thousand parties would each check the deployment, parse the ABIs and scan the models, which takes minutes.
-        stack.enter_context(mock.patch("sentinel_market.chain.client._require_deployment"))
+        stack.enter_context(mock.patch("sentinel_market.network.chain.client._require_deployment"))
         contracts = {name: self._chain.reader.get_contract(name) for name in self._network.contracts}
         stack.enter_context(
-            mock.patch("sentinel_market.chain.reader.load_contract", lambda _, name, __: contracts[name])
+            mock.patch("sentinel_market.network.chain.reader.load_contract", lambda _, name, __: contracts[name])
         )
-        stack.enter_context(mock.patch("sentinel_market.runtime.discovery.list_downloaded_models", list))
+        stack.enter_context(mock.patch("sentinel_market.node.discovery.list_downloaded_models", list))
         _share_decoding(stack)
         sys.setswitchinterval(0.5)  # Otherwise each thread that waits for the GIL wakes every 5 ms.
         with psycopg.connect(storage["SENTINEL_DATABASE"]) as connection:

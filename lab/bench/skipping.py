@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from lab.harness.tables import print_table
 from lab.harness.workloads import sampling_spec
-from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.rounds import max_unrecorded_steps
-from sentinel_market.verification.sampling import audit_rate, is_drawn
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.rounds import audit_rate, max_unrecorded_steps
+from sentinel_market.verification.draw import is_drawn
 
 STEP_COST = 0.8
 """What a step costs to compute, as a share of its pay."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from sentinel_market.client.quoting.tokens import is_untrained, measure_twin_distance
-from sentinel_market.config.job import ModelSection
-from sentinel_market.models.base_model import resolve_model
-from sentinel_market.result.generation import load_tokenizer
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.models.base_model import resolve_model
+from sentinel_market.train.planning.tokens import is_untrained, measure_twin_distance
 
 MODELS: Final = [
     f"HuggingFaceTB/SmolLM2-{size}{kind}" for size in ("135M", "360M", "1.7B") for kind in ("", "-Instruct")

@@ -35,8 +35,8 @@ from typing import Any, Final
 from packaging.requirements import Requirement
 
 from lab.bench.namespaces import ADDRESSES, Command, three_machines, write_sums
-from sentinel_market import PROTOCOL_VERSION
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.utils.version import PROTOCOL_VERSION
 
 ROOT: Final = Path(__file__).parents[2]
 HOST: Final = ADDRESSES["operator"]
@@ -86,7 +86,7 @@ def make_next_release(folder: Path, head: str) -> None:
     for package in ("sentinel_market", "worker", "verifier"):
         shutil.copytree(ROOT / package, folder / package)
     (folder / "node_modules").symlink_to(ROOT / "node_modules")
-    versions = folder / "sentinel_market" / "__init__.py"
+    versions = folder / "sentinel_market" / "utils" / "version.py"
     assignment = "PROTOCOL_VERSION: Final = {}".format
     versions.write_text(versions.read_text().replace(assignment(PROTOCOL_VERSION), assignment(PROTOCOL_VERSION + 1)))
     revision = folder / "sentinel_market/coordinator/database/migrations/versions/next.py"

@@ -7,10 +7,10 @@ from typing import Final, NoReturn
 
 import click
 
-from sentinel_market import __version__
 from sentinel_market.cli.main import CommandTable, LazyGroup
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
 from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.utils.version import __version__
 
 COMMANDS: Final[CommandTable] = {
     "demo": ("lab.cli.demo:demo", "Run the whole market on this machine: train, cheat, catch, pay."),

@@ -6,7 +6,7 @@ import click
 
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.roles import running_participant
-from sentinel_market.compute.device import Devices
+from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.errors import ConfigError
 
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from sentinel_market.protocol.market import LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
-from sentinel_market.result.history import JobHistory
+from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 
 _METRIC_TITLES: Final = {"l1": "L1 distance", "l2": "L2 distance"}

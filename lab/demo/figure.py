@@ -9,7 +9,7 @@ from html import escape
 from typing import Final
 
 from lab.demo.events import ScreenPoint, find_slashes, first_findings, get_metric_title, read_screen_points
-from sentinel_market.result.history import JobHistory
+from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 
 _WIDTH, _HEIGHT = 880, 380

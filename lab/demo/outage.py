@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from lab.harness.network import LocalNetwork
 from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
-from sentinel_market.result.history import JobHistory
+from sentinel_market.submitter.history import JobHistory
 
 _WORKER_DOWN_SECONDS: Final = 1.0
 

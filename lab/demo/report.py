@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.protocol.market import Lease, LeaseId
-from sentinel_market.result.books import spent
-from sentinel_market.result.curve import curve_svg
-from sentinel_market.result.history import JobHistory
-from sentinel_market.result.records import describe_steps, paid_steps
+from sentinel_market.submitter.books import spent
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.records import describe_steps, paid_steps
+from sentinel_market.train.output.curve import curve_svg
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.files import write_atomically
 

@@ -31,12 +31,12 @@ from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_answers, show_result
 from sentinel_market.cli.output import format_table
 from sentinel_market.cli.tuning import quote_or_advise
-from sentinel_market.client import Client, JobProgress
-from sentinel_market.client.comparison import AnswerComparison, compare_answers
-from sentinel_market.client.quoting.metrics import SAMPLES_SHOWN
-from sentinel_market.local.manifest_options import ManifestOptions
-from sentinel_market.result.history import JobHistory
-from sentinel_market.runtime.evidence import pull_evidence
+from sentinel_market.network.hosting.manifest_options import ManifestOptions
+from sentinel_market.node.evidence import pull_evidence
+from sentinel_market.submitter import Client, JobProgress
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.train.evaluation.metrics import AnswerComparison, compare_answers
+from sentinel_market.train.evaluation.samples import SAMPLES_SHOWN
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically

@@ -12,7 +12,7 @@ from lab.demo.outage import KilledProcess
 from lab.demo.plan import DemoPlan, WorkerPlan
 from lab.harness.network import SUBMITTER, LocalNetwork
 from sentinel_market.protocol.messages import Cause
-from sentinel_market.result.history import JobHistory
+from sentinel_market.submitter.history import JobHistory
 
 Amount = Annotated[int, PlainSerializer(str, when_used="json")]
 """Base units. JSON has them as decimal strings, because many of its readers round large numbers."""

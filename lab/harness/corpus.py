@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from sentinel_market.config.job import ModelSection
-from sentinel_market.data.corpus import Corpus, Sequences
-from sentinel_market.models.architecture import with_architecture
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import Corpus, Sequences
+from sentinel_market.train.models.architecture import with_architecture
 
 _SKIPPED_FOLDERS = frozenset({"test", "tests", "idlelib", "lib2to3", "site-packages", "dist-packages", "__pycache__"})
 _HELD_OUT_PERCENT = 5

@@ -15,18 +15,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.keys.keystore import Identity, Keystore
-from sentinel_market.chain.testnet.hardhat import start_hardhat_node
-from sentinel_market.chain.testnet.local_chain import POLL_SECONDS, LocalChain
-from sentinel_market.chain.testnet.process import HOST, find_free_port
-from sentinel_market.compute.device import with_deterministic_settings
-from sentinel_market.config.settings import PasswordSource, Settings, environment_without_settings
-from sentinel_market.local.manifest_options import ManifestOptions
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.hosting.manifest_options import ManifestOptions
+from sentinel_market.network.keys.keystore import Identity, Keystore
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
+from sentinel_market.network.testnet.local_chain import POLL_SECONDS, LocalChain
+from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.transport.health import coordinator_answers
 from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.utils.ports import require_free_port
+from sentinel_market.utils.settings import PasswordSource, Settings, environment_without_settings
+from sentinel_market.utils.startup import with_deterministic_settings
 from sentinel_market.utils.supervisor import Program, Supervisor, describe_log
 
 SUBMITTER: Final = "submitter"

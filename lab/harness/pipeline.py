@@ -7,17 +7,17 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from sentinel_market.config.job import ModelSection
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.training.codecs.boundaries import get_codec
-from sentinel_market.training.codecs.gradients import quantize_gradient
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import present_tensors
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.pipeline import boundary_shape
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.step import (
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.boundaries import get_codec
+from sentinel_market.train.engine.codecs.gradients import quantize_gradient
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import present_tensors
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.pipeline import boundary_shape
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import (
     Update,
     compute_gradient,
     evaluate,
@@ -119,5 +119,5 @@ def apply_claims(
 
 
 def evaluate_loss(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> float:
-    """Return only the loss of `training.step.evaluate`."""
+    """Return only the loss of `train.engine.step.evaluate`."""
     return evaluate(stages, weights, batch, config=config).loss

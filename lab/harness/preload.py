@@ -15,7 +15,7 @@ from typing import Final
 
 import torch
 
-from sentinel_market.runtime.isolation import fork_launcher, load_model_libraries
+from sentinel_market.utils.isolation import fork_launcher, load_model_libraries
 from sentinel_market.utils.startup import speed_up_imports
 
 _PROGRAMS: Final = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from sentinel_market.config.graders import Grader
-from sentinel_market.config.job import SamplingSection
-from sentinel_market.data.corpus import Corpus, pack_prompts
-from sentinel_market.data.texts import Texts
+from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.data.corpus import Corpus, pack_prompts
+from sentinel_market.train.data.texts import Texts
 
 DIGITS_SAMPLING: Final = SamplingSection(
     group_size=4,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from sentinel_market.config.job import ComputeClass, DataSection, JobSpec, ModelSection, RoundsSection, TrainingSection
-from sentinel_market.models.architecture import with_architecture
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.train.config.spec import ComputeClass, DataSection, ModelSection, TrainingSection
+from sentinel_market.train.models.architecture import with_architecture
 
 _COMMON = {"model_type": "llama", "num_key_value_heads": 8, "vocab_size": 128_256, "max_position_embeddings": 8192}
 _SIZES = {

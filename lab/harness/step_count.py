@@ -17,14 +17,14 @@ from unittest.mock import patch
 
 import torch
 
-from sentinel_market.compute import fusion
-from sentinel_market.compute.fusion import Implementation, use_implementation
-from sentinel_market.config.job import JobSpec
-from sentinel_market.models.architecture import with_architecture
-from sentinel_market.runtime.rank import make_stage
-from sentinel_market.training import memory
-from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.job import training_config
+from sentinel_market.node.rank import make_stage
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute import fusion
+from sentinel_market.train.compute.fusion import Implementation, use_implementation
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.models.architecture import with_architecture
 from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from tests.support.simulated_cuda.inductor import generate_triton, require_triton
 

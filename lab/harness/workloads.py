@@ -11,21 +11,19 @@ from typing import Any, Literal
 import torch
 
 from lab.harness.corpus import small_llama, standard_library
-from sentinel_market.config.job import (
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
-    JobSpec,
     ModelSection,
     ParallelismSection,
-    RoundsSection,
     TrainingSection,
-    VerificationSection,
 )
-from sentinel_market.data.corpus import Corpus
-from sentinel_market.data.prepare import prepare
-from sentinel_market.models.base_model import resolve_model, store_weights
-from sentinel_market.training.batches import Batch, make_batch
-from sentinel_market.training.config import TrainingConfig
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.prepare import prepare
+from sentinel_market.train.engine.batches import Batch, make_batch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.models.base_model import resolve_model, store_weights
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _COMMANDS = Path(__file__).parents[2] / "examples" / "commands"
@@ -54,7 +52,7 @@ def make_training_config(*, learning_rate: float, steps: int, **settings: Any) -
 
 
 def sampling_spec(*, steps: int, replicas: int, round_steps: int, num_audits: int) -> JobSpec:
-    """Return a job with the fields that `verification.sampling` reads. `steps` counts all replicas. It cannot run."""
+    """Return a job with the fields that `verification.draw` reads. `steps` counts all replicas. It cannot run."""
     return JobSpec(
         name="simulated",
         model=ModelSection(name="simulated"),

@@ -6,13 +6,13 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import Update
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.rules import find_broken_rule
-from sentinel_market.verification.sampling import is_drawn
 from sentinel_market.verification.screen import TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_metrics import Baseline
 

@@ -13,8 +13,8 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 
 if TYPE_CHECKING:
+    from sentinel_market.network.transport.client import CoordinatorClient
     from sentinel_market.protocol.market import Job
-    from sentinel_market.transport.client import CoordinatorClient
     from sentinel_market.verification.cases import Case
 
 _UNPROVEN_EXIT_CODE: Final = 6
@@ -37,7 +37,7 @@ def case() -> None:
 @click.option("--job", "number", type=int, help="List the cases of this job, in which NAME takes part.")
 def list_cases(context: CommandContext, name: str, number: int | None) -> None:
     """List the cases of recent jobs. Without --job, NAME must be the network's owner or an admitted verifier."""
-    from sentinel_market.chain.submitter import get_job
+    from sentinel_market.network.chain.submitter import get_job
 
     with _connect(context, name) as coordinator:
         if number is None:
@@ -88,7 +88,7 @@ def show(context: CommandContext, name: str, number: int, case_id: str) -> None:
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 def pull(context: CommandContext, name: str, number: int, case_id: str, folder: Path) -> None:
     """Download the evidence of a case into a new folder. NAME must be the job's submitter or an admitted verifier."""
-    from sentinel_market.runtime.evidence import pull_evidence
+    from sentinel_market.node.evidence import pull_evidence
 
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty; name a new folder")
@@ -106,8 +106,8 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 
     Exits with code 0 if the evidence proves a violation, and 6 if it does not.
     """
-    from sentinel_market.compute.device import Devices
-    from sentinel_market.runtime.evidence import judge_folder
+    from sentinel_market.node.evidence import judge_folder
+    from sentinel_market.train.compute.device import Devices
     from sentinel_market.verification.evidence_folder import read_case_file
 
     entry = read_case_file(folder)
@@ -123,7 +123,7 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 
 
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
-    from sentinel_market.runtime.participant import connect_coordinator
+    from sentinel_market.network.connect import connect_coordinator
 
     return connect_coordinator(context.reader, context.keystore.open_cold(name, context.get_password(name)))
 
@@ -142,7 +142,7 @@ def _read_cases(context: CommandContext, coordinator: CoordinatorClient, job: Jo
 
 
 def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: int, text: str) -> tuple[Job, Case]:
-    from sentinel_market.chain.submitter import get_job
+    from sentinel_market.network.chain.submitter import get_job
 
     job = get_job(context.reader, number)
     digits = text.lower().removeprefix("0x")

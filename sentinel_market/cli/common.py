@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from sentinel_market.cli.output import to_json
-from sentinel_market.config.settings import Settings, load_settings
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError, KeystoreError
+from sentinel_market.utils.settings import Settings, load_settings
 
 if TYPE_CHECKING:  # These are slow to import, so a command imports them only when it runs.
-    from sentinel_market.chain.client import ChainClient
-    from sentinel_market.chain.keys import Keystore
-    from sentinel_market.chain.network import Network
-    from sentinel_market.chain.plan import PlannedTransaction, TransactionPlan
+    from sentinel_market.network.chain.client import ChainClient
+    from sentinel_market.network.chain.plan import PlannedTransaction, TransactionPlan
+    from sentinel_market.network.keys import Keystore
+    from sentinel_market.network.manifest import Network
 
 DEVICE_HELP: Final = "PyTorch device: cpu, cuda or cuda:1 (NVIDIA, AMD), or mps (Apple). GPUs are untested."
 DEFAULT_DEVICE_HELP: Final = f"{DEVICE_HELP} Default: a GPU, if the machine has one."
@@ -52,34 +52,34 @@ class CommandContext:
     @cached_property
     def network(self) -> Network:
         """The network in use. Loading it also selects the currency in which amounts are shown."""
-        from sentinel_market.chain.network import network_in_use
+        from sentinel_market.network.manifest import network_in_use
 
         return network_in_use(self.settings)
 
     @cached_property
     def keystore(self) -> Keystore:
         """The keys under SENTINEL_HOME."""
-        from sentinel_market.chain.keys import Keystore
+        from sentinel_market.network.keys import Keystore
 
         return Keystore(self.settings.keys_dir)
 
     @cached_property
     def reader(self) -> ChainClient:
         """A chain client without a key, which can only read."""
-        from sentinel_market.chain.client import ChainClient
+        from sentinel_market.network.chain.client import ChainClient
 
         return ChainClient.connect(self.network)
 
     @cached_property
     def plan(self) -> TransactionPlan:
         """The transactions of this command. Each is announced before it is sent."""
-        from sentinel_market.chain.plan import TransactionPlan
+        from sentinel_market.network.chain.plan import TransactionPlan
 
         return TransactionPlan(self._announce)
 
     def cold_client(self, name: str) -> ChainClient:
         """Return a client that sends with an identity's cold key. In a dry run it needs no password."""
-        from sentinel_market.chain.client import ChainClient
+        from sentinel_market.network.chain.client import ChainClient
 
         identity = self.keystore.get(name)
         if self.dry_run:
@@ -90,7 +90,7 @@ class CommandContext:
 
     def resolve_account(self, name_or_address: str) -> str:
         """Return the address itself, or the account of the identity with that name."""
-        from sentinel_market.membership.identity import resolve_account
+        from sentinel_market.network.identity import resolve_account
 
         return resolve_account(self.keystore, name_or_address)
 

@@ -1,6 +1,6 @@
 """`sentinel doctor`: prints a table of checks, and a fix for each one that fails.
 
-The checks are in `membership/diagnostics.py`. With `--device`, it runs `worker/device_check.py` instead, and writes its
+The checks are in `membership.diagnostics`. With `--device`, it runs `worker.device_check` instead, and writes its
 report to a file.
 """
 
@@ -40,7 +40,7 @@ _SHOWN_DIGITS: Final = 16
 )
 def doctor(context: CommandContext, name: str | None, *, number: int | None, device: str | None, minutes: float) -> int:
     """Diagnose this machine, the network and optionally the identity NAME. Exits with code 2 on a problem."""
-    from sentinel_market.membership.diagnostics import run_checks
+    from sentinel_market.cli.membership.diagnostics import run_checks
 
     if math.isnan(minutes):
         raise UserError("--burn-in nan is no time; give a number of minutes")
@@ -74,7 +74,7 @@ def _report_on_device(context: CommandContext, device: str, burn_in_minutes: flo
 
 
 def _describe_device(report: DeviceReport) -> str:
-    from sentinel_market.compute.device import BACKENDS
+    from sentinel_market.train.compute.device import BACKENDS
 
     backend = BACKENDS[report.native.kind]
     mark = "" if backend.is_tested else f" ({backend.label}, untested)"

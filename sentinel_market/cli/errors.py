@@ -12,9 +12,9 @@ from typing import Any, Final, NoReturn
 import click
 
 from sentinel_market.cli.output import to_json
-from sentinel_market.config.settings import load_settings
 from sentinel_market.utils.errors import JobSpecError, SentinelError, TransactionRejectedError, UserError
 from sentinel_market.utils.files import describe_os_error
+from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import escape_controls
 
 EXIT_CODES: Final[Mapping[int, str]] = {

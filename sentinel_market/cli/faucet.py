@@ -13,7 +13,7 @@ from sentinel_market.utils.amounts import show_amount
 @click.option("--amount", help="Amount to request on a local network. Default: 1000.")
 def faucet(context: CommandContext, name: str, amount: str | None) -> None:
     """Fund an identity with test tokens and gas. Shared networks limit the amount and the frequency."""
-    from sentinel_market.membership.funds import request_test_money
+    from sentinel_market.network.funds import request_test_money
 
     identity = context.keystore.get(name)
     request_test_money(context.reader, identity, amount=None if amount is None else context.parse_amount(amount))

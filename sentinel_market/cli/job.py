@@ -12,14 +12,14 @@ from typing import Any
 
 import click
 
-from sentinel_market.chain.submitter import close_and_refund, get_job, get_job_state, require_submitter
 from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.cli.tune import continue_job
-from sentinel_market.config.job import ComputeClass
-from sentinel_market.membership.identity import choose_submitter
+from sentinel_market.network.chain.submitter import close_and_refund, get_job, get_job_state, require_submitter
+from sentinel_market.network.identity import choose_submitter
 from sentinel_market.protocol.market import Job
-from sentinel_market.result.books import acceptance_fees, describe_refund
+from sentinel_market.submitter.books import acceptance_fees, describe_refund
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import SentinelError
 
@@ -36,7 +36,7 @@ def job_group() -> None:
 @click.option("--limit", type=click.IntRange(1), default=20, show_default=True, help="Maximum number of jobs to list.")
 def list_jobs(context: CommandContext, limit: int) -> None:
     """List jobs, newest first."""
-    from sentinel_market.membership.status import read_job_list
+    from sentinel_market.cli.membership.status import read_job_list
 
     jobs = read_job_list(context.reader, limit)
     rows = [
@@ -170,7 +170,7 @@ job_group.add_command(continue_job)
 
 def _read_compute_class(context: CommandContext, job: Job) -> ComputeClass | None:
     """Return the class from the job file, or None if the coordinator cannot give a valid one."""
-    from sentinel_market.runtime.participant import connect_coordinator
+    from sentinel_market.network.connect import connect_coordinator
 
     try:
         with connect_coordinator(context.reader) as coordinator:

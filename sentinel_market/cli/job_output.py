@@ -23,11 +23,11 @@ from rich.text import Text
 
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.output import format_paragraph
-from sentinel_market.client import JobProgress, Quote
-from sentinel_market.client.comparison import AnswerComparison
-from sentinel_market.client.progress import describe_changes
-from sentinel_market.client.rewards import SampledGroup
-from sentinel_market.result.receipt import BEST_FOLDER, ResultReceipt, TaskMetric
+from sentinel_market.submitter import JobProgress, Quote
+from sentinel_market.submitter.progress import describe_changes
+from sentinel_market.submitter.receipt import BEST_FOLDER, ResultReceipt, TaskMetric
+from sentinel_market.train.evaluation.metrics import AnswerComparison
+from sentinel_market.train.evaluation.rewards import SampledGroup
 from sentinel_market.utils.text import escape_controls
 
 _PROGRESS_LINES: Final = 10

@@ -1,7 +1,7 @@
 """`sentinel join`: sets up this machine as a worker or a verifier, and runs it.
 
 It creates an identity, tests the machine, deposits stake, and asks the user to accept the pay and the risks. The
-logic of each step is in `sentinel_market/membership/`.
+logic of each step is in `sentinel_market/cli/membership/`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
-    from sentinel_market.membership.consent import Consent
-    from sentinel_market.membership.roles import RoleOptions
+    from sentinel_market.cli.membership.consent import Consent
+    from sentinel_market.cli.membership.roles import RoleOptions
     from sentinel_market.protocol.listing import ListedRole, Machine
 
 _SERVICE_INSTRUCTIONS: Final = """\
@@ -88,10 +88,10 @@ def join(
 
     A verifier needs no stake, but waits until the network's owner admits it.
     """
-    from sentinel_market.membership.consent import Consent
-    from sentinel_market.membership.control import save_options
-    from sentinel_market.membership.roles import describe_admission, measure_job_policy, serve_role
-    from sentinel_market.membership.systemd import install_unit, read_service_password
+    from sentinel_market.cli.membership.consent import Consent
+    from sentinel_market.cli.membership.control import save_options
+    from sentinel_market.cli.membership.roles import describe_admission, measure_job_policy, serve_role
+    from sentinel_market.cli.membership.systemd import install_unit, read_service_password
 
     if role == "verifier" and stake is not None:
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
@@ -137,8 +137,8 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     Only a worker with stake can measure its upload speed to the coordinator. So the user is asked here, before the
     measurement, unless the stake is a gift of the faucet.
     """
-    from sentinel_market.chain.staking import deposit_stake
-    from sentinel_market.membership.funds import missing_stake, prepare_stake
+    from sentinel_market.network.chain.staking import deposit_stake
+    from sentinel_market.network.funds import missing_stake, prepare_stake
 
     identity = context.keystore.get(consent.name)
     context.keystore.lock(identity.name).acquire().release()  # If the key is in use, this fails before any money moves.
@@ -165,8 +165,8 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
 
 def _show_classes(context: CommandContext, options: RoleOptions) -> None:
     """Print this machine's compute classes. Raises ConfigError if it is a worker that no verifier could audit."""
-    from sentinel_market.membership.classes import describe_classes, measure_classes, require_served_class
-    from sentinel_market.runtime.participant import connect_coordinator
+    from sentinel_market.cli.membership.classes import describe_classes, measure_classes, require_served_class
+    from sentinel_market.network.connect import connect_coordinator
 
     context.print_note("Testing this machine's compute classes ...")
     offered = measure_classes(options.devices)
@@ -181,8 +181,8 @@ def _ask_consent(
     context: CommandContext, consent: Consent, *, hourly_price: int | None, yes: bool, machine: Machine | None = None
 ) -> bool:
     """Show the terms, and return whether the user accepts them now or has done so before."""
-    from sentinel_market.membership.consent import describe_terms, read_consents
-    from sentinel_market.runtime.measurement import describe_machine
+    from sentinel_market.cli.membership.consent import describe_terms, read_consents
+    from sentinel_market.node.measurement import describe_machine
 
     account = context.reader.vault.get_account(context.resolve_account(consent.name))
     stake = account.stake + consent.deposit

@@ -12,7 +12,7 @@ from sentinel_market.cli.output import format_table
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
-    from sentinel_market.chain.keys import Identity
+    from sentinel_market.network.keys import Identity
 
 
 @click.group()
@@ -54,7 +54,7 @@ def rotate(context: CommandContext, name: str) -> None:
 
     Stop the identity's worker or verifier first. The old key can still sign for the slots that it has claimed.
     """
-    from sentinel_market.membership.identity import rotate_hot_key, simulate_rotation
+    from sentinel_market.network.identity import rotate_hot_key, simulate_rotation
 
     retired = context.keystore.get(name)
     chain = context.cold_client(name)
@@ -75,7 +75,7 @@ def rotate(context: CommandContext, name: str) -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 def export(context: CommandContext, name: str, file: Path) -> None:
     """Export an identity's encrypted keys to a file. Never use a hot key on two machines at once."""
-    from sentinel_market.chain.keys.transfer import export_identity, write_private
+    from sentinel_market.network.keys.transfer import export_identity, write_private
 
     write_private(file, export_identity(context.keystore, name))
     context.print_result(
@@ -94,7 +94,7 @@ def import_keys(context: CommandContext, *, file: Path, name: str | None, kind: 
 
     Your password must decrypt all the keys in the file.
     """
-    from sentinel_market.chain.keys.transfer import import_identity, import_key, read_transfer
+    from sentinel_market.network.keys.transfer import import_identity, import_key, read_transfer
 
     data = read_transfer(file)
     if kind is None:
@@ -118,7 +118,7 @@ def import_keys(context: CommandContext, *, file: Path, name: str | None, kind: 
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 def backup(context: CommandContext, directory: Path) -> None:
     """Back up all identities to a new directory, and check that each key can be decrypted."""
-    from sentinel_market.chain.keys.transfer import back_up
+    from sentinel_market.network.keys.transfer import back_up
 
     identities = back_up(context.keystore, directory, context.get_password("all keys"))
     context.print_result(

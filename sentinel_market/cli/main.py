@@ -10,12 +10,11 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from sentinel_market import __version__
 from sentinel_market.cli.errors import EXIT_CODES, run_and_exit
-from sentinel_market.compute.device import with_deterministic_settings
-from sentinel_market.config.settings import SETTINGS, hide_password
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
-from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.utils.settings import SETTINGS, hide_password
+from sentinel_market.utils.startup import speed_up_imports, with_deterministic_settings
+from sentinel_market.utils.version import __version__
 
 CommandTable = dict[str, tuple[str, str]]
 """Each command's name, with its `module:attribute` and one line of help."""

@@ -1,4 +1,4 @@
-"""`sentinel network`: starts, stops and inspects a network. `local/launch.py` runs it."""
+"""`sentinel network`: starts, stops and inspects a network. `network/hosting/launch.py` runs it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sentinel_market.cli.verifiers import verifiers
 from sentinel_market.utils.amounts import brief_amount
 
 if TYPE_CHECKING:
-    from sentinel_market.chain.deployment import Deployment
+    from sentinel_market.network.chain.deployment import Deployment
 
 _PORT: Final = click.IntRange(1, 65_535)
 _MINUTES: Final = click.IntRange(1, 365 * 24 * 60)
@@ -113,8 +113,8 @@ def up(context: CommandContext, *, share: str | None, detach: bool, **options: A
     A change of the prices or of --contact-seconds gives it a new join line.
     The defaults marked "real" hold with --token ADDRESS.
     """
-    from sentinel_market.local.launch import run_detached, run_network
-    from sentinel_market.local.share_options import normalize_options
+    from sentinel_market.network.hosting.launch import run_detached, run_network
+    from sentinel_market.network.hosting.options import normalize_options
     from sentinel_market.utils.interrupts import interruptible
     from sentinel_market.utils.logs import start_logging
 
@@ -134,10 +134,10 @@ def up(context: CommandContext, *, share: str | None, detach: bool, **options: A
 
 
 def _print_ready(context: CommandContext, pid: int) -> None:
-    from sentinel_market.chain.network import load_network
     from sentinel_market.coordinator.wheel import build_wheel
-    from sentinel_market.local.home import READY_TEXT
-    from sentinel_market.local.network_folder import NetworkFolder, find_join_line
+    from sentinel_market.network.hosting.folder import NetworkFolder, find_join_line
+    from sentinel_market.network.hosting.home import READY_TEXT
+    from sentinel_market.network.manifest import load_network
 
     started = load_network(context.settings.network_file)
     result = {"network_file": context.settings.network_file, "network": started.redacted(), "pid": pid}
@@ -167,7 +167,7 @@ def _print_ready(context: CommandContext, pid: int) -> None:
 @subcommand(network, "down", example="sentinel network down")
 def down(context: CommandContext) -> None:
     """Stop the network. A shared network keeps its stakes and jobs, while a local one discards them."""
-    from sentinel_market.local.home import stop_network
+    from sentinel_market.network.hosting.home import stop_network
 
     context.print_result({"stopped": stop_network(context.settings.home)}, "The network is down.")
 
@@ -175,9 +175,9 @@ def down(context: CommandContext) -> None:
 @subcommand(network, "status", example="sentinel network status --json")
 def status(context: CommandContext) -> None:
     """Show the current network's join line, chain, coordinator, owner, fees and periods."""
-    from sentinel_market.local.home import running_pid
-    from sentinel_market.local.network_folder import find_join_line
-    from sentinel_market.transport.health import find_coordinator_problem
+    from sentinel_market.network.hosting.folder import find_join_line
+    from sentinel_market.network.hosting.home import running_pid
+    from sentinel_market.network.transport.health import find_coordinator_problem
 
     chain = context.reader
     url = context.network.coordinator

@@ -18,9 +18,9 @@ from sentinel_market.cli.prompts import confirm
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
-    from sentinel_market.chain.keys import Identity
-    from sentinel_market.chain.registry import VerifierRegistry
-    from sentinel_market.membership.reports import ReportedCase
+    from sentinel_market.cli.membership.reports import ReportedCase
+    from sentinel_market.network.chain.registry import VerifierRegistry
+    from sentinel_market.network.keys import Identity
 
 
 @command(
@@ -83,8 +83,8 @@ def reports(context: CommandContext, key: str | None) -> None:
     case`, and remove the culprit with `sentinel network remove`. A multisig owner can authenticate with its registered
     hot key.
     """
-    from sentinel_market.membership.reports import read_unslashed_cases
-    from sentinel_market.runtime.participant import connect_coordinator
+    from sentinel_market.cli.membership.reports import read_unslashed_cases
+    from sentinel_market.network.connect import connect_coordinator
 
     chain = context.reader
     account = chain.registry.owner() if key is None else context.keystore.get(key).account
@@ -104,7 +104,7 @@ COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)
 
 def _resolve_holder(context: CommandContext, name_or_address: str) -> str:
     """Return the account that is to get a role. Raises ConfigError for an address that cannot be an account."""
-    from sentinel_market.chain.abis import ZERO_ADDRESS
+    from sentinel_market.network.chain.abis import ZERO_ADDRESS
 
     account = context.resolve_account(name_or_address)
     if account in (ZERO_ADDRESS, *context.network.contracts.values()):
@@ -114,7 +114,7 @@ def _resolve_holder(context: CommandContext, name_or_address: str) -> str:
 
 def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegistry], object]) -> None:
     """Send one transaction as `sender`. A dry run needs no key, and shows the calldata."""
-    from sentinel_market.chain.client import ChainClient
+    from sentinel_market.network.chain.client import ChainClient
 
     if context.dry_run:
         transact(ChainClient.connect(context.network, account=sender, plan=context.plan).registry)
@@ -133,7 +133,7 @@ def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegi
 
 def _find_identity(context: CommandContext, account: str | None) -> tuple[CommandContext, Identity] | None:
     """Return the identity of an account, with the context of the home or of the network's folder that has it."""
-    from sentinel_market.local.network_folder import NetworkFolder
+    from sentinel_market.network.hosting.folder import NetworkFolder
 
     for identity in context.keystore.identities():
         if identity.account == account:

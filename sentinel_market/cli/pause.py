@@ -9,7 +9,7 @@ import click
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.status import describe_program
-from sentinel_market.config.pause import PauseSwitch
+from sentinel_market.node.pause import PauseSwitch
 
 
 @command("pause", example="sentinel pause\nsentinel pause alice --wait")
@@ -21,7 +21,7 @@ def pause(context: CommandContext, name: str | None, *, wait: bool) -> None:
     A worker finishes its round, leaves its slot with its deposit, and frees the device. A verifier finishes the jobs
     that it has accepted, and refuses new ones. The pause also applies to a service, and survives a restart.
     """
-    from sentinel_market.membership.control import select_programs, wait_until_idle
+    from sentinel_market.cli.membership.control import select_programs, wait_until_idle
 
     names = select_programs(context.settings, name)
     for selected in names:
@@ -37,7 +37,7 @@ def pause(context: CommandContext, name: str | None, *, wait: bool) -> None:
 @click.argument("name", required=False)
 def resume(context: CommandContext, name: str | None) -> None:
     """End the pause of the workers and verifiers in SENTINEL_HOME, or only of NAME. Working hours still apply."""
-    from sentinel_market.membership.control import select_programs
+    from sentinel_market.cli.membership.control import select_programs
 
     names = select_programs(context.settings, name)
     for selected in names:
@@ -46,7 +46,7 @@ def resume(context: CommandContext, name: str | None) -> None:
 
 
 def _show_programs(context: CommandContext, names: Sequence[str]) -> None:
-    from sentinel_market.membership.control import read_program
+    from sentinel_market.cli.membership.control import read_program
 
     programs = {name: read_program(context.settings, name) for name in names}
     context.print_result(

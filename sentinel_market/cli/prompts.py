@@ -11,19 +11,19 @@ from sentinel_market.cli.common import CommandContext
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # It is slow to import.
-    from sentinel_market.chain.keys import Identity
+    from sentinel_market.network.keys import Identity
 
 
 def use_join_line(context: CommandContext, line: str) -> None:
     """Join the line's network. Call it before anything reads `context.network`, which is cached."""
-    from sentinel_market.membership.network import join_network
+    from sentinel_market.network.join import join_network
 
     context.print_note(f"Using the network at {join_network(context.settings, line).coordinator}.")
 
 
 def ensure_identity(context: CommandContext, name: str) -> Identity:
     """Return an identity, after making the keys that it lacks. A new home gets a random password."""
-    from sentinel_market.membership.identity import lock_key_creation, write_first_password
+    from sentinel_market.network.identity import lock_key_creation, write_first_password
 
     if context.keystore.has(name):
         return context.keystore.get(name)

@@ -9,7 +9,7 @@ import click
 
 from sentinel_market.cli.errors import EXIT_CODES
 from sentinel_market.cli.main import LazyGroup, cli
-from sentinel_market.config.settings import SETTINGS
+from sentinel_market.utils.settings import SETTINGS
 
 _INTRODUCTION = """# Command line
 

@@ -1,4 +1,4 @@
-"""`sentinel generate` and `sentinel model`, whose logic is in `sentinel_market/result/`."""
+"""`sentinel generate` and `sentinel model`, whose logic is in `sentinel_market/train/output/`."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def generate(
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it.
     """
-    from sentinel_market.compute.device import choose_device
-    from sentinel_market.result.generation import TextGenerator
+    from sentinel_market.train.compute.device import choose_device
+    from sentinel_market.train.evaluation.generation import TextGenerator
 
     generator = TextGenerator.from_result(folder, device=device or choose_device())
     if temperature is None:
@@ -77,8 +77,8 @@ def generate(
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 def verify(context: CommandContext, folder: Path, *, chain: bool, replay: bool, audit: int, device: str) -> int:
     """Verify a fine-tuned model against its receipt and the chain, and report any modified files."""
-    from sentinel_market.compute.device import require_device
-    from sentinel_market.result.verify import verify_result
+    from sentinel_market.submitter.verify import verify_result
+    from sentinel_market.train.compute.device import require_device
 
     require_device(device)
     try:
@@ -102,7 +102,7 @@ def verify(context: CommandContext, folder: Path, *, chain: bool, replay: bool, 
 @_base
 def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path | None) -> None:
     """Merge a LoRA adapter into its base model, and save the result to a new directory."""
-    from sentinel_market.result.merge import merge_result
+    from sentinel_market.train.output.merge import merge_result
 
     receipt = merge_result(folder, out, base)
     context.print_result(
@@ -132,7 +132,7 @@ def export(
     context: CommandContext, folder: Path, out: Path, *, weight_type: str, converter: Path | None, base: Path | None
 ) -> None:
     """Merge a fine-tuned model and export it to GGUF for llama.cpp, with a Modelfile for Ollama."""
-    from sentinel_market.result.export import GGUF_FILE, MODELFILE, export_gguf
+    from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf
 
     export_gguf(folder, out, weight_type=weight_type, converter=converter, base=base)
     gguf, modelfile = (shlex.quote(str(out / name)) for name in (GGUF_FILE, MODELFILE))
@@ -153,7 +153,7 @@ def push(context: CommandContext, folder: Path, repository: str, *, public: bool
     The receipt and the optimizer state are not uploaded, and the only training data included is the system message. Log
     in first with `hf auth login`, or set HF_TOKEN.
     """
-    from sentinel_market.result.push import push_model
+    from sentinel_market.train.output.push import push_model
 
     url = push_model(folder, repository, public=public)
     context.print_result({"url": url}, f"The model is at {escape_controls(url)}")
@@ -163,7 +163,7 @@ def push(context: CommandContext, folder: Path, repository: str, *, public: bool
 @_folder
 def add(context: CommandContext, folder: Path) -> None:
     """Add a local model to this machine's cache, so that its worker or verifier can use it."""
-    from sentinel_market.models.store import add_base_model
+    from sentinel_market.train.models.store import add_base_model
 
     digest = add_base_model(folder)
     context.print_result({"digest": digest}, f"Added. This machine can now work on jobs with the model {digest[:16]}.")

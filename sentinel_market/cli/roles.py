@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from sentinel_market.cli.common import CommandContext, add_options
-from sentinel_market.compute.device import Devices, choose_device, describe_untested, is_cpu
+from sentinel_market.train.compute.device import Devices, choose_device, describe_untested, is_cpu
 from sentinel_market.utils.logs import start_logging
 
 if TYPE_CHECKING:  # It is slow to import.
-    from sentinel_market.membership.roles import RoleOptions
+    from sentinel_market.cli.membership.roles import RoleOptions
+    from sentinel_market.node.participant import Participant
     from sentinel_market.protocol.listing import ListedRole
-    from sentinel_market.runtime.participant import Participant
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -92,8 +92,8 @@ def worker_options(function: Function) -> Function:
 
 def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) -> RoleOptions:
     """Return the flags of a worker or a verifier, with the amounts in the currency's smallest unit."""
-    from sentinel_market.membership.identity import resolve_submitters
-    from sentinel_market.membership.roles import RoleOptions
+    from sentinel_market.cli.membership.roles import RoleOptions
+    from sentinel_market.network.identity import resolve_submitters
 
     flags["device"] = flags["device"] or choose_device()
     flags["private_submitters"] = resolve_submitters(context.keystore, flags["private_submitters"])
@@ -109,12 +109,12 @@ def running_participant(context: CommandContext, name: str, devices: Devices) ->
 
     The identity, the chain and the device are checked first, so that the user does not type a password in vain.
     """
-    from sentinel_market.runtime.participant import open_participant
+    from sentinel_market.node.participant import open_participant
 
     context.keystore.get(name)
     context.reader.block_number()
     if not is_cpu(devices.name):
-        from sentinel_market.runtime.job_process import native_class
+        from sentinel_market.node.job_process import native_class
 
         native_class(devices)
         if warning := describe_untested(devices.name):

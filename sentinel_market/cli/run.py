@@ -62,8 +62,8 @@ def verifier(context: CommandContext, name: str, **flags: Any) -> None:
 
 
 def _serve(context: CommandContext, name: str, role: Literal["worker", "verifier"], flags: dict[str, Any]) -> None:
-    from sentinel_market.membership.control import save_options
-    from sentinel_market.membership.roles import serve_role
+    from sentinel_market.cli.membership.control import save_options
+    from sentinel_market.cli.membership.roles import serve_role
 
     options = parse_role_options(context, role, **flags)
     with running_participant(context, name, options.devices) as participant:

@@ -23,9 +23,9 @@ def send(context: CommandContext, *, amount: str, recipient: str, key: str | Non
 
     Run it again after the slashable period to send that stake too. It is safe to repeat an interrupted transfer.
     """
-    from sentinel_market.chain.reverts import format_chain_time
-    from sentinel_market.membership.funds import move_all_to_wallet, require_recipient
-    from sentinel_market.membership.identity import choose_only_identity
+    from sentinel_market.network.chain.reverts import format_chain_time
+    from sentinel_market.network.funds import move_all_to_wallet, require_recipient
+    from sentinel_market.network.identity import choose_only_identity
 
     sends_all = amount == "all"
     base_units = None if sends_all else context.parse_amount(amount)

@@ -1,4 +1,4 @@
-"""`sentinel stake`: deposits and unbonds stake, and withdraws pay. The logic is in `chain/staking.py`.
+"""`sentinel stake`: deposits and unbonds stake, and withdraws pay. The logic is in `network/chain/staking.py`.
 
 Stake is the security that a worker keeps in the vault contract. NAME is an identity, a pair of keys on
 this machine. Its cold key sends these transactions. Its hot key signs the work, and may reserve stake up to a limit.
@@ -17,7 +17,7 @@ from sentinel_market.utils.amounts import brief_amount
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # It is slow to import.
-    from sentinel_market.chain.client import ChainClient
+    from sentinel_market.network.chain.client import ChainClient
 
 
 @click.group()
@@ -45,8 +45,8 @@ def deposit(context: CommandContext, *, name: str, amount: str, limit: str | Non
     A stolen hot key can risk your stake up to the limit, which grows with each deposit unless you have set it below the
     stake.
     """
-    from sentinel_market.chain.staking import deposit_stake
-    from sentinel_market.membership.funds import require_can_receive
+    from sentinel_market.network.chain.staking import deposit_stake
+    from sentinel_market.network.funds import require_can_receive
     from sentinel_market.protocol.signing import parse_address
 
     base_units = context.parse_amount(amount)
@@ -86,7 +86,7 @@ def unbond(context: CommandContext, name: str, amount: str) -> None:
 @click.argument("name")
 def withdraw(context: CommandContext, name: str) -> None:
     """Withdraw your balance, your unbonded stake and the refunds of ended jobs."""
-    from sentinel_market.chain.staking import withdraw_all_due
+    from sentinel_market.network.chain.staking import withdraw_all_due
 
     chain = context.cold_client(name)
     withdrawn = withdraw_all_due(chain, chain.address)
@@ -95,7 +95,7 @@ def withdraw(context: CommandContext, name: str) -> None:
 
 def _show_account(context: CommandContext, chain: ChainClient, name: str, *, withdrawn: int | None = None) -> None:
     """Print the account. Pass the client that sent the transactions, because another may read an older block."""
-    from sentinel_market.membership.status import read_status
+    from sentinel_market.cli.membership.status import read_status
 
     (status,) = read_status(chain, context.settings, [context.keystore.get(name)])
     data = status_to_json(status)

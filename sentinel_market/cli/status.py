@@ -1,4 +1,4 @@
-"""`sentinel status`: shows the funds, stake and jobs of accounts, as `membership/status.py` reads them.
+"""`sentinel status`: shows the funds, stake and jobs of accounts, as `cli/membership/status.py` reads them.
 
 The wallet is an account's own ERC-20 balance, whereas its stake and its balance (pay and refunds) are in the vault.
 """
@@ -12,15 +12,15 @@ import click
 
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.output import format_fields
-from sentinel_market.config.hours import local_time
+from sentinel_market.node.hours import local_time
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.text import short_address
 
 if TYPE_CHECKING:  # These are slow to import.
-    from sentinel_market.chain.network import Network
-    from sentinel_market.chain.staking import Reservation
-    from sentinel_market.membership.control import Program
-    from sentinel_market.membership.status import AccountStatus
+    from sentinel_market.cli.membership.control import Program
+    from sentinel_market.cli.membership.status import AccountStatus
+    from sentinel_market.network.chain.staking import Reservation
+    from sentinel_market.network.manifest import Network
     from sentinel_market.protocol.market import Job
 
 _Fields = Iterator[tuple[str, str]]
@@ -33,7 +33,7 @@ def status(context: CommandContext, name: str | None) -> None:
 
     Without an argument it shows every identity on this machine. The JSON is always a list.
     """
-    from sentinel_market.membership.status import read_status
+    from sentinel_market.cli.membership.status import read_status
     from sentinel_market.protocol.signing import parse_address
 
     if name is None:
@@ -133,7 +133,7 @@ def _describe_reservation(reservation: Reservation) -> str:
 
 
 def _describe_unbonding(status: AccountStatus) -> str:
-    from sentinel_market.chain.reverts import format_chain_time
+    from sentinel_market.network.chain.reverts import format_chain_time
 
     amount, ends_at = brief_amount(status.vault.unbonding), status.vault.unbonding_ends_at
     if status.time < ends_at:
@@ -142,7 +142,7 @@ def _describe_unbonding(status: AccountStatus) -> str:
 
 
 def _describe_gas(status: AccountStatus, network: Network) -> _Fields:
-    from sentinel_market.chain.plan import format_coin
+    from sentinel_market.network.chain.plan import format_coin
 
     for address, wei in status.gas.items():
         owner = "the account" if address == status.account else "the hot key"
@@ -156,7 +156,7 @@ def _describe_gas(status: AccountStatus, network: Network) -> _Fields:
 
 
 def _describe_work(status: AccountStatus) -> _Fields:
-    from sentinel_market.chain.submitter import is_over
+    from sentinel_market.network.chain.submitter import is_over
 
     if status.is_verifier:
         yield "Verifier", "admitted"

@@ -13,8 +13,8 @@ from typing import Any, TypeVar, get_args
 import click
 
 from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, add_options, command
-from sentinel_market.config.boundaries import ActivationBits
-from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
+from sentinel_market.train.config.boundaries import ActivationBits
+from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 _PATH = click.Path(path_type=Path)

@@ -24,18 +24,18 @@ from sentinel_market.cli.job_output import (
 )
 from sentinel_market.cli.output import format_paragraph
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
-from sentinel_market.client import Client, Options, Quote, read_options
-from sentinel_market.client.client import DivergedError, JobRefusedError, LocalClient
-from sentinel_market.client.comparison import Evaluation, choose_shown, evaluate_result
-from sentinel_market.client.quoting.quote import EarlierJob
-from sentinel_market.client.quoting.summary import LABEL_COLUMNS
-from sentinel_market.client.tiny_model import tiny_model
-from sentinel_market.client.trackers import CurveReporter, require_trackers
-from sentinel_market.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
-from sentinel_market.membership.identity import choose_submitter
-from sentinel_market.models.hub import HubUnreachableError
-from sentinel_market.result.folder import find_unused_folder, require_empty_folder
-from sentinel_market.result.receipt import ResultReceipt
+from sentinel_market.network.identity import choose_submitter
+from sentinel_market.submitter import Client, Options, Quote, read_options
+from sentinel_market.submitter.client import DivergedError, JobRefusedError, LocalClient
+from sentinel_market.submitter.quoting.quote import EarlierJob
+from sentinel_market.submitter.quoting.summary import LABEL_COLUMNS
+from sentinel_market.submitter.receipt import ResultReceipt
+from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
+from sentinel_market.train.evaluation.metrics import Evaluation, choose_shown, evaluate_result
+from sentinel_market.train.evaluation.trackers import CurveReporter, require_trackers
+from sentinel_market.train.models.hub import HubUnreachableError
+from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
+from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError, RecoverableError, SentinelError
 from sentinel_market.utils.interrupts import interruptible

@@ -14,7 +14,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_speed
 
 if TYPE_CHECKING:  # It is slow to import.
-    from sentinel_market.membership.status import KnownVerifier
+    from sentinel_market.cli.membership.status import KnownVerifier
 
 
 @command("verifiers", example="sentinel network verifiers\nsentinel network verifiers --json")
@@ -23,8 +23,8 @@ def verifiers(context: CommandContext) -> None:
 
     Price, hardware and compute classes are self-reported.
     """
-    from sentinel_market.membership.status import rank_verifiers
-    from sentinel_market.runtime.participant import connect_coordinator
+    from sentinel_market.cli.membership.status import rank_verifiers
+    from sentinel_market.network.connect import connect_coordinator
 
     with connect_coordinator(context.reader) as coordinator:
         listings = coordinator.get_listings()

@@ -15,11 +15,11 @@ import threading
 from functools import partial
 from typing import Final
 
-from sentinel_market.chain.client import ChainClient
 from sentinel_market.coordinator.gateway.metrics import share_metrics
 from sentinel_market.coordinator.gateway.rate_limiter import allocate_buckets
 from sentinel_market.coordinator.server import CoordinatorServer, open_port
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.utils.errors import ConfigError, SentinelError
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,6 @@ from typing import Final
 
 import uvicorn
 
-from sentinel_market.chain.client import ChainClient
 from sentinel_market.coordinator.app import RESPONSE_HEADERS, create_app
 from sentinel_market.coordinator.gateway.connections import MAX_HEADER_BYTES, GuardedHttpProtocol, Listener
 from sentinel_market.coordinator.gateway.gateway import Gateway
@@ -27,8 +26,9 @@ from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.coordinator.wheel import build_wheel
-from sentinel_market.transport.api import KEEP_ALIVE_SECONDS
-from sentinel_market.transport.release import RELEASE_HEADER
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS
+from sentinel_market.network.transport.release import RELEASE_HEADER
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import describe_os_error
 

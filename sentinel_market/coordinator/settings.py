@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.config.limits import DEFAULT_MAX_BLOB_BYTES
+from sentinel_market.protocol.limits import DEFAULT_MAX_BLOB_BYTES
 
 GB: Final = 10**9
 MESSAGES_PER_GB: Final = 100_000

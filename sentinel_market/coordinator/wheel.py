@@ -18,9 +18,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market import __version__
-from sentinel_market.transport.release import Release
+from sentinel_market.network.transport.release import Release
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.version import __version__
 
 _ROOT: Final = Path(__file__).parents[2]
 _PACKAGES: Final = ("sentinel_market", "worker", "verifier")

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, Field
 
 from sentinel_market.protocol.market import Address, Job
-from sentinel_market.protocol.messages import JsonModel
+from sentinel_market.utils.blobs import JsonModel
 
 JOBS_PER_PAGE: Final = 20
 JobEventKind = Literal["posted", "accepted", "round", "claimed", "left", "dropped", "slashed", "closed", "refunded"]

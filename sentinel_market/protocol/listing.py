@@ -11,9 +11,9 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
-from sentinel_market.config.job import ComputeClass, Digest, Precision
 from sentinel_market.protocol.market import Address
-from sentinel_market.protocol.messages import JsonModel
+from sentinel_market.train.config.spec import ComputeClass, Digest, Precision
+from sentinel_market.utils.blobs import JsonModel
 
 ANY_SUBMITTER: Final = "*"
 """Among the private submitters, this stands for every account. It is for networks that have a single user."""

@@ -11,8 +11,8 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, with_config
 
-from sentinel_market.config.job import STRICT, Digest
 from sentinel_market.protocol.signing import keccak256
+from sentinel_market.train.config.spec import STRICT, Digest
 
 MAX_SLOTS: Final = 4096
 NO_CHECKPOINT: Final = "0" * 64

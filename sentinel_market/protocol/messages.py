@@ -13,14 +13,15 @@ millionths of a nat. `CheckpointManifest` and `EvidenceIndex` are not messages, 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Final, Generic, Literal, Self, TypeVar
+from typing import Annotated, Final, Generic, Literal, TypeVar
 
 from blake3 import blake3
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, with_config
+from pydantic import Field, TypeAdapter, ValidationError, with_config
 
-from sentinel_market.config.job import PPM, STRICT, Digest
 from sentinel_market.protocol.market import NO_CHECKPOINT, Address, LeaseId, Report, RoundRecord, Uint16, Uint32
 from sentinel_market.protocol.signing import SigningKey, recover
+from sentinel_market.train.config.spec import PPM, STRICT, Digest
+from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls
 
@@ -51,16 +52,6 @@ _Name = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,24}$")]
 _SIGNING_CONTEXT = "sentinel-market/message/v1"
 
 
-def with_manifest(stage_blobs: list[bytes]) -> list[bytes]:
-    """Return all blobs of a checkpoint: those of its stages, and then their manifest."""
-    return [*stage_blobs, CheckpointManifest(stages=tuple(map(digest_blob, stage_blobs))).to_bytes()]
-
-
-def digest_blob(data: bytes) -> str:
-    """Return the name of a blob: its BLAKE3 digest as 64 hex digits."""
-    return blake3(data).hexdigest()
-
-
 def to_printable(text: str) -> str:
     """Return a text as printable ASCII of at most 1,000 characters."""
     return escape_controls(text).encode("ascii", "replace").decode()[:1000]
@@ -74,24 +65,6 @@ def to_micronats(loss: float) -> int:
 def to_millionths(value: float) -> int:
     """Return a finite value of the screen as an integer in millionths."""
     return max(-_MAX_MILLIONTHS, min(round(value * PPM), _MAX_MILLIONTHS))
-
-
-class JsonModel(BaseModel):
-    """Frozen data that travels as JSON."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
-
-    def to_bytes(self) -> bytes:
-        """Return the JSON. Equal values give equal bytes."""
-        return self.model_dump_json().encode()
-
-    @classmethod
-    def from_bytes(cls, data: bytes) -> Self:
-        """Parse untrusted JSON. Raises MalformedError."""
-        try:
-            return cls.model_validate_json(data)
-        except ValidationError:
-            raise MalformedError(f"the bytes are not a valid {cls.__name__}") from None
 
 
 @with_config(STRICT)
@@ -385,23 +358,6 @@ def open_envelope(envelope: Envelope) -> Signed[Message]:
 
 def _message_digest(text: str) -> bytes:
     return blake3(text.encode(), derive_key_context=_SIGNING_CONTEXT).digest()
-
-
-class CheckpointManifest(JsonModel):
-    """The index of a checkpoint: the digest of each stage's `training.checkpoint.Checkpoint`.
-
-    A round record names its checkpoint by the digest of this manifest.
-    """
-
-    stages: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=128)]
-
-    @classmethod
-    def for_stages(cls, data: bytes, num_stages: int) -> Self:
-        """Parse an untrusted manifest for a job with `num_stages` stages. Raises MalformedError."""
-        manifest = cls.from_bytes(data)
-        if len(manifest.stages) != num_stages:
-            raise MalformedError(f"the checkpoint has {len(manifest.stages)} stages, and the job has {num_stages}")
-        return manifest
 
 
 class StepEvidence(JsonModel):

@@ -11,11 +11,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
-from sentinel_market.config.limits import STALL_TIMEOUT_SECONDS
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, LeaseId, RoundRecord, Work
-from sentinel_market.protocol.messages import digest_blob
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
+
+MAX_AUDIT_RATE: Final = 0.25
 
 MAX_UNRECORDED_SECONDS: Final = 15 * 60
 """A worker stops when it has computed this long without a record that pays it, unless the job has long rounds."""
@@ -243,3 +245,20 @@ def build_record(
         dropped=tuple(sorted(dropped)),
         last=last,
     )
+
+
+def audit_rate(spec: JobSpec) -> float:
+    """Return the probability that a verifier draws a step."""
+    if spec.audits_every_step:
+        return 1.0
+    return min(MAX_AUDIT_RATE, spec.verification.num_audits * spec.parallelism.replicas / spec.training.steps)
+
+
+def audited_share(spec: JobSpec) -> float:
+    """Return the expected share of steps that one verifier audits at random, with the one audit of each round.
+
+    First steps and flagged steps come on top, and so do the audits of rounds that end early.
+    """
+    rate = audit_rate(spec)
+    round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
+    return rate + (1.0 - rate) ** round_steps / round_steps

@@ -11,7 +11,8 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from sentinel_market.protocol.market import MAX_SLOTS, Address, LeaseId, Uint32
-from sentinel_market.protocol.messages import JsonModel, PrintableText
+from sentinel_market.protocol.messages import PrintableText
+from sentinel_market.utils.blobs import JsonModel
 
 MAX_AWAITED: Final = 16
 MAX_SKIPPING_WORKERS: Final = 32

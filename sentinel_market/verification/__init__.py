@@ -12,5 +12,5 @@ A step passes through these modules in this order. `verifier.checker` calls them
 
 `vectors` has the computations whose known digests a machine must reproduce before it offers the portable class.
 
-The letters in tensor shapes are those of `sentinel_market.training`.
+The letters in tensor shapes are those of `sentinel_market.train.engine`.
 """

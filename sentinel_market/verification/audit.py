@@ -1,6 +1,6 @@
 """The audit: replays a step with the worker's own code, and compares digests with no tolerance.
 
-The replay must run in the job's compute class (see `compute.classes`), and costs as much as the step itself.
+The replay must run in the job's compute class (see `train.compute.classes`), and costs as much as the step itself.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import present_tensors
-from sentinel_market.training.pipeline import boundary_shape, decode_published
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.step import Update, compute_update, run_passes
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import present_tensors
+from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import Update, compute_update, run_passes
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.rules import require_valid_claim
 

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 from sentinel_market.protocol.messages import ClaimDigests
-from sentinel_market.training.batches import Batch, Microbatch
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput, present_tensors
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.step import Update
-from sentinel_market.training.tensors import digest_tensors, with_prefix
+from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput, present_tensors
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import Update
+from sentinel_market.train.engine.tensors import digest_tensors, with_prefix
 
 
 @dataclass(frozen=True)

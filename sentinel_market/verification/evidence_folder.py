@@ -16,17 +16,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.config.boundaries import boundary_bytes
-from sentinel_market.config.job import (
-    MAX_JOB_FILE_BYTES,
-    Digest,
-    JobSpec,
-    ModelSection,
-    TrainingSection,
-    max_text_bytes,
-)
+from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.market import Report
-from sentinel_market.protocol.messages import JsonModel, digest_blob
+from sentinel_market.train.config.boundaries import boundary_bytes
+from sentinel_market.train.config.spec import Digest, ModelSection, TrainingSection, max_text_bytes
+from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
 
 CASE_FILE: Final = "case.json"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Report
 from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
@@ -23,8 +23,8 @@ from sentinel_market.protocol.messages import (
     UpdateMessage,
     open_envelope,
 )
-from sentinel_market.training.job import training_config
-from sentinel_market.training.stage import Stage
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim

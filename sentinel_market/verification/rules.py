@@ -11,18 +11,18 @@ from dataclasses import asdict
 import torch
 from torch import Tensor
 
-from sentinel_market.config.boundaries import Shape
-from sentinel_market.config.objectives import OBJECTIVES
-from sentinel_market.data.corpus import IGNORED, token_ids
 from sentinel_market.protocol.messages import ClaimDigests
-from sentinel_market.training.batches import Batch, count_targets
-from sentinel_market.training.codecs.boundaries import BoundaryCodec, get_codec
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import gradient_norm
-from sentinel_market.training.objectives import TRAINING_OBJECTIVES
-from sentinel_market.training.pipeline import boundary_shape
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.tensors import require_tensor
+from sentinel_market.train.config.boundaries import Shape
+from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.data.corpus import IGNORED, token_ids
+from sentinel_market.train.engine.batches import Batch, count_targets
+from sentinel_market.train.engine.codecs.boundaries import BoundaryCodec, get_codec
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import gradient_norm
+from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
+from sentinel_market.train.engine.pipeline import boundary_shape
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.tensors import require_tensor
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 

@@ -29,9 +29,9 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from sentinel_market.config.graders import MAX_REWARD
-from sentinel_market.training.codecs.gradients import BLOCK_SIZE, QuantizedGradient
-from sentinel_market.training.step import Update
+from sentinel_market.train.config.graders import MAX_REWARD
+from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, QuantizedGradient
+from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.screen_metrics import (
     METRICS,
     Baseline,

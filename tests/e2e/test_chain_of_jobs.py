@@ -13,14 +13,14 @@ import pytest
 import torch
 
 from lab.harness.network import PASSWORD, LocalNetwork
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.result.blobs import read_checkpoints
-from sentinel_market.result.receipt import read_receipt
-from sentinel_market.result.weights import ADAPTER_FILE, read_tensors, trained_tensors
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.output.blobs import read_checkpoints
+from sentinel_market.train.output.weights import ADAPTER_FILE, read_tensors, trained_tensors
 from tests.e2e.test_tune import sentinel
 from tests.support.models import write_model, write_peft_adapter
-from tests.unit.client.support import chat_rows, write_rows
-from tests.unit.client.test_dpo_quote import ROWS as PAIRS
+from tests.unit.submitter.support import chat_rows, write_rows
+from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -20,10 +20,10 @@ import pytest
 from lab.bench.seeds import describe_runs
 from lab.demo.summary import Summary, find_failures
 from lab.harness.network import PASSWORD
-from sentinel_market.chain.keys.keystore import Keystore
-from sentinel_market.client.quoting.request import LOCAL_RULES
-from sentinel_market.local.manifest_options import DEFAULT_GAS_PRICE
+from sentinel_market.network.hosting.manifest_options import DEFAULT_GAS_PRICE
+from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.market import coordinator_fee
+from sentinel_market.submitter.quoting.request import LOCAL_RULES
 from sentinel_market.utils.amounts import parse_amount
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]

@@ -21,10 +21,10 @@ import click
 import pytest
 
 from sentinel_market.cli.main import cli
-from sentinel_market.config.settings import environment_without_settings
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.models.folder import describe_folder
-from sentinel_market.models.store import add_base_model, mark_public
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.models.folder import describe_folder
+from sentinel_market.train.models.store import add_base_model, mark_public
+from sentinel_market.utils.settings import environment_without_settings
 from tests.support.models import write_model
 from tests.support.pages import Step, Terminal, read_steps
 

@@ -15,11 +15,11 @@ from transformers import AutoConfig
 
 from examples import experts
 from lab.harness.network import PASSWORD, LocalNetwork
-from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.result.generation import TextGenerator
-from sentinel_market.result.receipt import read_receipt
-from sentinel_market.result.verify import find_changes
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.verify import find_changes
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.evaluation.generation import TextGenerator
 from tests.e2e.test_network_up import assert_no_verifier_has_crashed
 from tests.support.models import write_model
 from tests.unit.lab.test_examples import EXAMPLES, NEW_PROMPTS, write_two_tasks

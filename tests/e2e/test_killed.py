@@ -14,12 +14,12 @@ import torch
 
 from lab.bench.programs import post_job
 from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LocalNetwork
-from sentinel_market.chain.keys.keystore import Keystore
-from sentinel_market.config.job import RoundsSection
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import CheckpointManifest
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.engine.checkpoint import Checkpoint
 from tests.integration.programs.checks import build_stages, train_honestly
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from lab.demo.plan import DATA
-from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.local.bootstrap import OWN_VERIFIERS
+from sentinel_market.network.hosting.bootstrap import OWN_VERIFIERS
+from sentinel_market.network.testnet.process import find_free_port
 from tests.support.command_line import PASSWORD, CommandLine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(600)]

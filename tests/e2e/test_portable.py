@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.result.receipt import read_receipt
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.submitter.receipt import read_receipt
 from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
 from tests.support.shared_network import run_shared_network
 from tests.support.simulated_cuda import Gpu, gpu_environment

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.abis import encode_creation
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.network import load_network
-from sentinel_market.chain.testnet.anvil import find_anvil
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import HOST, ChildProcess, find_free_port, wait_until_ready
+from sentinel_market.network.chain.abis import encode_creation
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.manifest import load_network
+from sentinel_market.network.testnet.anvil import find_anvil
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import HOST, ChildProcess, find_free_port, wait_until_ready
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.ports import port_error
 from tests.support.command_line import PASSWORD, CommandLine

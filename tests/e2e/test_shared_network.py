@@ -11,14 +11,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from sentinel_market.chain.testnet.anvil import BLOCKED_PORTS
-from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.config.settings import is_loopback, load_settings
-from sentinel_market.local.certificate import leaf_certificate, make_certificate
-from sentinel_market.membership.network import join_network
-from sentinel_market.protocol.messages import digest_blob
-from sentinel_market.runtime.participant import connect_coordinator
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.join import join_network
+from sentinel_market.network.testnet.anvil import BLOCKED_PORTS
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.settings import is_loopback, load_settings
 from tests.support.command_line import CommandLine
 from tests.support.jobs_on_chain import close_round, post_job
 from tests.support.localnet import UNIT, TestNetwork, new_key

@@ -18,16 +18,16 @@ from lab.bench.peft_loop import PeftLoop
 from lab.demo.plan import DATA, MODEL
 from lab.harness.network import PASSWORD, LocalNetwork
 from sentinel_market.cli.main import cli
-from sentinel_market.client import Client, Quote, read_options
-from sentinel_market.compute.device import with_deterministic_settings
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.models.initialization import make_initial_weights
-from sentinel_market.result.receipt import read_receipt
-from sentinel_market.result.weights import ADAPTER_FILE, flatten_tensors, read_tensors
-from sentinel_market.training.job import job_batch, read_corpus, training_config
+from sentinel_market.submitter import Client, Quote, read_options
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.output.weights import ADAPTER_FILE, flatten_tensors, read_tensors
+from sentinel_market.utils.startup import with_deterministic_settings
 from tests.support.models import to_state_dict, write_model
 from tests.support.quantized import write_wide_model
-from tests.unit.client.support import chat_rows, write_rows
+from tests.unit.submitter.support import chat_rows, write_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 

@@ -13,7 +13,7 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from sentinel_market.cli.main import cli
-from sentinel_market.config.settings import environment_without_settings
+from sentinel_market.utils.settings import environment_without_settings
 
 PASSWORD = "pw"
 

@@ -7,11 +7,11 @@ import threading
 from pathlib import Path
 from typing import Any, Self
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.network import Network
 from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.manifest import Network
 
 
 def index_all_blocks(indexer: Indexer) -> None:

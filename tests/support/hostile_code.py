@@ -1,6 +1,6 @@
 """What a hostile job could make its child process do. The child imports this module, so it must stay light.
 
-The functions replace those of `runtime.rank` in the program. They misbehave for the seeds in `FAULTS` and for
+The functions replace those of `node.rank` in the program. They misbehave for the seeds in `FAULTS` and for
 `RANDOM_SEED`, and otherwise call the child's own, unpatched function.
 """
 
@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import torch
 
-from sentinel_market.runtime import rank
-from sentinel_market.training.batches import Microbatch
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput
+from sentinel_market.node import rank
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
 
 
 def raise_overflow() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from web3 import Web3
 
-from sentinel_market.chain.abis import ZERO_ADDRESS, encode_call, load_contract
+from sentinel_market.network.chain.abis import ZERO_ADDRESS, encode_call, load_contract
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Terms, Work
 from tests.support.localnet import Party, TestNetwork
 

@@ -10,11 +10,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.network import Network
-from sentinel_market.chain.testnet.hardhat import start_hardhat_node
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import HOST, ChildProcess, find_free_port
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.manifest import Network
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import HOST, ChildProcess, find_free_port
 from sentinel_market.protocol.signing import SigningKey
 
 UNIT = 10**18

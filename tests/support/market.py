@@ -11,25 +11,24 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sentinel_market.config.job import (
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.fees import claim_deposit
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.market import Job, RoundRecord, Terms
+from sentinel_market.protocol.messages import Message, Signed
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
-    JobSpec,
     ModelSection,
     ParallelismSection,
-    RoundsSection,
     TrainingSection,
-    VerificationSection,
 )
-from sentinel_market.costs.fees import claim_deposit
-from sentinel_market.data.corpus import Corpus
-from sentinel_market.protocol.market import Job, RoundRecord, Terms
-from sentinel_market.protocol.messages import CheckpointManifest, Message, Signed
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.model import StageModel
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.model import StageModel
 from sentinel_market.verification.cases import Case, collect_cases
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork

@@ -12,21 +12,20 @@ from typing import Any
 import torch
 
 from lab.harness.corpus import standard_library
-from sentinel_market.compute.classes import identify_class
-from sentinel_market.config.job import (
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.train.compute.classes import identify_class
+from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
-    JobSpec,
     ModelSection,
     ParallelismSection,
-    RoundsSection,
     TrainingSection,
 )
-from sentinel_market.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.models.base_model import resolve_model, store_weights
-from sentinel_market.models.families import FAMILIES
-from sentinel_market.models.layout import get_parameter_specs
-from sentinel_market.models.store import store_folder
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
+from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.families import FAMILIES
+from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.train.models.store import store_folder
 
 _SIZES = {
     "hidden_size": 32,

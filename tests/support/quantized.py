@@ -10,7 +10,7 @@ from unittest.mock import patch
 import torch
 from safetensors.torch import load_file, save_file
 
-from sentinel_market.config.job import ModelSection
+from sentinel_market.train.config.spec import ModelSection
 from tests.support.models import ALL_CONFIGS, load_test_model, write_model
 
 _WIDE_SIZES = {

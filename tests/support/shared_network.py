@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 
-from sentinel_market.chain.network import Network, load_network
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.config.settings import environment_without_settings
+from sentinel_market.network.manifest import Network, load_network
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.utils.settings import environment_without_settings
 
 COORDINATOR_ONLY = ("--verifier", "0x" + "11" * 20)
 """With these options only the chain and the coordinator run. That saves the start of torch."""

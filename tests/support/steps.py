@@ -10,20 +10,21 @@ import torch
 from torch import Tensor
 
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
-from sentinel_market.compute.classes import portable_class
-from sentinel_market.config.graders import Grader
-from sentinel_market.config.job import JobSpec, ModelSection
-from sentinel_market.config.objectives import OBJECTIVES
-from sentinel_market.data.corpus import Corpus
-from sentinel_market.models.families import get_family
-from sentinel_market.models.initialization import seeded_normals
-from sentinel_market.runtime.rank import make_stage
-from sentinel_market.training import memory
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.checks import require_trainable_job
-from sentinel_market.training.gradient import present_tensors
-from sentinel_market.training.job import held_out_batch, job_batch, training_config
-from sentinel_market.training.step import evaluate, train_pipeline_step
+from sentinel_market.node.rank import make_stage
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute.classes import portable_class
+from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.gradient import present_tensors
+from sentinel_market.train.engine.inputs import held_out_batch, job_batch, training_config
+from sentinel_market.train.engine.step import evaluate, train_pipeline_step
+from sentinel_market.train.models.families import get_family
+from sentinel_market.train.models.initialization import seeded_normals
 from tests.support.models import chats, make_job_spec, pairs, with_corpus
 
 # With so many rewards, some completion of a group is better than another, and there is a gradient.
@@ -84,7 +85,7 @@ def make_tiny_job(
         ConfigError: The quote would refuse the job.
     """
     settings = {"batch_size": 2, "microbatch_size": 2, "bits": 32, "eval_sequences": 0} | settings
-    objective = OBJECTIVES[settings.get("objective", "cross_entropy")]
+    objective = OBJECTIVES[settings.get("objective", "sft")]
     if objective.uses_sampling:
         corpus = digits_corpus()
         settings |= {"sampling": _SAMPLING, "batch_size": _SAMPLING.group_size}

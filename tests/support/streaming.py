@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from sentinel_market.config.job import JobSpec
-from sentinel_market.runtime import rank
-from sentinel_market.runtime.policy import ModelPolicy
+from sentinel_market.node import rank
+from sentinel_market.node.policy import ModelPolicy
+from sentinel_market.protocol.job import JobSpec
 
 
 def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.config.job import ModelSection
+from sentinel_market.train.config.spec import ModelSection
 from tests.support.models import load_test_model
 
 

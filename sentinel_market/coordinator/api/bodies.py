@@ -19,7 +19,7 @@ from starlette.types import Receive, Scope, Send
 
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess
-from sentinel_market.transport.api import MIN_BYTES_PER_SECOND
+from sentinel_market.network.transport.api import MIN_BYTES_PER_SECOND
 
 Model = TypeVar("Model", bound=BaseModel)
 

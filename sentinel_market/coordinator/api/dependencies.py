@@ -12,17 +12,17 @@ from typing import Annotated, Final
 from fastapi import Depends, HTTPException, Path, Query, Request
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
-from sentinel_market.config.job import Digest
 from sentinel_market.coordinator.gateway.gateway import Gateway, RequestContext
 from sentinel_market.coordinator.services.coordinator import Coordinator
-from sentinel_market.transport.api import MAX_WAIT_SECONDS, TOKEN_SECONDS, AccessToken, parse_access_token
+from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, TOKEN_SECONDS, AccessToken, parse_access_token
+from sentinel_market.train.config.spec import Digest
 from sentinel_market.utils.errors import MalformedError
 
 _BEARER: Final = HTTPBearer(
     scheme_name="AccessToken",
     bearerFormat="ACCOUNT.TIME.SIGNATURE",
     description=(
-        "A client signs its own token with `sentinel_market.transport.api.sign_access_token`, so there is no login. "
+        "A client signs its own token with `network.transport.api.sign_access_token`, so there is no login. "
         f"The token is valid for {TOKEN_SECONDS // 60} minutes, and the chain decides what its signer may do."
     ),
     auto_error=False,

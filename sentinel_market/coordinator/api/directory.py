@@ -13,8 +13,8 @@ from fastapi import APIRouter, Depends, HTTPException, Path, Query, Response
 from sentinel_market.coordinator.api.bodies import BodyDep
 from sentinel_market.coordinator.api.dependencies import ContextDep, CoordinatorDep, GatewayDep, TokenDep, WaitSeconds
 from sentinel_market.coordinator.api.openapi import BINARY_BODY, BODY_ERRORS, errors, json_body
+from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.protocol.listing import MAX_LISTING_BYTES, ListedRole, Listing, Listings, OpenJobs
-from sentinel_market.transport.api import MAX_SPEED_TEST_BYTES
 
 router = APIRouter(tags=["Directory"])
 _Role = Annotated[ListedRole, Path(description="The role in which the machine is listed.")]

@@ -1,4 +1,4 @@
-"""The HTTP routes of jobs. `transport/client.py` is their client.
+"""The HTTP routes of jobs. `network/transport/client.py` is their client.
 
 Anybody may read the job file. `services/authorization.py` decides who may use the feed, the blobs and the statuses.
 """
@@ -13,7 +13,6 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, HTTPException, Path, Query, Request, Response
 from fastapi.responses import PlainTextResponse
 
-from sentinel_market.config.job import MAX_JOB_FILE_BYTES, Digest
 from sentinel_market.coordinator.api.bodies import BlobResponse, BodyDep
 from sentinel_market.coordinator.api.dependencies import (
     CoordinatorDep,
@@ -30,10 +29,12 @@ from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.coordinator.services.retention import evict_former_worker
 from sentinel_market.coordinator.storage.limits import Role, RoleLimitError, max_message_bytes
+from sentinel_market.network.transport.api import MAX_STATUS_BYTES, FeedResponse, ReportedJobs, SignedUpload
+from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Envelope
 from sentinel_market.protocol.status import JobStatuses, Status
-from sentinel_market.transport.api import MAX_STATUS_BYTES, FeedResponse, ReportedJobs, SignedUpload
+from sentinel_market.train.config.spec import Digest
 
 router = APIRouter(tags=["Jobs"])
 _PARTY_ERRORS = errors(401, 403, 404, 410, 422)

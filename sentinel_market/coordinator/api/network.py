@@ -11,14 +11,14 @@ from fastapi.responses import PlainTextResponse
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from sqlalchemy.exc import SQLAlchemyError
 
-from sentinel_market.chain.network import Manifest
 from sentinel_market.coordinator.api.bodies import BodyDep
 from sentinel_market.coordinator.api.dependencies import ContextDep, CoordinatorDep, GatewayDep
 from sentinel_market.coordinator.api.openapi import BODY_ERRORS, errors, json_body
 from sentinel_market.coordinator.gateway.rpc_filter import MAX_REQUEST_BYTES, RpcRequest
 from sentinel_market.coordinator.gateway.rpc_relay import RpcResponse
 from sentinel_market.coordinator.services.chain_cache import FRESH
-from sentinel_market.transport.api import FaucetRequest, Health
+from sentinel_market.network.manifest import Manifest
+from sentinel_market.network.transport.api import FaucetRequest, Health
 from sentinel_market.utils.errors import ChainUnavailableError
 
 router = APIRouter(tags=["Network"])

@@ -8,7 +8,7 @@ from fastapi import APIRouter
 from fastapi.openapi.utils import get_openapi
 from pydantic import BaseModel
 
-from sentinel_market import PROTOCOL_VERSION
+from sentinel_market.utils.version import PROTOCOL_VERSION
 
 Responses = dict[int | str, dict[str, Any]]
 

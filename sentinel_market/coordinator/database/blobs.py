@@ -18,7 +18,7 @@ from sentinel_market.coordinator.database.tables import BLOBS, UPLOADS
 from sentinel_market.coordinator.database.usage import charge_party, lock_submitter, require_space
 from sentinel_market.coordinator.storage.blob_store import StagedUpload
 from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
-from sentinel_market.costs.storage import Usage
+from sentinel_market.protocol.costs.storage import Usage
 
 _DELETIONS_AT_ONCE: Final = 1000
 _SELECT_BLOB: Final = select(BLOBS).where(BLOBS.c.job == bindparam("job"), BLOBS.c.digest == bindparam("digest"))

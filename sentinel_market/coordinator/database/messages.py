@@ -18,7 +18,8 @@ from sentinel_market.coordinator.database.notifications import NewMessage
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
 from sentinel_market.coordinator.database.usage import JobDeletedError, charge_party, lock_submitter, require_space
 from sentinel_market.coordinator.storage.limits import Party, StorageLimits
-from sentinel_market.costs.storage import Usage
+from sentinel_market.network.transport.api import MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, FeedResponse
+from sentinel_market.protocol.costs.storage import Usage
 from sentinel_market.protocol.messages import (
     Envelope,
     Message,
@@ -29,7 +30,6 @@ from sentinel_market.protocol.messages import (
     UpdateMessage,
     VoteMessage,
 )
-from sentinel_market.transport.api import MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, FeedResponse
 
 _JSON_OVERHEAD_BYTES: Final = 256
 """This bounds what a page needs besides the texts: once for its own fields, and once for each signature."""

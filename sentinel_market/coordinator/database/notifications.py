@@ -6,8 +6,8 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field, TypeAdapter
 
-from sentinel_market.protocol.messages import JsonModel
 from sentinel_market.protocol.status import SeenStatus, Status
+from sentinel_market.utils.blobs import JsonModel
 
 _MAX_PAYLOAD_BYTES: Final = 7999  # This is PostgreSQL's limit.
 

@@ -23,7 +23,7 @@ from sentinel_market.coordinator.storage.limits import (
     StorageLimits,
     UnacceptedLimits,
 )
-from sentinel_market.costs.storage import Usage
+from sentinel_market.protocol.costs.storage import Usage
 
 _SMALL_JOB_BYTES: Final = 64 * 10**6
 """A job this small is exempt from the limit for all unaccepted jobs, so that nobody can keep every submitter out."""

@@ -24,7 +24,7 @@ from sentinel_market.coordinator.gateway.addresses import ClientAddress, classif
 from sentinel_market.coordinator.gateway.metrics import PrometheusMetrics
 from sentinel_market.coordinator.gateway.rate_limiter import Buckets, RateLimiter
 from sentinel_market.coordinator.settings import GatewaySettings
-from sentinel_market.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
+from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 
 MAX_HEADER_BYTES: Final = 16 * 1024
 WRITE_BYTES: Final = 64 * 1024

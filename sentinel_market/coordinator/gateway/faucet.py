@@ -19,12 +19,12 @@ from typing import Final
 
 from fastapi import HTTPException
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.testnet.local_chain import GAS_GIFT_WEI, LocalChain
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.settings import GatewaySettings
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.testnet.local_chain import GAS_GIFT_WEI, LocalChain
+from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.transport.api import FaucetRequest
 from sentinel_market.utils.errors import ChainMismatchError, TransactionRejectedError
 
 log = logging.getLogger(__name__)

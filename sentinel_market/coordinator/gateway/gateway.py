@@ -14,14 +14,14 @@ from typing import Final
 
 from fastapi import HTTPException
 
-from sentinel_market.chain.client import ChainClient
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.gateway.faucet import Faucet
 from sentinel_market.coordinator.gateway.metrics import PrometheusMetrics
 from sentinel_market.coordinator.gateway.rate_limiter import Buckets, RateLimiter
 from sentinel_market.coordinator.gateway.rpc_relay import RpcRelay
 from sentinel_market.coordinator.settings import GatewaySettings
-from sentinel_market.transport.api import MAX_SPEED_TEST_BYTES
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 
 _PARTY_COST: Final = 0.2
 _BURST_SECONDS: Final = 10

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer, resolve_forwarded_for
 from sentinel_market.coordinator.gateway.connections import WRITE_BYTES
 from sentinel_market.coordinator.gateway.gateway import Gateway, RequestContext
-from sentinel_market.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
+from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 
 # A response with a 4xx status counts as this many further requests.
 _REFUSAL_COST: Final = 10

@@ -15,7 +15,7 @@ import rlp
 from eth_utils.abi import function_signature_to_4byte_selector
 from pydantic import BaseModel, Field
 
-from sentinel_market.chain.transactor import MAX_TRANSACTION_GAS
+from sentinel_market.network.chain.transactor import MAX_TRANSACTION_GAS
 
 MAX_TRANSACTION_BYTES: Final = 128 * 1024
 """Ethereum's nodes take no larger transaction."""

@@ -16,12 +16,12 @@ from urllib.parse import urlsplit
 from fastapi import HTTPException
 from pydantic import BaseModel
 
-from sentinel_market.chain.network import Network
-from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
-from sentinel_market.config.settings import host_of
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.gateway.rpc_filter import REVERTED, RefusedCallError, RpcRequest, filter_parameters
+from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
+from sentinel_market.network.manifest import Network
 from sentinel_market.utils.errors import ChainUnavailableError
+from sentinel_market.utils.settings import host_of
 
 MAX_RESPONSE_BYTES: Final = 2 << 20
 _TOO_LARGE: Final = -32005

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from sentinel_market.chain.logs import ChainEvent
-from sentinel_market.chain.structs import decode_record, decode_slash
+from sentinel_market.network.chain.logs import ChainEvent
+from sentinel_market.network.chain.structs import decode_record, decode_slash
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.market import LeaseId, Slash
 

@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.logs import ChainEvent
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.history.events import JOB_LOGS, interpret_logs
 from sentinel_market.coordinator.history.store import IndexStore
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.logs import ChainEvent
 from sentinel_market.protocol.history import IndexHead
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError

@@ -10,7 +10,6 @@ from typing import Any, Final, get_args
 from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Row, func, select
 
-from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS
 from sentinel_market.coordinator.history.store import ALL_DAYS, ALL_JOBS, DAY, decode_event, read_head, read_rounds
@@ -25,6 +24,7 @@ from sentinel_market.protocol.history import (
     PaidRole,
     Round,
 )
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Domain, Job, LeaseId, Slash
 from sentinel_market.verification.cases import Case, collect_cases
 

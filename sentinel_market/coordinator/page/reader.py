@@ -13,8 +13,6 @@ from typing import Final
 
 from fastapi import HTTPException
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history.queries import History, JobCase
 from sentinel_market.coordinator.page.views.account import AccountFacts, AccountView, build_account_view
@@ -29,7 +27,9 @@ from sentinel_market.coordinator.page.views.job import (
     summarize_job,
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_market_view
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.history import JOBS_PER_PAGE
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import FindingMessage

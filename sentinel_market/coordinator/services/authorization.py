@@ -18,6 +18,7 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.services.chain_cache import FRESH, ChainCache
 from sentinel_market.coordinator.storage.limits import Party, Role
+from sentinel_market.network.transport.api import AccessToken
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import (
     FindingMessage,
@@ -29,7 +30,6 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
 )
 from sentinel_market.protocol.status import Status
-from sentinel_market.transport.api import AccessToken
 
 T = TypeVar("T")
 

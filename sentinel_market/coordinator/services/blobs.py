@@ -29,13 +29,13 @@ from sentinel_market.coordinator.storage.blob_store import (
     SigningBlobStore,
     StagedUpload,
 )
-from sentinel_market.costs.storage import MIN_BLOB_BYTES
-from sentinel_market.transport.api import (
+from sentinel_market.network.transport.api import (
     MIN_BYTES_PER_SECOND,
     MIN_SEAL_BYTES_PER_SECOND,
     MIN_SIGNED_BYTES,
     SignedUpload,
 )
+from sentinel_market.protocol.costs.storage import MIN_BLOB_BYTES
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")

@@ -16,9 +16,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, cast
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.vault import Account
 from sentinel_market.coordinator.services.watcher import ChainWatcher
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.vault import Account
 from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 

@@ -25,8 +25,8 @@ from sentinel_market.coordinator.services.jobs import JobAccess, JobService
 from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.coordinator.storage.limits import max_message_bytes
 from sentinel_market.coordinator.storage.recent import RecentCache
+from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, FeedResponse
 from sentinel_market.protocol.messages import CASES_TOPIC, Envelope, find_topic, open_envelope
-from sentinel_market.transport.api import MAX_REPORTED_JOBS, FeedResponse
 from sentinel_market.utils.errors import MalformedError
 
 _RECENT_BYTES: Final = 32 << 20

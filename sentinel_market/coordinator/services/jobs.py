@@ -15,7 +15,6 @@ from typing import Final
 
 from fastapi import HTTPException
 
-from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.notifications import StoredStatus
 from sentinel_market.coordinator.services.authorization import Authorizer, count_slots
@@ -28,13 +27,14 @@ from sentinel_market.coordinator.storage.limits import (
     compute_storage_limits,
     require_room_for_workers,
 )
-from sentinel_market.costs.fees import storage_fee
-from sentinel_market.costs.storage import KEEP_RESULT_SECONDS, KEEP_STEPS_SECONDS, plan_storage
+from sentinel_market.network.transport.api import AccessToken
+from sentinel_market.network.transport.client import parse_job_file
+from sentinel_market.protocol.costs.fees import storage_fee
+from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, KEEP_STEPS_SECONDS, plan_storage
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.messages import digest_blob
-from sentinel_market.transport.api import AccessToken
-from sentinel_market.transport.client import parse_job_file
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import JobSpecError
 
 _LOOKUP_INTERVAL_SECONDS: Final = 0.2

@@ -28,9 +28,10 @@ from typing import Final
 
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import parse_stored_job_file
-from sentinel_market.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
+from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, CheckpointManifest, EvidenceIndex
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
+from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.errors import MalformedError
 
 log = logging.getLogger(__name__)

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.rpc import POOL_LAG
 from sentinel_market.coordinator.gateway.rpc_filter import MAX_LOG_BLOCKS
-from sentinel_market.transport.api import MAX_WAIT_SECONDS, UNKNOWN_BLOCK
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.rpc import POOL_LAG
+from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, UNKNOWN_BLOCK
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """Computes how much each party of a job may store. `database/usage.py` enforces the limits.
 
-They follow the job's own plan (`costs/storage.py`), for which its storage fee pays, up to the operator's caps. Every
+They follow the job's own plan (`costs.storage`), for which its storage fee pays, up to the operator's caps. Every
 party has its own limit, so none can use up the space of another. Until its acceptance a job has paid nothing, so its
 submitter may store only a little.
 """
@@ -11,9 +11,15 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.costs.storage import MESSAGE_BYTES, StoragePlan, Usage, max_worker_blob_bytes, plan_storage
+from sentinel_market.protocol.costs.storage import (
+    MESSAGE_BYTES,
+    StoragePlan,
+    Usage,
+    max_worker_blob_bytes,
+    plan_storage,
+)
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 

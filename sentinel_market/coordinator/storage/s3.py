@@ -27,7 +27,6 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from sentinel_market.config.settings import host_of
 from sentinel_market.coordinator.storage.blob_store import (
     MAX_SIGNED_BYTES,
     STORE_THREADS,
@@ -36,8 +35,9 @@ from sentinel_market.coordinator.storage.blob_store import (
     StagedUpload,
 )
 from sentinel_market.coordinator.storage.recent import RecentCache
-from sentinel_market.transport.api import MIN_SIGNED_BYTES, SIGNED_UPLOAD_HEADERS
+from sentinel_market.network.transport.api import MIN_SIGNED_BYTES, SIGNED_UPLOAD_HEADERS
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import host_of
 
 _URL: Final = re.compile(r"s3://([A-Za-z0-9._-]{3,63})(?:/([A-Za-z0-9._/-]*))?")
 _SIGNED_URL_SECONDS: Final = 60

@@ -19,27 +19,28 @@ from typing import Any
 import pytest
 
 from lab.harness.machines import MACHINES
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.keys import Keystore
-from sentinel_market.chain.network import Network, load_network
-from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.chain.vault import StakeVault
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.client import Client
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.settings import environment_without_settings, load_settings
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.coordinator.wheel import build_wheel
-from sentinel_market.local.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.vault import StakeVault
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.keys import Keystore
+from sentinel_market.network.manifest import Network, load_network
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.node.maintenance import collect_money
+from sentinel_market.node.participant import open_participant
+from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.runtime.maintenance import collect_money
-from sentinel_market.runtime.participant import connect_coordinator, open_participant
-from sentinel_market.runtime.policy import JobPolicy
+from sentinel_market.submitter import Client
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.utils.settings import environment_without_settings, load_settings
 from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import close_round, make_report, post_job, slash
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
-from tests.unit.client.support import CLASSES, chat_rows, write_rows
+from tests.unit.submitter.support import CLASSES, chat_rows, write_rows
 
 pytestmark = pytest.mark.chain
 
@@ -110,7 +111,7 @@ def member(tmp_path: Path) -> Member:
 def served(monkeypatch: pytest.MonkeyPatch) -> list[JobPolicy]:
     """`join` returns where it would wait for jobs. The list has the conditions of each start."""
     starts: list[JobPolicy] = []
-    monkeypatch.setattr("sentinel_market.membership.roles.serve_role", lambda *args: starts.append(args[2]))
+    monkeypatch.setattr("sentinel_market.cli.membership.roles.serve_role", lambda *args: starts.append(args[2]))
     return starts
 
 
@@ -155,11 +156,11 @@ def test_joining_goes_on_after_a_crash(
 ) -> None:
     with monkeypatch.context() as patch:
         if is_mined:
-            patch.setattr("sentinel_market.chain.plan.TransactionPlan.acknowledge", interrupt)
+            patch.setattr("sentinel_market.network.chain.plan.TransactionPlan.acknowledge", interrupt)
         else:
             patch.setattr(StakeVault, "send_deposit", interrupt)
         member("join", market.line(), code=130)
-    monkeypatch.setattr("sentinel_market.membership.funds.use_faucet", interrupt)
+    monkeypatch.setattr("sentinel_market.network.funds.use_faucet", interrupt)
     assert member("join", market.line(), answer="y\n").output.count("[y/N]") == 1
     assert member.status()["wallet"] == member.status()["free_stake"] == str(50 * UNIT)
 
@@ -238,7 +239,7 @@ def test_a_wrong_line_gets_a_sentence(
         assert sentence in output
     for own_version in ("0.1.0", "0.1000.0"):
         with monkeypatch.context() as patch:
-            patch.setattr("sentinel_market.transport.release.__version__", own_version)
+            patch.setattr("sentinel_market.network.transport.release.__version__", own_version)
             assert build_wheel().release.install_line(url) in member("join", market.line(), code=4).output
             # A server that has not shown the network's certificate cannot name a program to install.
             assert "pip install" not in member("join", impostor.line(), code=2).output

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.testnet.process import find_free_port
-from sentinel_market.local.home import running_pid, stop_network
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.network.hosting.home import running_pid, stop_network
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.network.transport.health import coordinator_answers
 from tests.support.command_line import CommandLine
 from tests.support.shared_network import COORDINATOR_ONLY
 

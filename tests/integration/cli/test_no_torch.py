@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.network import load_network
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import find_free_port
 from sentinel_market.cli.reference import list_commands
-from sentinel_market.config.settings import environment_without_settings
-from sentinel_market.local.home import running_pid, stop_network
+from sentinel_market.network.hosting.home import running_pid, stop_network
+from sentinel_market.network.manifest import load_network
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.utils.settings import environment_without_settings
 from tests.support.command_line import PASSWORD
 from tests.support.jobs_on_chain import make_report, post_job, slash
 from tests.support.localnet import UNIT, TestNetwork, new_key

@@ -36,7 +36,7 @@ def test_a_child_process_does_not_inherit_the_password() -> None:
     code = """
 import contextlib, os, subprocess
 from sentinel_market.cli.main import main
-from sentinel_market.config.settings import load_settings
+from sentinel_market.utils.settings import load_settings
 with contextlib.suppress(SystemExit):
     main()
 assert load_settings().password.read() == "hunter2"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.keys import Keystore
 from sentinel_market.cli.common import CommandContext
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.keys import Keystore
 from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.jobs_on_chain import close_round, post_job
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork, new_key

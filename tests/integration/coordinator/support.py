@@ -12,10 +12,11 @@ from typing import Any
 
 import httpx
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.network.transport.api import sign_access_token
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
-    CheckpointManifest,
     ClaimDigests,
     Envelope,
     FindingMessage,
@@ -28,8 +29,7 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
     sign_message,
 )
-from sentinel_market.transport.api import sign_access_token
-from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.train.config.manifest import CheckpointManifest
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job, make_report, send_record
 from tests.support.localnet import Party, TestNetwork

@@ -10,12 +10,12 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from sentinel_market.chain.market import Market
+from sentinel_market.network.chain.market import Market
+from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import DivergedMessage, VoteMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
-from sentinel_market.transport.client import CoordinatorClient
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
 from tests.unit.coordinator.support import DATA, make_listing
 

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from sentinel_market.chain.vault import Account, StakeVault
 from sentinel_market.coordinator.services import chain_cache
 from sentinel_market.coordinator.settings import GatewaySettings
-from sentinel_market.transport.api import MAX_SPEED_TEST_BYTES
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.network.chain.vault import Account, StakeVault
+from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
+from sentinel_market.network.transport.client import CoordinatorClient
 from tests.integration.coordinator.support import Parties, Server, get_status
 from tests.support.localnet import new_key
 from tests.unit.coordinator.support import make_listing

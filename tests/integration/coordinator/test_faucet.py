@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from fastapi import HTTPException
 
-from sentinel_market.chain.abis import ZERO_ADDRESS
-from sentinel_market.chain.client import ChainClient
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.gateway.faucet import DAY_SECONDS, LOW_GAS_WEI, Faucet
 from sentinel_market.coordinator.settings import GatewaySettings
-from sentinel_market.transport.api import FaucetRequest
-from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.network.chain.abis import ZERO_ADDRESS
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.api import FaucetRequest
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from tests.integration.coordinator.support import Parties, Server
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, new_key

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.client import ChainClient
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.node import session as session_module
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, stage_topic
-from sentinel_market.runtime import session as session_module
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.session import JobSession
 from tests.integration.coordinator.support import Parties, Server, wait_until
 from tests.unit.coordinator.support import DIGEST
 

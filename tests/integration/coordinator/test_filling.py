@@ -12,11 +12,12 @@ import httpx
 import pytest
 
 from sentinel_market.coordinator.database import usage
-from sentinel_market.costs.fees import planned_storage_bytes, storage_fee
-from sentinel_market.costs.storage import plan_storage
-from sentinel_market.protocol.messages import VoteMessage, digest_blob
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.costs.fees import planned_storage_bytes, storage_fee
+from sentinel_market.protocol.costs.storage import plan_storage
+from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.status import Status
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.utils.blobs import digest_blob
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, wait_until
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT

@@ -7,7 +7,7 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from sentinel_market.costs.fees import record_cost
+from sentinel_market.protocol.costs.fees import record_cost
 from tests.integration.coordinator.support import Parties
 from tests.support.jobs_on_chain import send_record
 from tests.support.localnet import LocalNet

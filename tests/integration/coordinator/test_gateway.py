@@ -19,15 +19,15 @@ from typing import Any
 import httpx
 import pytest
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.network import digest_manifest
-from sentinel_market.config.tls import client_context
 from sentinel_market.coordinator.gateway import connections, middleware
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.coordinator.storage.files import FileBlobStore
-from sentinel_market.local.certificate import leaf_certificate, make_certificate
-from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.manifest import digest_manifest
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ConfigError
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
 from tests.support.localnet import new_key

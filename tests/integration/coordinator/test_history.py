@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.chain.client import ChainClient
+from sentinel_market.cli.membership import status
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history import indexer
 from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.coordinator.history.store import DAY
-from sentinel_market.membership import status
+from sentinel_market.network.chain.client import ChainClient
 from tests.support.coordinator import RunningCoordinator, index_all_blocks
 from tests.support.faulty_node import always, faulty_node, result, short_ranges
 from tests.support.jobs_on_chain import close_round, make_report, post_job, slash

@@ -15,12 +15,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from sentinel_market.network.transport.api import TOKEN_SECONDS, FeedResponse, parse_access_token
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.network.transport.health import coordinator_answers, find_coordinator_problem
 from sentinel_market.protocol.market import Domain
-from sentinel_market.protocol.messages import HeldOutLossMessage, digest_blob, sign_message
+from sentinel_market.protocol.messages import HeldOutLossMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.transport.api import TOKEN_SECONDS, FeedResponse, parse_access_token
-from sentinel_market.transport.client import CoordinatorClient, RequestRefusedError
-from sentinel_market.transport.health import coordinator_answers, find_coordinator_problem
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, JobSpecError, MalformedError
 from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
@@ -179,7 +180,7 @@ def test_one_connection_serves_all_requests_and_the_token_is_renewed(
 ) -> None:
     client.has_blob(DIGEST, DIGEST)
     later = time.time() + 2 * TOKEN_SECONDS
-    monkeypatch.setattr("sentinel_market.transport.client.time", SimpleNamespace(time=lambda: later))
+    monkeypatch.setattr("sentinel_market.network.transport.client.time", SimpleNamespace(time=lambda: later))
     client.has_blob(DIGEST, DIGEST)
     token = hostile.requests[-1].partition("Bearer ")[2].split()[0]
     assert parse_access_token(token, DOMAIN, now=later).signer == KEY.address

@@ -6,8 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from sentinel_market.config.job import RoundsSection
-from sentinel_market.protocol.messages import CheckpointManifest, digest_blob
+from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.utils.blobs import digest_blob
 from tests.integration.coordinator.support import Parties, Server, get_status, tensor_file, wait_until
 from tests.unit.coordinator.support import DATA
 

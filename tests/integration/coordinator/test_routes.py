@@ -29,11 +29,12 @@ from starlette.routing import Mount
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.coordinator.gateway.rpc_filter import METHODS
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, TOKEN_SECONDS, FaucetRequest, sign_access_token
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import digest_blob, sign_message
+from sentinel_market.protocol.messages import sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import Status
-from sentinel_market.transport.api import MAX_WAIT_SECONDS, TOKEN_SECONDS, FaucetRequest, sign_access_token
+from sentinel_market.utils.blobs import digest_blob
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import encode_calldata

@@ -15,11 +15,11 @@ import pytest
 import rlp
 from eth_account import Account
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.coordinator.gateway import rpc_relay
 from sentinel_market.coordinator.gateway.rpc_filter import INVALID_PARAMETERS, MAX_LOG_BLOCKS, UNKNOWN_METHOD
 from sentinel_market.coordinator.gateway.rpc_relay import MAX_RESPONSE_BYTES
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.utils.errors import TransactionRejectedError
 from tests.integration.coordinator.support import Parties, Server, wait_until
 from tests.support.coordinator import RunningCoordinator

@@ -8,12 +8,12 @@ from pathlib import Path
 import httpx
 import pytest
 
-from sentinel_market.chain.client import ChainClient
 from sentinel_market.coordinator.database import statuses
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.api import MAX_STATUS_BYTES
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.status import MAX_AWAITED, Awaited, Status
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.presence import Presence, send_status
-from sentinel_market.transport.api import MAX_STATUS_BYTES
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
 from tests.unit.coordinator.support import WORKER
 

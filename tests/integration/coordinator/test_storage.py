@@ -16,10 +16,11 @@ from typing import Any
 import httpx
 import pytest
 
-from sentinel_market.chain.market import Market
 from sentinel_market.coordinator.database.blobs import BlobRepository
-from sentinel_market.costs.storage import plan_storage
-from sentinel_market.protocol.messages import Envelope, VoteMessage, digest_blob, sign_message
+from sentinel_market.network.chain.market import Market
+from sentinel_market.protocol.costs.storage import plan_storage
+from sentinel_market.protocol.messages import Envelope, VoteMessage, sign_message
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, MalformedError
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
 from tests.support.coordinator import RunningCoordinator

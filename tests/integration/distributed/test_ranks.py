@@ -16,19 +16,20 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import JobSpec, ModelSection
-from sentinel_market.models.architecture import get_layers, get_meta_model
-from sentinel_market.runtime import rank
-from sentinel_market.runtime.job_process import JobProcess, native_class
-from sentinel_market.training import memory
-from sentinel_market.training.batches import Batch
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.sharding import rank_device_bytes, require_shardable
-from sentinel_market.training.stage import Stage
-from sentinel_market.training.step import Update, compute_update
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.node import rank
+from sentinel_market.node.job_process import JobProcess, native_class
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import Update, compute_update
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.verification.claims import digest_update
 from tests.support.models import ALL_CONFIGS, chats, load_test_model, make_job_spec, write_model

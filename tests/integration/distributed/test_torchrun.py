@@ -19,10 +19,10 @@ import pytest
 
 from lab.bench.programs import post_job
 from lab.harness.network import PASSWORD, LocalNetwork
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import ModelSection
+from sentinel_market.node.job_process import native_class
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.runtime.job_process import native_class
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
 

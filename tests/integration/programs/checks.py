@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from lab.harness.prompts import digits_corpus
-from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.training.checkpoint import Checkpoint, merge_replicas
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import train_pipeline_step, train_step
+from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import train_pipeline_step, train_step
 from sentinel_market.verification.claims import StepClaim
 from tests.support.localnet import Party
 from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market

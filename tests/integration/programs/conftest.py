@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.config.job import ModelSection
+from sentinel_market.train.config.spec import ModelSection
 from tests.support.localnet import LocalNet
 from tests.support.market import Market, run_market
 from tests.support.models import load_test_model, write_model
@@ -40,4 +40,4 @@ def _short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def frequent_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
     """An idle program collects its money every 2 seconds instead of every two minutes."""
-    monkeypatch.setattr("sentinel_market.runtime.participant._BLOCKS_PER_MAINTENANCE", 8)
+    monkeypatch.setattr("sentinel_market.node.participant._BLOCKS_PER_MAINTENANCE", 8)

@@ -9,7 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import (
     Envelope,
@@ -21,9 +22,8 @@ from sentinel_market.protocol.messages import (
     open_envelope,
     sign_message,
 )
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.verification.evidence import encode_evidence
 from tests.integration.programs.checks import assert_complete, compute_first_claims, dropped_accounts
 from tests.support.localnet import Party

@@ -11,15 +11,16 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import ModelSection, RoundsSection
-from sentinel_market.models.store import add_base_model, store_folder
+from sentinel_market.node.evidence import judge_folder, pull_evidence
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage, RulingMessage, TensorMessage, UpdateMessage, VoteMessage
-from sentinel_market.runtime.evidence import judge_folder, pull_evidence
-from sentinel_market.training.config import TrainingConfig
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.tensors import NonFiniteError
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.models.store import add_base_model, store_folder
 from tests.integration.programs.checks import assert_complete, assert_slashed, paid_steps
 from tests.integration.programs.misbehavior import (
     hanging_trainer,

@@ -9,21 +9,18 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.client.transfers import fetch_start
-from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.catch_up import BlobMissingError
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import RoundRecord
-from sentinel_market.protocol.messages import (
-    CheckpointManifest,
-    Envelope,
-    HeldOutLossMessage,
-    UpdateMessage,
-    digest_blob,
-)
-from sentinel_market.result.history import JobHistory
-from sentinel_market.result.pull import download_checkpoint
-from sentinel_market.runtime.catch_up import BlobMissingError
-from sentinel_market.training.step import Metrics
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.protocol.messages import Envelope, HeldOutLossMessage, UpdateMessage
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.pull import download_checkpoint
+from sentinel_market.submitter.transfers import fetch_start
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.step import Metrics
+from sentinel_market.utils.blobs import digest_blob
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer, run_with_faulty_worker
 from tests.support.market import Market, make_spec

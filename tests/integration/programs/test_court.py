@@ -12,17 +12,17 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from sentinel_market.chain.keys import Keystore
 from sentinel_market.cli.main import cli
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import ModelSection
-from sentinel_market.config.settings import Settings
+from sentinel_market.network.keys import Keystore
+from sentinel_market.node.evidence import judge_folder, pull_evidence
 from sentinel_market.protocol.market import LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.runtime.evidence import judge_folder, pull_evidence
-from sentinel_market.training.job import training_config
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.errors import ConfigError, FatalError, StoppedError
+from sentinel_market.utils.settings import Settings
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
 from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.evidence_folder import FALSE_STEP_FILE, read_case_file

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.config.job import PPM, ModelSection
-from sentinel_market.models.initialization import make_initial_weights
 from sentinel_market.protocol.messages import HeldOutLossMessage
+from sentinel_market.train.config.spec import PPM, ModelSection
+from sentinel_market.train.models.initialization import make_initial_weights
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
 from tests.integration.programs.misbehavior import lying_trainer
 from tests.support.localnet import LocalNet

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.node import job_process, rank
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.messages import VoteMessage
-from sentinel_market.runtime import job_process, rank
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import DeviceError
 from tests.integration.programs.checks import assert_complete, assert_exact, dropped_accounts
 from tests.integration.programs.misbehavior import lying_trainer, run_with_faulty_worker
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.chain
 
 CRASH = 103
 HANG = 104
-# `tests/unit/runtime/test_job_process.py` shows that all faults look alike to a program. So one runs by default.
+# `tests/unit/node/test_job_process.py` shows that all faults look alike to a program. So one runs by default.
 FAULTS = pytest.mark.parametrize(
     "seed",
     [

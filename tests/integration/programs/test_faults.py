@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.config.job import ModelSection, RoundsSection
-from sentinel_market.membership.reports import read_unslashed_cases
+from sentinel_market.cli.membership.reports import read_unslashed_cases
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage, UpdateMessage, VoteMessage, sign_message
-from sentinel_market.transport.client import CoordinatorClient, FeedPage
+from sentinel_market.train.config.spec import ModelSection
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.integration.programs.misbehavior import frame_worker, hanging_trainer, tampering_client
 from tests.support.faulty_node import MODES, faulty_node

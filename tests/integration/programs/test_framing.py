@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.compute.device import Devices
-from sentinel_market.config.job import ComputeClass, ModelSection
+from sentinel_market.node import rank
+from sentinel_market.node.evidence import judge_folder, pull_evidence
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
-from sentinel_market.runtime import rank
-from sentinel_market.runtime.evidence import judge_folder, pull_evidence
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from tests.integration.programs.checks import assert_complete, dropped_accounts, paid_steps
 from tests.integration.programs.misbehavior import (
     hanging_trainer,

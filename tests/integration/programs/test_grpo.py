@@ -9,12 +9,13 @@ import pytest
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.attacks.trainers import make_cheating_trainer
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
-from sentinel_market.client.rewards import SampleReader
-from sentinel_market.config.graders import MAX_REWARD, Grader, grade
-from sentinel_market.config.job import PPM, JobSpec, ModelSection, RoundsSection
+from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import FindingMessage, HeldOutLossMessage
-from sentinel_market.result.history import JobHistory
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.train.config.graders import MAX_REWARD, Grader, grade
+from sentinel_market.train.config.spec import PPM, ModelSection
+from sentinel_market.train.evaluation.rewards import SampleReader
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
 from tests.support.localnet import Party
 from tests.support.market import Market, make_spec

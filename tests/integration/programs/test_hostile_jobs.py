@@ -9,22 +9,19 @@ import pytest
 import torch
 
 from lab.harness.workloads import tiny_workload
-from sentinel_market.config.job import JobSpec, ModelSection, StartSection
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.presence import Presence
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import (
-    CheckpointManifest,
-    TensorMessage,
-    UpdateMessage,
-    digest_blob,
-    sign_message,
-)
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.presence import Presence
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.job import job_batch, training_config
-from sentinel_market.training.payloads import load_output, save_output
-from sentinel_market.training.step import train_step
+from sentinel_market.protocol.messages import TensorMessage, UpdateMessage, sign_message
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.spec import ModelSection, StartSection
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.payloads import load_output, save_output
+from sentinel_market.train.engine.step import train_step
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import TransactionRejectedError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from tests.integration.programs.checks import assert_complete, build_stages

@@ -14,26 +14,27 @@ import pytest
 from torch import Tensor
 
 from lab.harness.machines import MACHINES
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.chain.keys.keystore import Keystore
-from sentinel_market.client import Client, Options
-from sentinel_market.client.tiny_model import tiny_model
-from sentinel_market.config.job import ModelSection, RoundsSection
-from sentinel_market.config.settings import PasswordSource, Settings
-from sentinel_market.costs.storage import max_worker_blob_bytes
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.storage import max_worker_blob_bytes
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.submitter import Client, Options
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import exact_amount
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError
+from sentinel_market.utils.settings import PasswordSource, Settings
 from sentinel_market.utils.text import short_address
 from tests.integration.programs.checks import assert_complete, dropped_accounts, paid_steps, read_wait
 from tests.integration.programs.misbehavior import hanging_trainer
 from tests.support.localnet import UNIT, LocalNet, Party
 from tests.support.market import DEPOSIT, STAKE, Market, Program, make_spec, run_market
 from tests.support.models import cpu_class
-from tests.unit.client.support import chat_rows
+from tests.unit.submitter.support import chat_rows
 from verifier.collector import SECOND_COPY
 from verifier.timeouts import LOST_CONTACT
 from worker.service import WorkerOptions, serve
@@ -285,7 +286,7 @@ def test_a_worker_whose_device_fails_withdraws_its_listing_and_exits(
     def fail_probe(*_: object) -> None:
         raise ConfigError("the device has fallen off the bus")
 
-    monkeypatch.setattr("sentinel_market.runtime.job_process._probe_devices", fail_probe)
+    monkeypatch.setattr("sentinel_market.node.job_process._probe_devices", fail_probe)
     worker = market.start_worker(trainer=Broken, policy=listed_policy())
     market.wait_until(market.client.get_listings)
 

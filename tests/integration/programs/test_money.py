@@ -10,10 +10,11 @@ from typing import Any
 import httpx
 import pytest
 
-from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import Presence
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
-from sentinel_market.runtime.policy import JobPolicy
-from sentinel_market.runtime.presence import Presence
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import TransactionRejectedError
 from tests.integration.programs.checks import read_wait
 from tests.integration.programs.misbehavior import hanging_trainer

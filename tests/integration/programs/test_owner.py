@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.chain.client import ChainClient
-from sentinel_market.config.hours import WorkingHours
-from sentinel_market.config.job import ModelSection, RoundsSection
-from sentinel_market.config.pause import PauseSwitch
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.node.hours import WorkingHours
+from sentinel_market.node.job_process import JobProcess
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.pause import PauseSwitch
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.runtime.job_process import JobProcess
-from sentinel_market.runtime.participant import Participant
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.throttle import Throttle
 from tests.integration.programs.test_prices import make_policy
@@ -35,7 +36,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
     localnet: LocalNet, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumes: bool
 ) -> None:
     clock = [datetime.fromisoformat("2026-01-05 23:00")]
-    monkeypatch.setattr("sentinel_market.runtime.availability.local_time", lambda: clock[0])
+    monkeypatch.setattr("sentinel_market.node.availability.local_time", lambda: clock[0])
     switch, may_upload, is_uploading = PauseSwitch(tmp_path / "paused"), threading.Event(), threading.Event()
     policy = make_policy(0, name="attic", hours=WorkingHours.parse(["22:00-07:00"]), max_bandwidth=4 * 10**6)
     processes: list[JobProcess] = []

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from sentinel_market.config.job import ModelSection
+from sentinel_market.train.config.spec import ModelSection
 from tests.integration.programs.checks import assert_slashed, paid_steps
 from tests.integration.programs.misbehavior import lying_trainer, run_with_faulty_worker
 from tests.support.localnet import LocalNet

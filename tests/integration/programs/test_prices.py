@@ -11,19 +11,21 @@ from typing import Any
 import pytest
 
 from lab.harness.machines import MACHINES
-from sentinel_market.chain.keys.keystore import Keystore
-from sentinel_market.client import Client, Options
-from sentinel_market.client.tiny_model import tiny_model
-from sentinel_market.config.job import ModelSection, RoundsSection
-from sentinel_market.config.settings import PasswordSource, Settings
-from sentinel_market.costs import estimates, rates
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.node import estimates
+from sentinel_market.node.measurement import measure_machine
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs import rates
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
-from sentinel_market.runtime.measurement import measure_machine
-from sentinel_market.runtime.policy import JobPolicy
+from sentinel_market.submitter import Client, Options
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.settings import PasswordSource, Settings
 from tests.support.localnet import UNIT, LocalNet
 from tests.support.market import PRICE, STAKE, Market, make_spec, run_market
 from tests.support.models import cpu_class
-from tests.unit.client.support import chat_rows
+from tests.unit.submitter.support import chat_rows
 
 pytestmark = pytest.mark.chain
 CPU = MACHINES["cpu"]
@@ -149,8 +151,8 @@ def test_a_verifier_keeps_its_measured_speed_after_a_restart(market: Market) -> 
 
 
 def test_a_listing_follows_the_stake_of_its_account(market: Market, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.runtime.discovery._RENEWAL_SECONDS", 1.0)
-    monkeypatch.setattr("sentinel_market.runtime.participant._BLOCKS_PER_MAINTENANCE", 4)
+    monkeypatch.setattr("sentinel_market.node.discovery._RENEWAL_SECONDS", 1.0)
+    monkeypatch.setattr("sentinel_market.node.participant._BLOCKS_PER_MAINTENANCE", 4)
     party = market.start_worker(policy=make_policy(UNIT)).party
     market.wait_until(market.client.get_listings)
     (before,) = market.client.get_listings()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.config.job import RoundsSection
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.messages import HeldOutLossMessage
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.support.market import Market, make_spec

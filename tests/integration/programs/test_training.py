@@ -8,9 +8,10 @@ import pytest
 import torch
 
 from lab.harness.pipeline import evaluate_loss
-from sentinel_market.config.job import ModelSection, RoundsSection
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.messages import HeldOutLossMessage, UpdateMessage, VoteMessage
-from sentinel_market.training.job import held_out_batch, training_config
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.inputs import held_out_batch, training_config
 from tests.integration.programs.checks import assert_complete, assert_exact, build_stages, dropped_accounts
 from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market, make_spec
 from tests.support.models import chats

@@ -21,16 +21,17 @@ from PIL import Image
 from torch import Tensor
 
 from lab.harness.machines import MACHINES
-from sentinel_market.compute.classes import portable_class
-from sentinel_market.config.job import ComputeClass, ModelSection, RoundsSection
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.node.measurement import measure_machine
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import ReportMessage, sign_message
-from sentinel_market.runtime.measurement import measure_machine
-from sentinel_market.runtime.participant import Participant
-from sentinel_market.runtime.policy import JobPolicy
+from sentinel_market.train.compute.classes import portable_class
+from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job, make_report

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.testnet import anvil as anvil_module
-from sentinel_market.chain.testnet.hardhat import find_checkout
-from sentinel_market.chain.testnet.local_chain import LocalChain
-from sentinel_market.chain.testnet.process import find_free_port
+from sentinel_market.network.testnet import anvil as anvil_module
+from sentinel_market.network.testnet.hardhat import find_checkout
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import find_free_port
 from tests.support.localnet import run_localnet
 
 pytestmark = pytest.mark.browser

@@ -16,11 +16,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from sentinel_market.chain.testnet.process import HOST, find_free_port
-from sentinel_market.config.tls import client_context
-from sentinel_market.local.certificate import leaf_certificate, make_certificate
-from sentinel_market.transport.api import MIN_SIGNED_BYTES
-from sentinel_market.transport.client import CoordinatorClient
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.transport.api import MIN_SIGNED_BYTES
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.network.transport.tls import client_context
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.integration.services.servers import ROOT, Postgres, Seaweed, find_haproxy, read_compose_services, run_server
 from tests.support.localnet import LocalNet, Party, TestNetwork

@@ -18,10 +18,10 @@ import torch
 from peft import AutoPeftModelForCausalLM
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaTokenizer
 
-from sentinel_market.chain.testnet.process import HOST, find_free_port
-from sentinel_market.client import Client, Options
-from sentinel_market.result.export import GGUF_FILE, MODELFILE, export_gguf
-from sentinel_market.result.generation import load_tokenizer
+from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.submitter import Client, Options
+from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf
 from tests.integration.services.servers import ROOT, run_server
 
 pytestmark = [pytest.mark.gguf, pytest.mark.timeout(900)]

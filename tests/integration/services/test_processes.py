@@ -11,9 +11,9 @@ import httpx
 import psutil
 import pytest
 
-from sentinel_market.chain.testnet.process import HOST, find_free_port
-from sentinel_market.config.settings import environment_without_settings
-from sentinel_market.transport.health import coordinator_answers
+from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.utils.settings import environment_without_settings
 from tests.integration.coordinator.support import Parties, wait_until
 from tests.integration.services.servers import Postgres, run_server
 

@@ -11,11 +11,11 @@ from typing import Any
 import httpx
 import pytest
 
-from sentinel_market.chain.testnet.process import find_free_port
 from sentinel_market.coordinator.storage.s3 import S3BlobStore
-from sentinel_market.protocol.messages import digest_blob
-from sentinel_market.transport.api import MIN_SIGNED_BYTES, SIGNED_UPLOAD_HEADERS, SignedUpload
-from sentinel_market.transport.http import HttpClient
+from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.network.transport.api import MIN_SIGNED_BYTES, SIGNED_UPLOAD_HEADERS, SignedUpload
+from sentinel_market.network.transport.http import HttpClient
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
 from tests.integration.services.servers import Postgres

@@ -75,7 +75,7 @@ def on_gpu(gpu: Gpu = _DEFAULT_GPU) -> Callable[[Callable[_P, _T]], Callable[_P,
 
 @cache
 def _start_server() -> tuple[subprocess.Popen[bytes], Connection]:
-    from sentinel_market.compute.device import with_deterministic_settings
+    from sentinel_market.utils.startup import with_deterministic_settings
 
     ours, theirs = Pipe()
     with theirs:
@@ -98,8 +98,8 @@ def _stop_server(server: subprocess.Popen[bytes]) -> None:
 
 def _serve(descriptor: int) -> NoReturn:
     """Fork a child for each request. Unpickling it here imports the function's module for all later children."""
-    from sentinel_market.compute.classes import apply_settings
-    from sentinel_market.runtime.isolation import load_model_libraries
+    from sentinel_market.train.compute.classes import apply_settings
+    from sentinel_market.utils.isolation import load_model_libraries
 
     apply_settings(threads=1)
     load_model_libraries()

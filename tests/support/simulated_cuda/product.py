@@ -17,7 +17,7 @@ from tests.support.simulated_cuda import state
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from sentinel_market.config.job import ModelSection
+    from sentinel_market.train.config.spec import ModelSection
 
 
 def _set_constants(module: ModuleType, **constants: object) -> None:
@@ -41,7 +41,7 @@ def _replace_without_values(module: ModuleType, **replacements: Callable[..., An
 def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_element: int = 1) -> Tensor:
     import torch
 
-    from sentinel_market.models.architecture import get_meta_model
+    from sentinel_market.train.models.architecture import get_meta_model
 
     parameters = get_meta_model(model).named_parameters(remove_duplicate=False)
     shapes = {key.replace(".base_layer", ""): parameter.shape for key, parameter in parameters}
@@ -52,18 +52,18 @@ def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_e
 
 
 PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
-    "sentinel_market.runtime.measurement": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
-    "sentinel_market.models.store": partial(
+    "sentinel_market.node.measurement": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
+    "sentinel_market.train.models.store": partial(
         _replace_without_values,
         add_base_model=lambda _folder, expected_digest="": expected_digest or "0" * 64,
         load_base_weight=partial(_zero_parameter, dtype="bfloat16"),
     ),
-    "sentinel_market.models.quantized_base": partial(
+    "sentinel_market.train.models.quantized_base": partial(
         _replace_without_values,
         load_codes=partial(_zero_parameter, dtype="uint8", weights_per_element=2),
         load_scales=partial(_zero_parameter, dtype="float32", weights_per_element=64),
     ),
-    "sentinel_market.models.base_model": partial(
+    "sentinel_market.train.models.base_model": partial(
         _replace_without_values,
         require_base_model=lambda *_args, **_kwargs: None,
         missing_disk_bytes=lambda *_args, **_kwargs: 0,

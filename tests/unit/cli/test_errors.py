@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.keys import Keystore
+from sentinel_market.network.keys import Keystore
 from sentinel_market.utils.errors import FatalError, JobSpecError
 from tests.support.command_line import CommandLine
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 PROGRAM = """
 import signal, sys, time
-from sentinel_market.chain.keys import Keystore
+from sentinel_market.network.keys import Keystore
 from sentinel_market.cli.main import main
 
 class InterruptedFinalizer:

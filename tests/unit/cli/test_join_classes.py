@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.config.job import ComputeClass
-from sentinel_market.membership.classes import OfferedClasses, describe_classes, require_served_class
+from sentinel_market.cli.membership.classes import OfferedClasses, describe_classes, require_served_class
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.chain.test_files_and_errors import NETWORK
-from tests.unit.client.support import CLASSES, PORTABLE, listing
+from tests.unit.network.chain.test_files_and_errors import NETWORK
+from tests.unit.submitter.support import CLASSES, PORTABLE, listing
 
 CPU, GPU = CLASSES["cpu"], CLASSES["24gb"]
 CARD = OfferedClasses(speeds={GPU: 80 * 10**12, PORTABLE: 35 * 10**12}, portable_status="tensor cores")

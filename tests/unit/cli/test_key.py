@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.chain.keys import Keystore
-from sentinel_market.membership.identity import choose_submitter
+from sentinel_market.network.identity import choose_submitter
+from sentinel_market.network.keys import Keystore
 from tests.support.command_line import CommandLine
 
 

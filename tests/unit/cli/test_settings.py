@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.config.settings import SETTINGS, load_settings
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import SETTINGS, load_settings
 
 
 def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

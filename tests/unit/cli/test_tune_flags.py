@@ -6,7 +6,7 @@ from pathlib import Path
 
 from sentinel_market.cli.tune import tune
 from sentinel_market.cli.tuning import parse_flags
-from sentinel_market.client import Options
+from sentinel_market.submitter import Options
 
 
 def parse(*arguments: str) -> Options:

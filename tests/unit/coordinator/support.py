@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from sentinel_market.config.job import (
-    ComputeClass,
-    DataSection,
-    JobSpec,
-    ModelSection,
-    ParallelismSection,
-    RoundsSection,
-    TrainingSection,
-)
+from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
 from sentinel_market.protocol.market import LeaseId, Terms
-from sentinel_market.protocol.messages import ClaimDigests, UpdateMessage, digest_blob
+from sentinel_market.protocol.messages import ClaimDigests, UpdateMessage
+from sentinel_market.train.config.spec import (
+    ComputeClass,
+    DataSection,
+    ModelSection,
+    ParallelismSection,
+    TrainingSection,
+)
+from sentinel_market.utils.blobs import digest_blob
 
 DATA = b"the private examples of the submitter"
 DIGEST = "ab" * 32

@@ -16,7 +16,7 @@ from sentinel_market.coordinator.storage.limits import (
     StorageLimitError,
     StorageLimits,
 )
-from sentinel_market.costs.storage import Usage
+from sentinel_market.protocol.costs.storage import Usage
 from sentinel_market.protocol.messages import (
     UpdateMessage,
     sign_message,

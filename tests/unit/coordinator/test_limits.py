@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.config.job import JobSpec, ModelSection, RoundsSection
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.coordinator.storage.limits import (
     Role,
@@ -14,7 +13,8 @@ from sentinel_market.coordinator.storage.limits import (
     max_message_bytes,
     require_room_for_workers,
 )
-from sentinel_market.costs.storage import Usage, checkpoint_bytes, plan_storage
+from sentinel_market.protocol.costs.storage import Usage, checkpoint_bytes, plan_storage
+from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
     MAX_SCREEN_POINTS,
@@ -25,6 +25,7 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
     to_millionths,
 )
+from sentinel_market.train.config.spec import ModelSection
 from tests.unit.coordinator.support import DIGEST, WORKER, make_spec, make_terms, make_update
 
 SETTINGS = CoordinatorSettings(directory=Path())

@@ -6,11 +6,11 @@ import safetensors.torch
 import torch
 
 from sentinel_market.coordinator.services.retention import is_microbatch, is_part_of_checkpoint, is_update
-from sentinel_market.training.checkpoint import Checkpoint
-from sentinel_market.training.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.payloads import encode_update, save_output
-from sentinel_market.training.step import Update
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.payloads import encode_update, save_output
+from sentinel_market.train.engine.step import Update
 
 
 def test_only_the_outputs_of_a_microbatch_count_as_one() -> None:

@@ -14,12 +14,11 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from sentinel_market import __version__
-from sentinel_market.chain.abis import CONTRACTS
-from sentinel_market.chain.network import Manifest
 from sentinel_market.coordinator.wheel import build_wheel
-from sentinel_market.transport.release import Release, parse_release, require_same_version
+from sentinel_market.network.manifest import CONTRACTS, Manifest
+from sentinel_market.network.transport.release import Release, parse_release, require_same_version
 from sentinel_market.utils.errors import ProtocolMismatchError
+from sentinel_market.utils.version import __version__
 
 ROOT = Path(__file__).parents[3]
 URL = "https://[2001:db8::1]:8700"

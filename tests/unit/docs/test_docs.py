@@ -15,8 +15,8 @@ from click.testing import CliRunner
 
 from lab.cli.main import cli as lab
 from sentinel_market.cli.main import cli
-from sentinel_market.config.settings import SETTINGS
 from sentinel_market.protocol.messages import Message
+from sentinel_market.utils.settings import SETTINGS
 
 ROOT = Path(__file__).parents[3]
 PAGES = sorted(

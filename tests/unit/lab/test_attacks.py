@@ -12,8 +12,9 @@ from lab.attacks.updates import ADAPTIVE_ATTACK, ATTACKS
 from lab.bench.caught import PRECISIONS, AttackedJob, Scenario, audit_scenarios, list_scenarios
 from lab.bench.skipping import STRATEGIES, measure_earnings
 from lab.harness.workloads import Workload, sampling_spec, tiny_workload
-from sentinel_market.config.job import JobSpec, ModelSection, Precision
-from sentinel_market.training.gradient import present_tensors
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.config.spec import ModelSection, Precision
+from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.verification.screen import screen_step
 from tests.unit.support import corpus, make_config
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from examples import experts
 from sentinel_market.cli.main import cli
-from sentinel_market.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import write_model
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sentinel_market.config.job import (
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Slot, Terms, Work
+from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
-    JobSpec,
     ModelSection,
     ParallelismSection,
-    RoundsSection,
     TrainingSection,
 )
-from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Slot, Terms, Work
 
 JOB = "1" * 64
 PARENT = "2" * 64

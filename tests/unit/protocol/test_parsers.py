@@ -14,19 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from sentinel_market import PROTOCOL_VERSION
-from sentinel_market.config.job import JobSpec
-from sentinel_market.protocol.messages import (
-    CheckpointManifest,
-    Envelope,
-    EvidenceIndex,
-    VoteMessage,
-    open_envelope,
-    sign_message,
-)
+from sentinel_market.node.session import require_job_file
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.messages import Envelope, EvidenceIndex, VoteMessage, open_envelope, sign_message
 from sentinel_market.protocol.signing import SigningKey, collect_signatures
-from sentinel_market.runtime.session import require_job_file
+from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.errors import JobSpecError, MalformedError
+from sentinel_market.utils.version import PROTOCOL_VERSION
 from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
 
 KEY = SigningKey(b"\x01" * 32)

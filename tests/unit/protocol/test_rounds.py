@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.config.job import JobSpec
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, Job, LeaseId, Work
 from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, plan_round
 from sentinel_market.utils.errors import MalformedError

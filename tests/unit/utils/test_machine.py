@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.chain.journal import Journal, JournalEntry
+from sentinel_market.network.chain.journal import Journal, JournalEntry
 from sentinel_market.utils import memory
 from sentinel_market.utils.files import describe_os_error, sqlite_os_error, write_atomically
 from sentinel_market.utils.memory import free_memory
@@ -55,7 +55,7 @@ def test_a_journal_on_a_full_disk_is_not_called_damaged(tmp_path: Path, monkeypa
             database.execute(f"PRAGMA max_page_count={pages}")
             return database
 
-        monkeypatch.setattr("sentinel_market.chain.journal.sqlite3.connect", connected)
+        monkeypatch.setattr("sentinel_market.network.chain.journal.sqlite3.connect", connected)
 
     room_for(2)
     with pytest.raises(OSError, match="No space left") as caught:

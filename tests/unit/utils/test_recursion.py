@@ -25,8 +25,8 @@ for bracket in "[", '{{"a":':
     "module",
     [
         "sentinel_market.protocol.signing",
-        "sentinel_market.chain.keys",
-        "sentinel_market.chain.client",
+        "sentinel_market.network.keys",
+        "sentinel_market.network.chain.client",
         "worker.service",
     ],
 )

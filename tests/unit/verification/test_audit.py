@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from lab.harness.pipeline import Lie
-from sentinel_market.config.boundaries import ActivationBits
-from sentinel_market.config.job import ModelSection
-from sentinel_market.training.codecs.gradients import SUPPORTED_BITS
-from sentinel_market.training.gradient import present_tensors
-from sentinel_market.training.model import StageModel
-from sentinel_market.training.step import Update
+from sentinel_market.train.config.boundaries import ActivationBits
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.codecs.gradients import SUPPORTED_BITS
+from sentinel_market.train.engine.gradient import present_tensors
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.rules import find_broken_rule

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from lab.harness.pipeline import Lie
-from sentinel_market.config.job import ModelSection
-from sentinel_market.training.codecs.gradients import BLOCK_SIZE, quantize_gradient
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.step import Update
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.screen import MAX_FENCE, WARMUP_VALUES, TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_metrics import Baseline
 from tests.unit.support import HonestReplica

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, to_millionths
-from sentinel_market.training.codecs.gradients import quantize_gradient
-from sentinel_market.training.completions import Completions
-from sentinel_market.training.gradient import MicrobatchOutput
-from sentinel_market.training.step import Update
+from sentinel_market.train.engine.codecs.gradients import quantize_gradient
+from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.screen import (
     WARMUP_VALUES,
     ScreenFlag,

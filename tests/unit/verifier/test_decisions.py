@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.config.job import RoundsSection
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import RulingMessage
 from sentinel_market.utils.errors import ConfigError

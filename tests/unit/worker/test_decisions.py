@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
 from tests.unit.worker.support import VERIFIERS, accepted_job, verifier_status

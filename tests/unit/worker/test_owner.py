@@ -15,18 +15,18 @@ import pytest
 
 from lab.harness.machines import MACHINES
 from lab.harness.shapes import llama_spec
-from sentinel_market.chain.keys import Keystore
-from sentinel_market.config.hours import WorkingHours
-from sentinel_market.config.job import RoundsSection
-from sentinel_market.config.pause import PauseSwitch
-from sentinel_market.config.settings import load_settings
-from sentinel_market.costs.estimates import is_fast_enough
-from sentinel_market.membership.control import save_options
-from sentinel_market.membership.roles import RoleOptions
+from sentinel_market.cli.membership.control import save_options
+from sentinel_market.cli.membership.roles import RoleOptions
+from sentinel_market.network.keys import Keystore
+from sentinel_market.node.estimates import is_fast_enough
+from sentinel_market.node.hours import WorkingHours
+from sentinel_market.node.pause import PauseSwitch
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.runtime.policy import JobPolicy
 from sentinel_market.utils import logs, throttle
 from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
 from tests.unit.coordinator.support import make_listing
 

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.chain.vault import Account
 from sentinel_market.coordinator.database.listings import LastListing
 from sentinel_market.coordinator.history.queries import JobCase
 from sentinel_market.coordinator.page.views.market import ListingView, build_listing_view
+from sentinel_market.network.chain.vault import Account
 from sentinel_market.protocol.history import AccountHistory, AccountJob, DailyEarnings
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount

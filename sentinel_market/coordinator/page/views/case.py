@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.chain.deployment import Deployment
-from sentinel_market.config.job import PPM
+from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.protocol.market import Job, LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
+from sentinel_market.train.config.spec import PPM
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case
 

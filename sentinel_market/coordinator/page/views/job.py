@@ -9,8 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
-from sentinel_market.config.objectives import OBJECTIVES
 from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
     DistanceView,
@@ -21,14 +19,16 @@ from sentinel_market.coordinator.page.views.rounds import (
     match_votes,
     measure_throughput,
 )
-from sentinel_market.costs.rates import planned_step_seconds
+from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Event, Round
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, coordinator_fee
 from sentinel_market.protocol.messages import MICRONATS, VoteMessage
+from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import describe_wait
+from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.verification.sampling import audited_share
 
 _LATE_STEP_FACTOR: Final = 2
 """A job stands still when a worker is awaited for this many times the planned duration of a step."""

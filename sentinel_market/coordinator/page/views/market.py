@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.chain.deployment import Deployment
-from sentinel_market.chain.network import Network
-from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.page.views.job import JobSummary
-from sentinel_market.costs.rates import hourly_price, planned_step_seconds
+from sentinel_market.network.chain.deployment import Deployment
+from sentinel_market.network.manifest import Network
+from sentinel_market.network.transport.release import Release
+from sentinel_market.protocol.costs.rates import hourly_price, planned_step_seconds
 from sentinel_market.protocol.history import Leader
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
-from sentinel_market.transport.release import Release
 from sentinel_market.utils.amounts import show_amount
 
 _LISTINGS_PER_ROLE: Final = 25

@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from itertools import islice, pairwise
 from typing import Final
 
-from sentinel_market.config.job import JobSpec
 from sentinel_market.coordinator.page.views.case import Accusation, ScreenPoint, ScreenView, build_screen_view
 from sentinel_market.protocol.history import Event, Round
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage
 from sentinel_market.utils.amounts import show_amount

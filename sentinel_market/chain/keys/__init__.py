@@ -1,7 +1,0 @@
-"""Key management. `keystore.py` stores identities, and `transfer.py` exports, imports and backs them up."""
-
-import sentinel_market.utils.recursion  # noqa: F401 - This must come before eth-keyfile.
-from sentinel_market.chain.keys.keylock import KeyLock
-from sentinel_market.chain.keys.keystore import ColdKey, Identity, Keystore
-
-__all__ = ["ColdKey", "Identity", "KeyLock", "Keystore"]

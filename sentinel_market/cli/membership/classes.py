@@ -1,0 +1,77 @@
+"""The compute classes in which a machine can work on a network. `sentinel join` shows them before any deposit."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from sentinel_market.network.manifest import Manifest
+from sentinel_market.node.job_process import native_class
+from sentinel_market.node.measurement import measure_native_flops, measure_portable_flops
+from sentinel_market.protocol.listing import ListedRole, Listing
+from sentinel_market.train.compute.classes import portable_class
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.engine.self_test import run_self_test
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_speed
+
+
+@dataclass(frozen=True, kw_only=True)
+class OfferedClasses:
+    """The compute classes of a machine.
+
+    Attributes:
+        speeds: The FLOP/s in each class, with the native one first.
+        portable_status: The implementation of the portable class, or the reason for which it is not offered.
+    """
+
+    speeds: Mapping[ComputeClass, int]
+    portable_status: str
+
+
+def measure_classes(devices: Devices) -> OfferedClasses:
+    """Run the self-test, and time each class. That needs neither a key nor stake. Raises ConfigError."""
+    native = native_class(devices)
+    speeds = {native: measure_native_flops(devices, native.default_precision)}
+    if devices.count > 1:
+        return OfferedClasses(speeds=speeds, portable_status="not offered, because it needs --num-devices 1")
+    if flops := measure_portable_flops(devices.name):
+        speeds[portable_class()] = flops
+    return OfferedClasses(speeds=speeds, portable_status=run_self_test(devices.name).describe())
+
+
+def describe_classes(
+    offered: OfferedClasses, verifiers: Sequence[Listing], network: Manifest, *, role: ListedRole
+) -> list[tuple[str, str]]:
+    """Return a heading and a text for each class: its speed, its verifiers, and whether a false step is slashed.
+
+    Args:
+        verifiers: The listings of the admitted verifiers that are online.
+    """
+    fields = []
+    for compute_class, flops in offered.speeds.items():
+        count = sum(compute_class in listing.machine.classes for listing in verifiers)
+        text = f"{compute_class}: {format_speed(flops)}. {count} of {len(verifiers)} verifiers online serve it"
+        if role == "worker" and count:
+            text += ", and a false step is " + ("slashed" if network.slashes_in(compute_class) else "not slashed")
+        elif role == "worker" and verifiers:
+            text += ", so it gets no jobs now"
+        fields.append(("Class", f"{text}."))
+    return [*fields, ("Self-test", f"The portable class: {offered.portable_status}.")]
+
+
+def require_served_class(offered: OfferedClasses, verifiers: Sequence[Listing], *, device: str) -> None:
+    """Raise ConfigError if verifiers are online, and none of them could audit this machine."""
+    served = {compute_class for listing in verifiers for compute_class in listing.machine.classes}
+    if not served or not served.isdisjoint(offered.speeds):
+        return
+    if all(compute_class.kind != "portable" for compute_class in offered.speeds):
+        reason = f"the portable class is {offered.portable_status}"
+        way_out = f"see `sentinel doctor --device {device}`, or use another --device"
+    elif any(compute_class.kind == "portable" for compute_class in served):
+        reason = "their portable class has other library versions"
+        way_out = "install the network's version with the `pip install` line on its web page"
+    else:
+        reason, way_out = "none serves the portable class", "ask the operator for a verifier that does"
+    raise ConfigError(f"no verifier that is online can audit --device {device} ({reason}); {way_out}")

@@ -1,0 +1,134 @@
+"""The pay and the risks that `sentinel join` shows, and the user's saved consent.
+
+Consent is saved as one JSON file per identity, so that the same command can restart without asking again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from pydantic import TypeAdapter, ValidationError
+
+from sentinel_market.cli.membership.roles import RoleOptions
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.settings import Settings
+
+
+@dataclass(frozen=True, kw_only=True)
+class Consent:
+    """The user's consent to run an identity in a role on a network.
+
+    Attributes:
+        name: The name of the identity.
+        network: The string that identifies the chain and its contracts (`ChainClient.label`).
+        options: The role (worker or verifier), with its price and its limits.
+        deposit: The stake that may still be added without another question, in base units.
+    """
+
+    name: str
+    network: str
+    options: RoleOptions
+    deposit: int = 0
+
+    def covers(self, other: Consent) -> bool:
+        """Return whether this consent includes `other`, so that the user need not be asked again."""
+        has_same_terms = (self.name, self.network, self.options) == (other.name, other.network, other.options)
+        return has_same_terms and other.deposit <= self.deposit
+
+    def save(self, settings: Settings) -> None:
+        """Write it to the home, replacing the identity's earlier consent."""
+        write_atomically(settings.roles_dir / f"{self.name}.json", _CONSENT_ADAPTER.dump_json(self, indent=2) + b"\n")
+
+
+_CONSENT_ADAPTER: Final = TypeAdapter(Consent)
+
+
+def read_consents(settings: Settings) -> list[Consent]:
+    """Return the consents that a home has saved. A damaged file counts as not given."""
+    consents = []
+    for path in sorted(settings.roles_dir.glob("*.json")):
+        try:
+            consents.append(_CONSENT_ADAPTER.validate_json(path.read_bytes()))
+        except (ValidationError, ConfigError):
+            continue
+    return consents
+
+
+def describe_terms(
+    chain: ChainClient, options: RoleOptions, *, stake: int, deposit: int, hourly_price: int | None
+) -> dict[str, str]:
+    """Return the pay and what can be lost, as a mapping from a heading such as "Pay" to its text.
+
+    All amounts are in base units, the smallest unit of the currency.
+
+    Args:
+        stake: The account's stake after the deposit.
+        deposit: The stake that is added if the owner agrees.
+        hourly_price: The least pay for an hour, or None if the machine is not measured yet.
+    """
+    terms = {"Pay": _describe_pay(hourly_price)}
+    if options.role == "worker":
+        money = "The operator says that it is test money." if chain.network.faucet else "Treat it as real money."
+        moved = f" {show_amount(deposit)} of that moves from your wallet now." if deposit else ""
+        terms |= {"Stake": f"{show_amount(stake)}.{moved} {money}", **_worker_risks(chain, options, stake)}
+    else:
+        terms |= _verifier_risks(chain)
+    if options.private_submitters:
+        accounts = ", ".join(options.private_submitters)
+        terms["Private"] = f"Jobs of {accounts} may use this machine's private models, which reveals their weights."
+    terms |= options.describe()
+    return terms | {"Disk": f"Up to {options.max_disk_gb} GB of base models, and the files of the running jobs."}
+
+
+def _describe_pay(hourly_price: int | None) -> str:
+    if hourly_price is not None:
+        return f"At least {show_amount(hourly_price)} for an hour of work. Waiting for a job is not paid."
+    cpu, gpu = (show_amount(usual_hourly_price(gpu_bytes)) for gpu_bytes in (0, 24 << 30))
+    return (
+        f"At least the usual price of this machine, which is measured next: about {cpu} an hour for a CPU, and "
+        f"{gpu} for a GPU of 24 GB. Waiting for a job is not paid."
+    )
+
+
+def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[str, str]:
+    deployment = chain.deployment
+    max_reserved = stake if options.max_stake is None else min(stake, options.max_stake)
+    return {
+        "Reserved": (
+            f"A slot reserves up to {show_amount(max_reserved)} while you hold it. Taking stake out takes "
+            f"{_describe_period(deployment.slashable_period)}. Pay never waits."
+        ),
+        "Deposit": (
+            f"A part of that, {show_amount(deployment.min_deposit)} or more, is burnt if you go silent or leave in "
+            "the middle of a round. Ctrl-C and `sentinel pause` finish the round, and keep it."
+        ),
+        "At risk": (
+            f"You lose half of the slot's stake, and are banned, if {deployment.countersignatures + 1} verifiers sign "
+            f"that a step of yours is false. There is no appeal, and {chain.registry.owner()} chooses the verifiers. "
+            "Work that they do not record is not paid: up to 45 minutes in a usual job, and 4.5 hours in one with "
+            "the longest rounds."
+        ),
+        "Hardware": (
+            "Audits compare every bit, so a card or a CPU that flips bits is slashed like a cheat. "
+            f"`sentinel doctor --device {options.device} --burn-in 10` tests for that."
+        ),
+    }
+
+
+def _verifier_risks(chain: ChainClient) -> dict[str, str]:
+    return {
+        "Admission": f"You need no stake. The network's owner, {chain.registry.owner()}, admits and removes verifiers.",
+        "At risk": "You pay the gas of round records, and a round that gets none is not paid. A removal is final.",
+    }
+
+
+def _describe_period(seconds: int) -> str:
+    for unit, unit_seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds / unit_seconds:.3g} {unit}"
+    return f"{seconds} seconds"

@@ -1,0 +1,236 @@
+"""The checks of `sentinel doctor`. Each looks for something that keeps a user from taking part, and names the fix.
+
+`run_checks` checks the machine and the network, and optionally a job and an identity. An identity is a named pair of
+keys: the cold key owns the account's money, and the hot key signs its work. No check sends a transaction.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import math
+import shlex
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.plan import format_coin
+from sentinel_market.network.chain.staking import gas_reserve
+from sentinel_market.network.chain.submitter import get_job
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.keys import Identity, Keystore
+from sentinel_market.network.manifest import network_in_use
+from sentinel_market.network.transport.health import find_coordinator_problem
+from sentinel_market.train.compute.device import BACKENDS, Devices
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.utils.amounts import format_amount, show_amount
+from sentinel_market.utils.errors import ConfigError, SentinelError
+from sentinel_market.utils.files import describe_os_error
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.settings import Settings
+
+_MAX_HEAD_AGE_SECONDS: Final = 60.0
+"""The newest block may be this old by this machine's clock."""
+_MAX_CLOCK_LAG_SECONDS: Final = 15.0
+"""This machine's clock may be this far behind the newest block."""
+_MIB: Final = 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """The result of one check.
+
+    Attributes:
+        name: What was checked, such as "clock".
+        result: What was found, in a few words.
+        fix: What the user should do. It is empty if the check has passed.
+    """
+
+    name: str
+    result: str
+    fix: str = ""
+
+
+def run_checks(settings: Settings, *, name: str | None, job_number: int | None) -> list[Check]:
+    """Check this machine and the network, and optionally an identity and a job. Errors become failed checks."""
+    keystore = Keystore(settings.keys_dir)
+    checks = _collect("machine", _check_machine(settings, keystore))
+    try:
+        chain = ChainClient.connect(network_in_use(settings))
+    except (SentinelError, OSError) as error:
+        return [*checks, _failed_check("network", error)]
+
+    with closing(chain):
+        checks += _collect("network", _check_network(chain))
+        if any(check.name == "network" and check.fix for check in checks):
+            return checks
+        if job_number is not None:
+            checks += _collect(f"job {job_number}", _check_job(chain, job_number))
+        if name is not None:
+            checks += _collect("identity", _check_identity(chain, keystore, name))
+            checks += _collect("keystore", _check_password(settings, keystore, name))
+    return checks
+
+
+def _collect(name: str, group: Iterator[Check]) -> list[Check]:
+    """Run a group of checks. An error ends the group, and counts as one more failed check."""
+    checks: list[Check] = []
+    try:
+        checks.extend(group)
+    except (SentinelError, OSError) as error:
+        checks.append(_failed_check(name, error))
+    return checks
+
+
+def _failed_check(name: str, error: SentinelError | OSError) -> Check:
+    return Check(name, "cannot be used", describe_os_error(error) if isinstance(error, OSError) else str(error))
+
+
+def _check_machine(settings: Settings, keystore: Keystore) -> Iterator[Check]:
+    try:
+        yield Check("torch", importlib.metadata.version("torch"))
+    except importlib.metadata.PackageNotFoundError:
+        yield Check("torch", "not installed", "run `make setup`")
+    yield Check("home", str(settings.home))
+    if exposed := keystore.list_exposed_files():
+        yield Check("key files", "others can read them", f"chmod go-rwx {shlex.join(map(str, exposed))}")
+    else:
+        yield Check("key files", "private")
+
+
+def _check_network(chain: ChainClient) -> Iterator[Check]:
+    """Check that the chain and the coordinator answer, and that this machine's clock agrees with the chain."""
+    age = time.time() - chain.head_time()
+    yield Check("network", f"chain {chain.network.chain_id} has the contracts")
+    if age > _MAX_HEAD_AGE_SECONDS:
+        fix = "the node is behind, or this machine's clock is ahead; set SENTINEL_RPC to another node, or set the clock"
+        yield Check("clock", f"the newest block is {age:.0f} s old", fix)
+    elif age < -_MAX_CLOCK_LAG_SECONDS and not chain.network.local:  # A local chain's clock may be moved.
+        yield Check("clock", f"{-age:.0f} s behind the chain", "turn on this machine's time synchronization")
+    else:
+        yield Check("clock", "fits the chain's")
+    url = chain.network.coordinator
+    problem = "none is known" if url is None else find_coordinator_problem(url, chain.network.certificate)
+    if problem is None:
+        yield Check("coordinator", f"{url} answers")
+    else:
+        fix = "start one with `sentinel run coordinator`, and set SENTINEL_COORDINATOR to its URL"
+        yield Check("coordinator", problem, fix)
+
+
+def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
+    """Check that a job is open, and that this machine has the compute class, the memory and the disk space for it."""
+    # These import torch, which no other check needs.
+    from sentinel_market.train.engine.memory import group_sizes, verifier_bytes, worker_bytes
+    from sentinel_market.train.models.base_model import missing_disk_bytes
+    from sentinel_market.train.models.store import store_folder
+
+    job = get_job(chain, number)
+    if job.is_closed:
+        yield Check(f"job {number}", "closed", "choose another job")
+    else:
+        yield Check(f"job {number}", "open")
+    with connect_coordinator(chain) as coordinator:
+        spec = coordinator.get_job_file(job)
+    if spec is None:
+        yield Check("job file", "missing", "wait until the submitter has uploaded it")
+        return
+    yield _check_class(spec.compute_class)
+    memory = free_memory()
+    fix = "end other programs, raise the container's limit, or choose a smaller job"
+    for role, estimate in (("worker", worker_bytes), ("verifier", verifier_bytes)):
+        needed = min(estimate(spec, group) for group in group_sizes(spec))
+        yield _check_bytes(f"memory of a {role}", memory, needed=needed, fix=fix)
+    fix = "make room, or set XDG_CACHE_HOME to a folder on another disk"
+    yield _check_bytes("disk for the model", _free_disk(store_folder()), needed=missing_disk_bytes(spec.model), fix=fix)
+
+
+def _check_class(wanted: ComputeClass) -> Check:
+    """Check that this machine is of a job's compute class, when it computes with the settings of that class."""
+    from sentinel_market.node.job_process import native_class
+    from sentinel_market.train.compute.classes import portable_class
+
+    fix = f"the job needs {wanted}; choose another job, or install the submitter's release if only the id differs"
+    try:
+        if wanted.kind == "portable":
+            own = portable_class()
+        else:
+            devices = Devices(
+                BACKENDS[wanted.kind].device_type,
+                count=wanted.tensor_parallel,
+                tensor_parallel=wanted.tensor_parallel > 1,
+            )
+            own = native_class(devices, threads=wanted.threads or None)
+    except ConfigError:
+        return Check("compute class", "no such device", f"the job needs {wanted}; choose another job")
+    threads = f", with OMP_NUM_THREADS={own.threads}" if own.threads else ""
+    return Check("compute class", f"{own}{threads}", "" if own == wanted else fix)
+
+
+def _check_identity(chain: ChainClient, keystore: Keystore, name: str) -> Iterator[Check]:
+    identity = keystore.get(name)
+    yield from _check_gas(chain, identity)
+    yield from _check_stake(chain, identity)
+
+
+def _check_gas(chain: ChainClient, identity: Identity) -> Iterator[Check]:
+    name = identity.name
+    needed = gas_reserve(chain)
+    for label, address in (("account", identity.account), ("hot key", identity.hot)):
+        balance = chain.gas_balance(address)
+        has_faucet = chain.network.local or chain.network.faucet
+        fix = f"`sentinel network faucet {name}`" if has_faucet else f"send {format_coin(needed)} coins to {address}"
+        yield Check(f"gas of the {label}", f"{format_coin(balance)} coins", "" if balance >= needed else fix)
+
+
+def _check_stake(chain: ChainClient, identity: Identity) -> Iterator[Check]:
+    """Check that the account is not banned, has the minimum stake, and lets this machine's hot key reserve it."""
+    name = identity.name
+    account = chain.vault.get_account(identity.account)
+    min_stake = chain.deployment.min_stake
+    if account.banned:
+        yield Check("ban", "banned", "the account can claim no slot; withdraw its money, and make another identity")
+    stake = account.stake
+    result = f"{show_amount(stake)}, of which {show_amount(account.reserved_stake)} is reserved"
+    is_verifier = chain.registry.is_admitted(identity.account)
+    if is_verifier:
+        yield Check("verifier", "admitted")
+    fix = (
+        f"to work, run `sentinel stake deposit {name} {format_amount(min_stake - stake)}`; to verify, ask the owner "
+        f"to run `sentinel network admit {identity.account}`"
+    )
+    yield Check("stake", result, fix if stake < min_stake and not is_verifier else "")
+
+    if account.hot_key is None:
+        yield Check("hot key", "not registered", f"`sentinel stake deposit {name} 0`")
+    elif account.hot_key != identity.hot:
+        yield Check("hot key", f"{account.hot_key} is registered instead", f"`sentinel key rotate {name}`")
+    else:
+        fix = f"`sentinel stake deposit {name} 0 --limit {format_amount(min_stake)}`"
+        # The account has enough stake for a job, but its hot key may not reserve that much.
+        is_too_low = account.hot_key_limit < min_stake <= stake
+        yield Check("hot key", f"may reserve {show_amount(account.hot_key_limit)}", fix if is_too_low else "")
+
+
+def _check_password(settings: Settings, keystore: Keystore, name: str) -> Iterator[Check]:
+    password = settings.password.read()
+    if password is None:
+        yield Check("password", "not set, so it will be asked for")
+    else:
+        keystore.open_hot(name, password)
+        yield Check("password", "opens the keystore")
+
+
+def _check_bytes(name: str, free: int, *, needed: int, fix: str) -> Check:
+    result = f"{free // _MIB:,} MiB free, {math.ceil(needed / _MIB):,} MiB needed"
+    return Check(name, result, "" if free >= needed else fix)
+
+
+def _free_disk(folder: Path) -> int:
+    """Return the free bytes on the disk of a folder. The folder need not exist yet."""
+    existing = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
+    return shutil.disk_usage(existing).free

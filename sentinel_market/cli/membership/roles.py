@@ -1,0 +1,175 @@
+"""The options of a worker or a verifier, and the startup of its program.
+
+`sentinel join` and `sentinel run` call `serve_role`. A verifier first waits for its admission, and then
+`measure_job_policy` determines which jobs to accept.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from sentinel_market.node.hours import WorkingHours
+from sentinel_market.protocol.listing import MAX_AMOUNT, MAX_PRIVATE_SUBMITTERS, ListedRole, check_name
+from sentinel_market.protocol.waits import describe_admission_wait, describe_removal
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.utils.amounts import format_amount
+from sentinel_market.utils.errors import ConfigError, FatalError
+from sentinel_market.utils.startup import end_startup
+
+if TYPE_CHECKING:  # These are slow to import.
+    from sentinel_market.network.chain.client import ChainClient
+    from sentinel_market.node.participant import Participant
+    from sentinel_market.node.policy import JobPolicy
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoleOptions:
+    """The options of `run worker` and `run verifier`. Amounts are in base units.
+
+    Attributes:
+        min_pay: The least pay for an hour. With None it is the usual price of the machine, or 0 on a local network.
+        private_submitters: The accounts whose jobs may use added folders, and gated or private models.
+        max_disk_gb: The disk space for base models.
+        num_devices, tensor_parallel: See `train.compute.device.Devices`.
+        display_name: The name on the network's page, or "".
+        hours: The windows in which a worker takes jobs, for `WorkingHours.parse`. Without any it always does.
+        max_mbps: A worker's limit on blobs and model downloads in each direction, in Mbit/s.
+        max_stake: The most stake that a worker reserves for one slot. None allows all its free stake.
+        job: The number of the only job that a worker serves. None allows any job.
+        slot: The only slot (one pipeline stage of one replica) that a worker claims. None allows any slot.
+
+    Raises:
+        ConfigError: An option is out of range, or does not fit the role.
+    """
+
+    role: ListedRole
+    device: str
+    min_pay: int | None
+    max_disk_gb: int
+    private_submitters: tuple[str, ...] = ()
+    num_devices: int = 1
+    tensor_parallel: bool = False
+    display_name: str = ""
+    hours: tuple[str, ...] = ()
+    max_mbps: int | None = None
+    max_stake: int | None = None
+    job: int | None = None
+    slot: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.role == "verifier" and (self.max_stake, self.job, self.slot) != (None, None, None):
+            raise ConfigError("--max-stake, --job and --slot are only for workers; leave them out")
+        if self.role == "verifier" and (self.hours or self.max_mbps is not None):
+            raise ConfigError("--hours and --max-mbps would stall a verifier's jobs; leave them out")
+        WorkingHours.parse(self.hours)
+        try:
+            check_name(self.display_name)
+        except ValueError as error:
+            raise ConfigError(f"--name is {self.display_name!r}; {error}") from None
+        if (self.min_pay or 0) >= MAX_AMOUNT:
+            raise ConfigError(f"--min-pay is {format_amount(self.min_pay or 0)}, which no job can pay; ask for less")
+        if self.max_stake == 0:
+            raise ConfigError("--max-stake is 0, and every job reserves some stake; allow more, or leave it out")
+        if len(self.private_submitters) > MAX_PRIVATE_SUBMITTERS:
+            raise ConfigError(f"--private-for is given too often; name up to {MAX_PRIVATE_SUBMITTERS} accounts")
+
+    @property
+    def devices(self) -> Devices:
+        """Where the jobs compute. Raises ConfigError."""
+        return Devices(self.device, self.num_devices, self.tensor_parallel)
+
+    @property
+    def working_hours(self) -> WorkingHours:
+        """When the program takes jobs."""
+        return WorkingHours.parse(self.hours)
+
+    def describe(self) -> dict[str, str]:
+        """Return the name, the hours and the bandwidth limit under their headings, if they are set."""
+        fields = {
+            "Name": self.display_name,
+            "Hours": f"{'; '.join(self.hours)}, local time" if self.hours else "",
+            "Bandwidth": f"{self.max_mbps:,} Mbit/s in each direction" if self.max_mbps else "",
+        }
+        return {heading: text for heading, text in fields.items() if text}
+
+    def to_run_arguments(self, name: str) -> list[str]:
+        """Return the arguments of `sentinel` that run this role with the identity `name`."""
+        values = {
+            "--device": self.device,
+            "--min-pay": None if self.min_pay is None else format_amount(self.min_pay),
+            "--max-stake": None if self.max_stake is None else format_amount(self.max_stake),
+            "--max-disk-gb": self.max_disk_gb,
+            "--num-devices": self.num_devices if self.num_devices > 1 else None,
+            "--name": self.display_name or None,
+            "--max-mbps": self.max_mbps,
+            "--job": self.job,
+            "--slot": self.slot,
+        }
+        options = [f"{option}={value}" for option, value in values.items() if value is not None]
+        if self.tensor_parallel:
+            options.append("--tensor-parallel")
+        options += [f"--private-for={account}" for account in self.private_submitters]
+        options += [f"--hours={window}" for window in self.hours]
+        return ["run", self.role, name, *options]
+
+
+def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPolicy:
+    """Measure the machine and its network speed, and return the conditions under which it accepts a job.
+
+    On a local network, a program without a price, a name or a bandwidth limit starts at once, without a measurement.
+    """
+    from sentinel_market.node.measurement import measure_machine
+    from sentinel_market.node.policy import JobPolicy
+    from sentinel_market.protocol.costs.hardware import usual_hourly_price
+
+    machine = None
+    hourly_price = 0
+    max_disk_bytes = options.max_disk_gb * 10**9
+    is_local = participant.chain.network.local
+    if options.min_pay or options.display_name or options.max_mbps or not is_local:
+        # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
+        machine = measure_machine(participant, reuse=options.role == "verifier", max_disk_bytes=max_disk_bytes)
+        usual_price = 0 if is_local else usual_hourly_price(machine.gpu_bytes)
+        hourly_price = usual_price if options.min_pay is None else options.min_pay
+    return JobPolicy(
+        machine=machine,
+        hourly_price=hourly_price,
+        max_stake=options.max_stake,
+        private_submitters=options.private_submitters,
+        max_disk_bytes=max_disk_bytes,
+        max_bandwidth=None if options.max_mbps is None else options.max_mbps * 10**6,
+        hours=options.working_hours,
+        name=options.display_name,
+    )
+
+
+def describe_admission(chain: ChainClient, account: str) -> str | None:
+    """Return what must happen before an account can verify, or None if it is admitted.
+
+    Raises:
+        FatalError: The owner has removed the account.
+    """
+    if chain.registry.is_admitted(account):
+        return None
+    if chain.registry.was_removed(account):
+        raise FatalError(describe_removal(account))
+    return describe_admission_wait(account)
+
+
+def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy | None = None) -> None:
+    """Serve job after job, until `participant.stopping` is set. Without a policy, the machine is measured first."""
+    if options.role == "verifier":
+        from verifier.service import serve as serve_as_verifier
+        from verifier.service import wait_for_admission
+
+        end_startup()
+        # The coordinator lets a verifier measure its link only when it is admitted.
+        if wait_for_admission(participant):
+            serve_as_verifier(participant, policy or measure_job_policy(participant, options))
+    else:
+        from worker.service import WorkerOptions, serve
+
+        end_startup()
+        policy = policy or measure_job_policy(participant, options)
+        serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy))

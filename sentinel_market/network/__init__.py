@@ -1,0 +1,7 @@
+"""Connections to a network: its chain, its coordinator and its keys, and the programs that host one.
+
+- `manifest` describes a network, and `join` downloads that from a join line.
+- `chain` is the client of the contracts, and `transport` that of the coordinator.
+- `keys`, `identity` and `funds` give a user an account with gas and money.
+- `hosting` runs a network for `sentinel network up`, on a chain from `testnet`.
+"""

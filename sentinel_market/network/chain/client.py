@@ -1,0 +1,165 @@
+"""`ChainClient`, the entry point to the contracts for all programs.
+
+It has one object per contract: `token`, `registry`, `vault`, `market` and `court`. They share a `ChainReader` for reads
+and a `Transactor` for writes.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.network.chain.abis import abi_version
+from sentinel_market.network.chain.court import Court
+from sentinel_market.network.chain.deployment import Deployment, read_deployment
+from sentinel_market.network.chain.journal import Journal
+from sentinel_market.network.chain.market import Market
+from sentinel_market.network.chain.plan import TransactionPlan
+from sentinel_market.network.chain.reader import ChainReader, read_chain_id
+from sentinel_market.network.chain.registry import VerifierRegistry
+from sentinel_market.network.chain.rpc import FallbackProvider
+from sentinel_market.network.chain.token import Token
+from sentinel_market.network.chain.transactor import Transactor
+from sentinel_market.network.chain.vault import StakeVault
+from sentinel_market.network.manifest import Network
+from sentinel_market.protocol.market import Domain
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.utils.amounts import use_currency
+from sentinel_market.utils.errors import ChainMismatchError
+
+RETRY_SECONDS: Final = 120.0
+"""A read is repeated for this long while the node fails or answers wrongly."""
+
+
+class ChainClient:
+    """Reads the contracts, and sends the transactions of one key. It is thread-safe, and reads never wait for writes.
+
+    Attributes:
+        address: The sender of the transactions.
+        domain: The EIP-712 domain. It computes the digests that verifiers sign for the contracts.
+
+    Example:
+        chain = ChainClient.connect(network, key=key)
+        job = chain.market.get_job(job_id)
+        lease = chain.market.claim_slot(job.id, 0, account)
+    """
+
+    def __init__(self, network: Network, reader: ChainReader, transactor: Transactor) -> None:
+        self.network = network
+        self.reader = reader
+        self.transactor = transactor
+        self.address = transactor.address
+        contracts = network.contracts
+        self.domain = Domain(chain_id=network.chain_id, market=contracts["Market"], court=contracts["Court"])
+        self.token = Token(reader, transactor)
+        self.registry = VerifierRegistry(reader, transactor)
+        self.vault = StakeVault(reader, transactor)
+        self.market = Market(reader, transactor, self.domain)
+        self.court = Court(reader, transactor, self.domain)
+
+    @classmethod
+    def connect(
+        cls,
+        network: Network,
+        *,
+        key: SigningKey | None = None,
+        account: str | None = None,
+        journal_dir: Path | None = None,
+        plan: TransactionPlan | None = None,
+    ) -> ChainClient:
+        """Check the chain, and send again the journal's transactions that are not mined yet.
+
+        From now on, the whole process parses and shows amounts in the network's currency.
+
+        Args:
+            key: The key that signs the transactions. Without it, writes are only simulated.
+            account: The sender of simulated writes.
+            journal_dir: The folder of the journals. Without it, the journal is kept in memory.
+            plan: Each transaction is added to it before it is sent.
+
+        Raises:
+            ChainMismatchError: The chain does not answer, or is not that of the network file. Nothing was written.
+        """
+        provider = FallbackProvider(network.rpc, certificates=network.pinned_endpoints, retry_seconds=RETRY_SECONDS)
+        reader = ChainReader(provider, network.contracts)
+        _require_deployment(reader, network)
+        use_currency(network.currency)
+        journal = None
+        if key is not None and journal_dir is not None:
+            genesis = reader.block_hash(0)
+            journal = Journal.open(journal_dir, chain_id=network.chain_id, genesis=genesis, sender=key.address)
+        transactor = Transactor(
+            reader,
+            chain_id=network.chain_id,
+            confirmations=network.confirmations,
+            key=key,
+            account=account,
+            journal=journal,
+            plan=plan,
+        )
+        if journal is not None:
+            transactor.reconcile()
+        return cls(network, reader, transactor)
+
+    def close(self) -> None:
+        """Close the journal."""
+        self.transactor.journal.close()
+
+    def stop_waiting(self) -> None:
+        """Stop retrying reads, also those in progress. A failed read then raises ChainUnavailableError at once."""
+        self.reader.provider.retry_seconds = 0.0
+
+    @cached_property
+    def deployment(self) -> Deployment:
+        """The constants of the contracts."""
+        return read_deployment(self.reader)
+
+    @cached_property
+    def label(self) -> str:
+        """A folder name that is unique to these contracts. It changes when a local chain is started anew."""
+        return f"{self.network.chain_id}-{self.block_hash(0)[2:10]}-{self.market.address[2:10].lower()}"
+
+    def block_number(self) -> int:
+        """Return the block height, which never decreases."""
+        return self.reader.block_number()
+
+    def confirmed_block(self) -> int:
+        """Return the newest block that has its confirmations. It is never before the deployment."""
+        return max(self.network.deployed_block, self.block_number() - self.network.confirmations)
+
+    def block_hash(self, number: int) -> str:
+        """Return the hash of the block that has this number now."""
+        return self.reader.block_hash(number)
+
+    def head_time(self) -> int:
+        """Return the time of the newest block in seconds."""
+        return self.reader.block_time(self.block_number())
+
+    def gas_balance(self, address: str | None = None) -> int:
+        """Return the native token balance (such as ETH) of the sender or another address, in wei."""
+        return self.reader.gas_balance(address or self.address)
+
+
+def _require_deployment(reader: ChainReader, network: Network) -> None:
+    if network.abi_version != abi_version():
+        raise ChainMismatchError(
+            "the network's contracts do not match this program's ABI; use the version of sentinel that "
+            "deployed them, or start a local network with `sentinel network up`"
+        )
+    chain_id, hosts = read_chain_id(reader.provider), reader.provider.hosts
+    if chain_id != network.chain_id:
+        raise ChainMismatchError(
+            f"{hosts} is chain {chain_id}, but the network file says {network.chain_id}; set SENTINEL_RPC to a node of "
+            f"chain {network.chain_id}, or SENTINEL_NETWORK to the file of chain {chain_id}"
+        )
+    missing = [
+        f"{name} ({address})"
+        for name, address in network.contracts.items()
+        if not reader.provider.retry(reader.w3.eth.get_code, reader.w3.to_checksum_address(address))
+    ]
+    if missing:
+        raise ChainMismatchError(
+            f"chain {chain_id} at {hosts} has no code for {', '.join(missing)}, so the network file belongs to a "
+            "different chain; run `sentinel network up`, or set SENTINEL_NETWORK"
+        )

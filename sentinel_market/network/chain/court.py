@@ -1,0 +1,55 @@
+"""The client of the Court contract, which slashes a worker on a countersigned report. Use it as `ChainClient.court`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+
+from sentinel_market.network.chain.contract import ContractClient
+from sentinel_market.network.chain.reader import ChainReader
+from sentinel_market.network.chain.structs import decode_slash
+from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
+from sentinel_market.protocol.market import Domain, Job, LeaseId, Report, Slash
+
+
+class Court(ContractClient):
+    """The client of contracts/Court.sol."""
+
+    NAME = "Court"
+
+    def __init__(self, reader: ChainReader, transactor: Transactor, domain: Domain) -> None:
+        super().__init__(reader, transactor)
+        self._domain = domain
+
+    def slash(self, report: Report, signature: bytes, countersignatures: Mapping[str, bytes]) -> TransactionReceipt:
+        """Slash and ban the accused worker, and reward the signers.
+
+        Args:
+            signature: The reporter's signature of the report's digest.
+            countersignatures: The signatures of exactly `Deployment.countersignatures` other verifiers, by account.
+        """
+        accounts = sorted(countersignatures, key=str.lower)
+        signatures = [countersignatures[account] for account in accounts]
+        call = self.functions.slash(report.to_struct(), signature, accounts, signatures)
+        return self._transactor.send(call, intent=f"slash {report.accused}")
+
+    def list_slashes(self, job: Job) -> list[Slash]:
+        """Return the slashes of a job, oldest first. Each earlier lease of a slot takes one request."""
+        market = self._reader.get_contract("Market").functions
+        slashed = []
+        for newest in (slot.newest for slot in job.slots if slot.newest is not None):
+            earlier = [LeaseId(newest.id.slot, number) for number in range(1, newest.id.lease)]
+            for accused in [*earlier, newest.id] if newest.slashed else earlier:
+                call = market.getLease(bytes.fromhex(job.id), asdict(accused))
+                if block := self._reader.call(call, block=job.block)["slashedBlock"]:
+                    slashed.append((block, accused))
+        retry = self._reader.provider.retry
+        return [retry(self._fetch_slash, job, accused, block) for block, accused in sorted(slashed)]
+
+    def _fetch_slash(self, job: Job, accused: LeaseId, block: int) -> Slash:
+        stake_slashed = self._reader.get_contract(self.NAME).events.StakeSlashed
+        for event in self._reader.logs.fetch([stake_slashed], first_block=block, last_block=block, job_id=job.id):
+            slash = decode_slash(event.args)
+            if slash.report.accused == accused and slash.case == self._domain.report_digest(slash.report):
+                return slash
+        raise self._reader.provider.reject_answer(f"it lacks the slash of {accused} in block {block}")

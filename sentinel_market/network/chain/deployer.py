@@ -1,0 +1,203 @@
+"""Deploys the contracts on an EVM chain.
+
+This takes one transaction, because the Court creates the other contracts, plus one for a test token.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from web3.exceptions import BadFunctionCallOutput
+
+from sentinel_market.network.chain.abis import abi_version, load_contract
+from sentinel_market.network.chain.client import RETRY_SECONDS
+from sentinel_market.network.chain.deployment import Bounds
+from sentinel_market.network.chain.journal import Journal
+from sentinel_market.network.chain.plan import TransactionPlan
+from sentinel_market.network.chain.reader import ChainReader, read_chain_id
+from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
+from sentinel_market.network.chain.transactor import Transactor
+from sentinel_market.network.manifest import SYMBOL_PATTERN, Network
+from sentinel_market.protocol.rounds import MAX_UNRECORDED_SECONDS
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.utils.amounts import TEST_CURRENCY, Currency
+from sentinel_market.utils.errors import ChainMismatchError, ConfigError
+
+ACCEPTANCE_SECONDS: Final = 600
+MIN_HOLD_SECONDS: Final = 120
+MAX_JOB_SLOTS: Final = 512
+"""`Market.getJob` takes 20,000 gas for each slot, and some nodes stop a call at 2^24. All jobs must stay readable."""
+_CANCUN_PROBE: Final = bytes.fromhex("5f5f5d5f5f5f5e00")
+"""This code runs TSTORE and MCOPY. The contracts need them, and older chains lack them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeploymentParameters:
+    """The operator's choices for a deployment. `Deployment` explains the fields.
+
+    Attributes:
+        owner: The account that admits and removes verifiers.
+        currency: The symbol and the decimals of `token`.
+        token: The ERC-20 of stake and pay. None deploys a test token that anybody can mint.
+    """
+
+    owner: str
+    min_stake: int
+    min_deposit: int
+    countersignatures: int = 1
+    acceptance_period: int = ACCEPTANCE_SECONDS
+    min_hold_period: int = MIN_HOLD_SECONDS
+    grace_period: int
+    slashable_period: int
+    coordinator: str
+    coordinator_fee_bps: int
+    currency: Currency = TEST_CURRENCY
+    token: str | None = None
+
+    @property
+    def bounds(self) -> Bounds:
+        """The upper limits for every job. They only exclude jobs that no program could run."""
+        # This is a billion whole units of the currency, or the most that the contracts' uint96 can hold.
+        max_amount = min(10 ** (9 + self.currency.decimals), 2**96 - 1)
+        return Bounds(
+            max_stages=128,
+            max_slots=MAX_JOB_SLOTS,
+            max_steps=100_000_000,
+            max_duration=365 * 86_400,
+            max_allowed_workers=256,
+            max_price=max_amount,
+            max_stake=max_amount,
+        )
+
+
+def require_safe_periods(parameters: DeploymentParameters) -> None:
+    """Raise ConfigError for periods in which workers can lose their pay. The contracts do not check this."""
+    grace, slashable = parameters.grace_period, parameters.slashable_period
+    if grace <= MAX_UNRECORDED_SECONDS:  # A worker computes for up to this long before a round record pays it.
+        raise ConfigError(f"a grace period of {grace} s does not outlast a worker's unrecorded work; choose over 900 s")
+    if slashable < 2 * grace:
+        raise ConfigError(
+            f"the slashable period is {slashable} s; choose at least twice the grace period, {2 * grace} s"
+        )
+
+
+def read_currency(rpc: Sequence[str], token: str) -> Currency:
+    """Ask an ERC-20 for its symbol and its decimals. Raises ConfigError if `token` is not a usable ERC-20."""
+    provider = FallbackProvider(rpc)
+    read_chain_id(provider)
+    erc20 = load_contract(provider.w3, "Token", token).functions
+    try:
+        currency = Currency(erc20.symbol().call(), erc20.decimals().call())
+    except (RevertError, BadFunctionCallOutput, ValueError, OverflowError):
+        raise ConfigError(f"{token} is not an ERC-20 token on the chain of {provider.hosts}") from None
+    if not re.fullmatch(SYMBOL_PATTERN, currency.symbol) or currency.decimals > 24:
+        raise ConfigError(f"the token {token} needs a plain symbol of up to 16 characters, and at most 24 decimals")
+    return currency
+
+
+def deploy_contracts(
+    rpc: Sequence[str],
+    parameters: DeploymentParameters,
+    *,
+    key: SigningKey,
+    confirmations: int = 0,
+    journal_dir: Path | None = None,
+    plan: TransactionPlan | None = None,
+) -> Network:
+    """Deploy the contracts, and return their network.
+
+    With a journal and a plan, repeating the call after a crash continues the deployment, and pays for nothing twice.
+
+    Raises:
+        ChainMismatchError: No node answers, or the chain is older than Cancun.
+    """
+    provider = FallbackProvider(rpc, retry_seconds=RETRY_SECONDS)
+    chain_id = read_chain_id(provider)
+    _require_cancun(provider, chain_id)
+    reader = ChainReader(provider, {})
+    journal = None
+    if journal_dir is not None:
+        journal = Journal.open(journal_dir, chain_id=chain_id, genesis=reader.block_hash(0), sender=key.address)
+    transactor = Transactor(reader, chain_id=chain_id, confirmations=confirmations, key=key, journal=journal, plan=plan)
+
+    token = parameters.token
+    if token is None:
+        decimals = parameters.currency.decimals
+        token = transactor.deploy(
+            "Token", decimals, intent=f"deploy a test token with {decimals} decimals"
+        ).contract_address
+        assert token is not None
+    config = _build_config(parameters, token)
+    # The journal recognizes a repeated call by its intent, so other parameters must give another intent.
+    fingerprint = hashlib.sha256(repr(config).encode()).hexdigest()[:8]
+    receipt = transactor.deploy("Court", config, intent=f"deploy the contracts (parameters {fingerprint})")
+    assert receipt.contract_address is not None
+
+    court = load_contract(provider.w3, "Court", receipt.contract_address).functions
+    return Network(
+        rpc=tuple(rpc),
+        chain_id=chain_id,
+        contracts={
+            "Token": token,
+            "VerifierRegistry": reader.call(court.registry()),
+            "StakeVault": reader.call(court.vault()),
+            "Market": reader.call(court.market()),
+            "Court": receipt.contract_address,
+        },
+        abi_version=abi_version(),
+        deployed_block=receipt.block,
+        symbol=parameters.currency.symbol,
+        decimals=parameters.currency.decimals,
+        test_token=parameters.token is None,
+        confirmations=confirmations,
+        poll_seconds=_measure_block_seconds(reader, receipt.block),
+    )
+
+
+def _require_cancun(provider: FallbackProvider, chain_id: int) -> None:
+    try:
+        provider.w3.eth.call({"data": _CANCUN_PROBE})
+    except (RpcError, RevertError) as error:
+        raise ChainMismatchError(
+            f"chain {chain_id} lacks opcodes that the contracts need ({error}); choose a chain with the EVM "
+            "version Cancun or later"
+        ) from None
+
+
+def _measure_block_seconds(reader: ChainReader, newest: int) -> float:
+    """Return the mean time of the last hundred blocks, kept between 1 and 15 seconds."""
+    oldest = max(1, newest - 100)
+    seconds = (reader.block_time(newest) - reader.block_time(oldest)) / max(1, newest - oldest)
+    return round(min(15.0, max(1.0, seconds)), 1)
+
+
+def _build_config(parameters: DeploymentParameters, token: str) -> dict[str, Any]:
+    """Return the struct `Config`, which the Court's constructor takes."""
+    bounds = parameters.bounds
+    return {
+        "token": token,
+        "owner": parameters.owner,
+        "coordinator": parameters.coordinator,
+        "coordinatorFeeBps": parameters.coordinator_fee_bps,
+        "acceptancePeriod": parameters.acceptance_period,
+        "minHoldPeriod": parameters.min_hold_period,
+        "gracePeriod": parameters.grace_period,
+        "slashablePeriod": parameters.slashable_period,
+        "minStake": parameters.min_stake,
+        "minDeposit": parameters.min_deposit,
+        "countersignatures": parameters.countersignatures,
+        "bounds": {
+            "maxStages": bounds.max_stages,
+            "maxSlots": bounds.max_slots,
+            "maxSteps": bounds.max_steps,
+            "maxDuration": bounds.max_duration,
+            "maxAllowedWorkers": bounds.max_allowed_workers,
+            "maxPrice": bounds.max_price,
+            "maxStake": bounds.max_stake,
+        },
+    }

@@ -1,0 +1,84 @@
+"""Reads the immutable parameters of the deployed contracts. Amounts are in base units, and periods in seconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sentinel_market.network.chain.reader import ChainReader
+
+
+@dataclass(frozen=True, kw_only=True)
+class Bounds:
+    """The upper limits for every job.
+
+    Attributes:
+        max_slots: The limit of pipeline stages times replicas. Each such slot takes one worker.
+        max_duration: The longest time from the posting of a job to its deadline.
+        max_allowed_workers: The longest list of accounts to which a job may restrict its slots.
+        max_price: The highest pay of a worker or a verifier for one step.
+        max_stake: The most stake that a job may ask for a slot.
+    """
+
+    max_stages: int
+    max_slots: int
+    max_steps: int
+    max_duration: int
+    max_allowed_workers: int
+    max_price: int
+    max_stake: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Deployment:
+    """The constants of the deployed contracts. Nobody can change them.
+
+    Attributes:
+        min_stake: The least stake that a job may ask for a slot.
+        min_deposit: The least deposit that a job may ask for a claim.
+        countersignatures: How many admitted verifiers must sign a report besides the reporter.
+        acceptance_period: A job ends if its verifiers do not accept it within this time.
+        min_hold_period: A worker cannot leave an open job for this long after its claim.
+        grace_period: How long finished steps can still be paid after a job is closed.
+        slashable_period: How long a lease can still be slashed after its end. Unbonding takes as long.
+        coordinator: The account that gets the fee of the coordinator, the server that passes on the jobs' data.
+        coordinator_fee_bps: The fee in hundredths of a percent, on top of all pay.
+    """
+
+    min_stake: int
+    min_deposit: int
+    countersignatures: int
+    acceptance_period: int
+    min_hold_period: int
+    grace_period: int
+    slashable_period: int
+    coordinator: str
+    coordinator_fee_bps: int
+    bounds: Bounds
+
+
+def read_deployment(reader: ChainReader) -> Deployment:
+    """Read the constants from the contracts."""
+    block = reader.block_number()
+    market = reader.get_contract("Market").functions
+    court = reader.get_contract("Court").functions
+    bounds = reader.call(market.bounds(), block=block)
+    return Deployment(
+        min_stake=reader.call(market.minStake(), block=block),
+        min_deposit=reader.call(market.minDeposit(), block=block),
+        countersignatures=reader.call(court.countersignatures(), block=block),
+        acceptance_period=reader.call(market.acceptancePeriod(), block=block),
+        min_hold_period=reader.call(market.minHoldPeriod(), block=block),
+        grace_period=reader.call(market.gracePeriod(), block=block),
+        slashable_period=reader.call(market.slashablePeriod(), block=block),
+        coordinator=reader.call(market.coordinator(), block=block),
+        coordinator_fee_bps=reader.call(market.coordinatorFeeBps(), block=block),
+        bounds=Bounds(
+            max_stages=bounds["maxStages"],
+            max_slots=bounds["maxSlots"],
+            max_steps=bounds["maxSteps"],
+            max_duration=bounds["maxDuration"],
+            max_allowed_workers=bounds["maxAllowedWorkers"],
+            max_price=bounds["maxPrice"],
+            max_stake=bounds["maxStake"],
+        ),
+    )

@@ -1,0 +1,78 @@
+"""Fetches the contracts' events with eth_getLogs, and decodes them. Use it as `ChainReader.logs`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from eth_abi.exceptions import DecodingError
+from web3.contract.contract import Contract, ContractEvent
+from web3.exceptions import Web3Exception
+from web3.types import FilterParams, LogReceipt
+
+from sentinel_market.network.chain.rpc import FallbackProvider
+
+
+@dataclass(frozen=True, slots=True)
+class ChainEvent:
+    """A decoded event. `args` has the names of Solidity. Structs are mappings, and digests are bytes."""
+
+    name: str
+    args: Mapping[str, Any]
+    block: int
+    block_hash: str
+    transaction: str
+
+
+class LogReader:
+    """Reads the events of the market's own contracts. The token may have millions, so it is left out."""
+
+    def __init__(
+        self, provider: FallbackProvider, addresses: Mapping[str, str], get_contract: Callable[[str], Contract]
+    ) -> None:
+        self._provider = provider
+        self._get_contract = get_contract
+        self._names = {address.lower(): name for name, address in addresses.items() if name != "Token"}
+
+    def fetch(
+        self, events: Sequence[ContractEvent], *, first_block: int, last_block: int, job_id: str | None = None
+    ) -> list[ChainEvent]:
+        """Return the events of these kinds in a range of blocks, oldest first. A dishonest node can leave some out.
+
+        Args:
+            job_id: If it is given, only the events whose first indexed argument is this job are asked for.
+        """
+        topics: list[Any] = [[event.topic for event in events]]
+        if job_id is not None:
+            topics.append("0x" + job_id)
+        log_filter: FilterParams = {
+            "address": sorted({event.address for event in events}),
+            "fromBlock": first_block,
+            "toBlock": last_block,
+            "topics": topics,
+        }
+        names = {event.event_name for event in events}
+        logs = self._provider.w3.eth.get_logs(log_filter)
+        return [event for event in self.decode(logs) if event.name in names]
+
+    def decode(self, logs: Iterable[LogReceipt]) -> list[ChainEvent]:
+        """Decode the logs of our contracts, and skip all others."""
+        decoded = []
+        for log in logs:
+            if log["topics"] and (name := self._names.get(log["address"].lower())):
+                topic = log["topics"][0].to_0x_hex()
+                events: Any = self._get_contract(name).events
+                decoded += [self._decode_log(event, log) for event in events if event.topic == topic]
+        return decoded
+
+    def _decode_log(self, event: ContractEvent, log: LogReceipt) -> ChainEvent:
+        web3_log: Any = {**log, "transactionIndex": None}  # The provider drops unused fields.
+        try:
+            args = event.process_log(web3_log)["args"]
+        except (DecodingError, Web3Exception, OverflowError):
+            # The events have no strings, so no user can make one undecodable. The node is at fault.
+            raise self._provider.reject_answer(f"its event {event.event_name} cannot be decoded") from None
+        return ChainEvent(
+            event.event_name, args, log["blockNumber"], log["blockHash"].to_0x_hex(), log["transactionHash"].to_0x_hex()
+        )

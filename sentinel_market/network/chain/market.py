@@ -1,0 +1,158 @@
+"""The client of the Market contract, which holds the jobs and pays for them. Use it as `ChainClient.market`.
+
+A job's round records form a hash chain: each names its parent, and the first names the job's id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+
+from sentinel_market.network.chain.abis import require_in_range
+from sentinel_market.network.chain.contract import ContractClient
+from sentinel_market.network.chain.reader import ChainReader
+from sentinel_market.network.chain.rpc import ReorganizationError
+from sentinel_market.network.chain.structs import decode_job, decode_lease, decode_record, encode_terms
+from sentinel_market.network.chain.token import Token
+from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
+from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
+
+_POST_INTENT = "post the job"
+
+
+class Market(ContractClient):
+    """The client of contracts/Market.sol."""
+
+    NAME = "Market"
+
+    def __init__(self, reader: ChainReader, transactor: Transactor, domain: Domain) -> None:
+        super().__init__(reader, transactor)
+        self._domain = domain
+        self._last_read_record: tuple[str, RoundRecord] | None = None  # A digest and its record.
+
+    def get_job(self, job_id: str, *, block: int | None = None) -> Job:
+        """Return a job. The contract reverts with UnknownJob if the block does not have it."""
+        block = self._reader.resolve_block(block)
+        result = self._reader.call(self.functions.getJob(bytes.fromhex(job_id)), block=block)
+        return decode_job(result, job_id=job_id, block=block, time=self._reader.block_time(block))
+
+    def find_job_id(self, number: int, *, block: int | None = None) -> str | None:
+        """Return the id of the job with this short number, or None if there is none."""
+        if not 0 < number < 2**64:
+            return None
+        job_id: bytes = self._reader.call(self.functions.jobByNumber(number), block=block)
+        return job_id.hex() if any(job_id) else None
+
+    def job_count(self, *, block: int | None = None) -> int:
+        """Return how many jobs were posted. That is the number of the newest."""
+        return int(self._reader.call(self.functions.jobCount(), block=block))
+
+    def list_jobs(self, *, block: int | None = None) -> list[str]:
+        """Return the ids of the jobs that are not refunded, in no fixed order."""
+        return [job_id.hex() for job_id in self._reader.call_paged(self.functions.listJobs, block=block)]
+
+    def get_lease(self, job_id: str, lease: LeaseId, *, block: int | None = None) -> Lease:
+        """Return a lease. The contract reverts with UnknownLease if the block does not have it."""
+        call = self.functions.getLease(bytes.fromhex(job_id), asdict(lease))
+        return decode_lease(self._reader.call(call, block=block))
+
+    def list_held_leases(self, account: str, *, block: int | None = None) -> list[Lease]:
+        """Return the leases that an account holds now, in all jobs. Each reserves its job's stake."""
+        structs = self._reader.call(self.functions.listHeldLeases(account), block=block)
+        return [decode_lease(struct) for struct in structs]
+
+    def newest_record(self, job: Job) -> RoundRecord | None:
+        """Return the job's newest record, or None before the first. The last one that was read is cached."""
+        if job.newest_record == job.id:
+            return None
+        cached = self._last_read_record
+        if cached is None or cached[0] != job.newest_record:
+            record, _ = self._fetch_record(job, job.newest_record, job.newest_record_block)
+            cached = self._last_read_record = (job.newest_record, record)
+        return cached[1]
+
+    def list_records(self, job: Job, after: str = "") -> list[RoundRecord]:
+        """Return the records that follow the one with the digest `after`, oldest first. Each takes one request.
+
+        If the job has no such record, all are returned. The parent of the first one is then the job's id.
+        """
+        return list(self.iter_records(job, after))[::-1]
+
+    def iter_records(self, job: Job, after: str = "") -> Iterator[RoundRecord]:
+        """Yield the records of `list_records`, newest first. Each is read only when it is asked for."""
+        digest, block = job.newest_record, job.newest_record_block
+        while digest not in (job.id, after):
+            record, block = self._fetch_record(job, digest, block)
+            yield record
+            digest = record.parent
+
+    def compute_budget(self, terms: Terms, *, block: int | None = None) -> int:
+        """Return the cost of all steps at the highest price, with all fees."""
+        struct = encode_terms(terms)
+        require_in_range(self.functions.budgetOf.abi, struct)
+        return int(self._reader.call(self.functions.budgetOf(struct), block=block))
+
+    def is_posting_job(self) -> bool:
+        """Return whether this key has sent a job that is not in a block yet."""
+        return any(entry.intent.startswith(_POST_INTENT) for entry in self._transactor.journal.list_unfinished())
+
+    def post_job(self, terms: Terms, salt: bytes) -> str:
+        """Approve the budget, post the job, and return its id.
+
+        Args:
+            terms: The job's size, prices and verifiers. The verifiers' addresses must be in ascending order.
+            salt: 32 bytes that tell jobs with equal terms apart.
+        """
+        struct = encode_terms(terms)
+        require_in_range(self.functions.postJob.abi, struct, salt)
+        job_id: str = self._reader.call(self.functions.jobIdOf(struct, self._transactor.address, salt)).hex()
+        intent = f"{_POST_INTENT} {job_id[:16]}"
+        token = Token(self._reader, self._transactor)
+        token.approve_payment(self.compute_budget(terms), contract=self.address, intent=intent)
+        self._transactor.send(self.functions.postJob(struct, salt), intent=intent, once=True)
+        return job_id
+
+    def close_job(self, job_id: str) -> TransactionReceipt:
+        """Close a job before its deadline. A job that nobody has claimed is refunded at once."""
+        return self._transactor.send(self.functions.closeJob(bytes.fromhex(job_id)), intent="close the job")
+
+    def refund_job(self, job_id: str) -> TransactionReceipt:
+        """Credit the submitter of an ended job with what was not spent."""
+        return self._transactor.send(self.functions.refundJob(bytes.fromhex(job_id)), intent="refund the job")
+
+    def claim_slot(self, job_id: str, slot: int, account: str) -> LeaseId:
+        """Claim a vacant slot and reserve the account's stake. The sender's key must then sign the worker's updates."""
+        call = self.functions.claimSlot(bytes.fromhex(job_id), slot, account)
+        receipt = self._transactor.send(call, intent=f"claim slot {slot}")
+        return LeaseId(**receipt.get_event("SlotClaimed").args["id"])
+
+    def leave_slot(self, job_id: str, lease: LeaseId) -> TransactionReceipt:
+        """Give up a slot. While the job is open, that reverts in the first `Deployment.min_hold_period`."""
+        call = self.functions.leaveSlot(bytes.fromhex(job_id), asdict(lease))
+        return self._transactor.send(call, intent=f"leave slot {lease.slot}")
+
+    def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> TransactionReceipt:
+        """Append a round record to its job, which pays the workers, the verifiers and the coordinator.
+
+        Args:
+            signatures: One for each verifier, in the order of the job's terms. A missing signature is `b""`.
+        """
+        call = self.functions.closeRound(record.to_struct(), list(signatures))
+        return self._transactor.send(call, intent="close the round")
+
+    def _fetch_record(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
+        """Return a record and the block of its parent. The node cannot forge it, because the digest is recomputed."""
+        return self._reader.provider.retry(self._fetch_record_once, job, digest, block)
+
+    def _fetch_record_once(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
+        round_closed = self._reader.get_contract(self.NAME).events.RoundClosed
+        for event in self._reader.logs.fetch([round_closed], first_block=block, last_block=block, job_id=job.id):
+            record = decode_record(event.args["record"])
+            if event.args["digest"].hex() == digest == self._domain.record_digest(record):
+                return record, event.args["parentBlock"]
+        error = self._reader.provider.reject_answer(f"it lacks the record {digest[:16]} in block {block}")
+        # If the same block now shows another newest record, `job` is stale, and trying again cannot help.
+        current = self.get_job(job.id, block=job.block)
+        if (current.newest_record, current.newest_record_block) != (job.newest_record, job.newest_record_block):
+            raise ReorganizationError(f"the chain was reorganized: block {job.block} was replaced")
+        raise error

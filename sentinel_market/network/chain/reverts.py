@@ -1,0 +1,163 @@
+"""Decodes a contract's custom error into a message that says what is wrong and how to fix it.
+
+`decode_revert` looks up the Solidity error by its selector, and fills its arguments into the template in `SENTENCES`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import cache
+from string import Formatter
+from typing import Any, Final
+
+from eth_abi.exceptions import DecodingError
+from eth_utils.abi import function_abi_to_4byte_selector
+
+from sentinel_market.network.chain.abis import AbiEntry, decode_values, load_artifact
+from sentinel_market.network.manifest import CONTRACTS
+from sentinel_market.utils.amounts import exact_amount
+from sentinel_market.utils.errors import TransactionRejectedError
+from sentinel_market.utils.text import escape_controls
+
+SENTENCES: Final[Mapping[str, str]] = {
+    # The vault and the token.
+    "NotAuthorized": "{sender} is neither the account {account} nor its hot key; register a hot key with "
+    "`sentinel stake deposit`",
+    "NotEnoughFreeStake": "this needs {needed:amount} of free stake, and the account has {free:amount}; see "
+    "`sentinel status`, and add more with `sentinel stake deposit`",
+    "HotKeyLimitExceeded": "{reserved:amount} would be reserved, and the hot key may reserve only {limit:amount}; "
+    "raise the limit with `sentinel stake deposit NAME 0 --limit AMOUNT`",
+    "NothingToUnbond": "the amount is zero; `sentinel status` shows the free stake",
+    "NothingToWithdraw": "the account has no balance, and no stake that has finished unbonding; see `sentinel status`",
+    "InexactTransfer": "the vault got {received:amount} of {expected:amount}; a fee-on-transfer token cannot be used",
+    "ERC20InsufficientBalance": "this needs {needed:amount}, and {sender} has {balance:amount}; send it more (on a "
+    "local network: `sentinel network faucet`)",
+    "ERC20InsufficientAllowance": "this needs {needed:amount}, and the vault's allowance is only {allowance:amount}; "
+    "try again, which approves the amount",
+    "SafeERC20FailedOperation": "the currency's contract {token} refused the transfer",
+    "FaucetLimit": "the faucet gives at most {limit:amount} at once",
+    # The registry.
+    "OwnableUnauthorizedAccount": "{account} is not the owner; `sentinel network status` names the owner",
+    "OwnableInvalidOwner": "{owner} cannot be the owner; name the address of an account",
+    "OwnerIsRequired": "a network needs an owner; hand it over with `sentinel network transfer-ownership`",
+    "AlreadyAdmitted": "{account} is already admitted",
+    "NotAdmitted": "{account} is not an admitted verifier; `sentinel network verifiers` lists them",
+    "WasRemoved": "{account} was removed, which is final; its operator needs a new account",
+    # Jobs.
+    "TermOutOfBounds": "the job's {term} is {value}, but this network allows only {lowest} to {highest}",
+    "VerifiersNotAscending": "the verifiers must be different accounts, in ascending order",
+    "SafeCastOverflowedUintDowncast": "the budget of {value:amount} is too large; lower the prices or the steps",
+    "JobExists": "the job {job:id} is already posted",
+    "UnknownJob": "there is no job {job:id} on this chain; see `sentinel job list`",
+    "JobNotAccepted": "its verifiers have not accepted the job yet; slots can be claimed after that",
+    "JobIsClosed": "the job was closed at {closedAt:time}",
+    "JobHasEnded": "the job ended at {endedAt:time}, and takes no more records",
+    "JobHasNotEnded": "the job takes records until {endsAt:time}; it can be refunded after that",
+    "AlreadyRefunded": "the job is already refunded; `sentinel stake withdraw` pays out the balance",
+    # Slots and records.
+    "UnknownSlot": "the job has no slot {slot}; slots count from 0",
+    "SlotTaken": "another worker holds slot {slot}; choose another slot, or wait until it is vacant",
+    "WorkerNotAllowed": "{worker} is not on the job's list of allowed workers",
+    "WorkerIsBanned": "{worker} was slashed and is banned, so it can claim no slot",
+    "TooManySlots": "an account can hold at most {most} slots at a time; wait for one to end, or use another account",
+    "UnknownLease": "slot {slot} of the job has no lease {lease}",
+    "LeaseHasEnded": "the worker's time in the slot ended at {endedAt:time}",
+    "TooEarlyToLeave": "a slot must be held until {until:time}; leave it after that",
+    "WrongParent": "the record does not follow the job's newest record, {newestRecord:id}",
+    "TooManySteps": "the record pays too many steps, because stage {stage} has only {stepsLeft} left",
+    "WrongSignatureCount": "{given} signatures are given, but each of the {expected} verifiers needs an entry",
+    "TooFewSignatures": "only {valid} of the {threshold} required signatures are valid; each must be of another "
+    "admitted verifier, by its account or its registered hot key",
+    # Slashes and the deployment.
+    "WrongCountersignerCount": "the report has {given} countersignatures, and this network takes exactly {expected}",
+    "ReporterCannotCountersign": "{reporter} has made the report, so another verifier must countersign it",
+    "NotVerifierOfJob": "{reporter} is not a verifier of the job, so it cannot report",
+    "WrongKey": "the report accuses a key other than the lease's, {key}",
+    "AlreadySlashed": "this lease is already slashed",
+    "NoLongerSlashable": "the slashable period of this worker ended at {since:time}",
+    "BadConfig": "the contracts refuse the value of {field}; see `sentinel network up --help`",
+}
+_TERM_NAMES: Final = {
+    "auctionPeriod": "auction period in seconds",
+    "verifierPrice": "verifier price",
+    "highestPrice": "highest price",
+    "openingPrice": "opening price",
+    "allowedWorkers": "number of allowed workers",
+    "stages": "number of stages",
+    "replicas": "number of replicas",
+    "steps": "number of steps",
+    "verifiers": "number of verifiers",
+}
+_TERM_FORMATS: Final = {
+    "deadline": "time",
+    "verifierPrice": "amount",
+    "highestPrice": "amount",
+    "openingPrice": "amount",
+    "stake": "amount",
+    "deposit": "amount",
+}
+_BUILT_IN_ERRORS: Final[list[AbiEntry]] = [
+    {"type": "error", "name": "Error", "inputs": [{"name": "reason", "type": "string"}]},
+    {"type": "error", "name": "Panic", "inputs": [{"name": "code", "type": "uint256"}]},
+]
+_YEAR_10000: Final = 253_402_300_800
+
+
+def format_chain_time(seconds: int) -> str:
+    """Return a block timestamp as a date and time in UTC."""
+    if seconds >= _YEAR_10000:
+        return "a time after the year 9999"
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+class _ValueFormatter(Formatter):
+    """Adds the formats `amount` and `time`, shortens ids, and escapes all other values."""
+
+    def format_field(self, value: Any, format_spec: str) -> str:
+        if format_spec == "amount":
+            return exact_amount(value)
+        if format_spec == "time":
+            return format_chain_time(value)
+        if isinstance(value, bytes):
+            return value.hex()[:16]
+        return escape_controls(str(value)[:200])
+
+
+def build_rejection(name: str, values: dict[str, Any], intent: str = "") -> TransactionRejectedError:
+    """Return the exception for a Solidity error. Without a template, its message shows the name and the values."""
+    placeholders = ", ".join(f"{key}={{{key}}}" for key in values)
+    template = SENTENCES.get(name, f"the contract refused with {name}({placeholders})")
+    fields = _format_term_bounds(values) if name == "TermOutOfBounds" else values
+    sentence = _ValueFormatter().vformat(template, (), fields)
+    return TransactionRejectedError(name, _with_intent(sentence, intent), values)
+
+
+def decode_revert(data: bytes, *, intent: str = "", fallback: str = "") -> TransactionRejectedError:
+    """Return the error for revert data. `intent` says what was tried, and `fallback` stands in for unknown data."""
+    entry = errors_by_selector().get(data[:4])
+    try:
+        if entry is not None:
+            return build_rejection(entry["name"], decode_values(entry["inputs"], data[4:]), intent)
+    except (DecodingError, ValueError, OverflowError):
+        pass
+    return TransactionRejectedError("Reverted", _with_intent(fallback or "the contract gave no reason", intent))
+
+
+@cache
+def errors_by_selector() -> dict[bytes, AbiEntry]:
+    """Return the ABI entries of all contracts' errors, by their 4-byte selectors."""
+    entries = [entry for contract in CONTRACTS for entry in load_artifact(contract).list_entries("error")]
+    return {function_abi_to_4byte_selector(entry): entry for entry in entries + _BUILT_IN_ERRORS}
+
+
+def _format_term_bounds(values: Mapping[str, Any]) -> dict[str, str]:
+    """Format the values of TermOutOfBounds, whose unit depends on the term (the field of the job) that it names."""
+    term = values["term"]
+    format_spec = _TERM_FORMATS.get(term, "")
+    fields = {key: _ValueFormatter().format_field(values[key], format_spec) for key in ("value", "lowest", "highest")}
+    return fields | {"term": _TERM_NAMES.get(term, term)}
+
+
+def _with_intent(sentence: str, intent: str) -> str:
+    return f"cannot {intent}: {sentence}" if intent else sentence

@@ -1,0 +1,367 @@
+"""The web3.py provider. It fails over between the RPC endpoints of one chain, and trusts none of them.
+
+Each response is bounded in time and size, and validated before web3.py parses it. `head` tracks the latest block, which
+exposes a node that lags or serves another chain. A caller that finds a response wrong raises `reject_answer(...)`, and
+`retry` then moves on to the next endpoint.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import re
+import string
+import threading
+import time
+import weakref
+import zlib
+from base64 import b64encode
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any, Final, ParamSpec, TypeVar
+from urllib.parse import quote, unquote_to_bytes, urlsplit
+
+import httpcore
+from tenacity import RetryCallState, Retrying, retry_if_exception, wait_exponential
+from web3 import Web3
+from web3.providers import JSONBaseProvider
+from web3.types import BlockData, RPCEndpoint, RPCResponse
+
+from sentinel_market.network.chain.rpc_schemas import BadAnswerError, validate_result
+from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
+from sentinel_market.network.transport.proxy import describe_route, host_and_port
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.utils.errors import ChainUnavailableError
+from sentinel_market.utils.settings import host_of
+from sentinel_market.utils.text import escape_controls
+
+log = logging.getLogger(__name__)
+P = ParamSpec("P")
+T = TypeVar("T")
+
+TIMEOUT_SECONDS: Final = 10.0
+MAX_ANSWER_BYTES: Final = 32 << 20
+POOL_LAG: Final = 16
+"""The nodes behind one load balancer may differ by this many blocks."""
+_PAUSES: Final = (0.1, 0.3, 0.8)
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_HEX_DATA: Final = re.compile("0x(?:[0-9a-fA-F]{2})*+")
+_METHODS_THAT_REVERT: Final = ("eth_call", "eth_estimateGas", "eth_sendRawTransaction", "eth_sendTransaction")
+
+
+class RevertError(Exception):
+    """A call reverted. `data` is the revert data, which is empty if the node omits it."""
+
+    def __init__(self, data: bytes, message: str) -> None:
+        self.data = data
+        super().__init__(message)
+
+
+class RpcError(ChainUnavailableError):
+    """A JSON-RPC error other than a revert: the node lags, is overloaded, or does not support the method."""
+
+    def __init__(self, code: int, message: str) -> None:
+        self.code = code
+        super().__init__(message)
+
+
+class ReorganizationError(ChainUnavailableError):
+    """A block that was read earlier is no longer canonical. The caller must read the state again."""
+
+
+class _Endpoint:
+    """The connection pool of one RPC URL. Raises ValueError if the URL is malformed."""
+
+    def __init__(self, url: str, *, certificate: str | None, timeout: float) -> None:
+        parts = urlsplit(url)
+        if not parts.hostname or parts.port == 0:
+            raise BadAnswerError("the URL is malformed")
+        target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+        self._path = quote(target, safe=string.punctuation)
+        self._headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip", "User-Agent": "sentinel"}
+        if login := parts.netloc.rpartition("@")[0]:
+            self._headers["Authorization"] = f"Basic {b64encode(unquote_to_bytes(login)).decode()}"
+        origin = f"{parts.scheme}://{host_and_port(parts).encode('idna').decode()}"
+        tls = None if certificate is None else client_context(certificate)
+        self._http = HttpClient(origin, timeout=timeout, tls=tls, min_bytes_per_second=math.inf)
+        weakref.finalize(self, self._http.close)
+
+    def post(self, body: bytes) -> tuple[int, bytes]:
+        """Return the status and the decompressed body of the response."""
+        send = partial(
+            self._http.send, "POST", self._path, headers=self._headers, body=body, max_bytes=MAX_ANSWER_BYTES
+        )
+        try:
+            response = send()
+        except (httpcore.ReadError, httpcore.RemoteProtocolError):  # The server may have closed an idle connection.
+            response = send()
+        content = response.body or b""
+        if content.startswith(_GZIP_MAGIC):  # wbits=31 selects gzip, and the limit stops a decompression bomb.
+            content = zlib.decompressobj(wbits=31).decompress(content, MAX_ANSWER_BYTES + 1)
+        if len(content) > MAX_ANSWER_BYTES or (response.body is None and response.status == 200):
+            raise BadAnswerError(f"the response exceeds {MAX_ANSWER_BYTES:,} bytes")
+        return response.status, content
+
+
+class FallbackProvider(JSONBaseProvider):
+    """A thread-safe provider that stays with the last endpoint that responded, and fails over to the next.
+
+    Retries are safe, because reads have no effect and a signed transaction can be mined only once.
+
+    Args:
+        certificates: Pinned TLS certificates (PEM) by URL.
+        timeout: The deadline for a whole request to one endpoint, in seconds.
+        pauses: The seconds between passes over all endpoints, within one request.
+
+    Attributes:
+        retry_seconds: How long `retry` keeps trying.
+        highest_block: The highest block that is known to exist.
+
+    Example:
+        FallbackProvider(["https://rpc.example"]).w3.eth.get_balance(address)
+    """
+
+    global_ccip_read_enabled = False  # With EIP-3668, a node or a token could make us fetch any URL.
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        *,
+        certificates: Mapping[str, str] | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+        retry_seconds: float = 0.0,
+        pauses: Sequence[float] = _PAUSES,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        if not urls:
+            raise ValueError("no RPC endpoint given")
+        super().__init__()
+        self.urls = tuple(urls)
+        self.retry_seconds = retry_seconds
+        self.highest_block = 0
+        self._certificates = certificates or {}
+        self._timeout = timeout
+        self._pauses = tuple(pauses)
+        self._sleep = sleep
+        self._endpoints: dict[str, _Endpoint] = {}
+        self._genesis = b""
+        self._headers: dict[int, BlockData] = {}  # The latest headers by number. Each is the parent of the next.
+        self._head_endpoint = -1  # The index of the endpoint that has reported the highest block.
+        self._head_lock = threading.Lock()
+        self._node_is_listening = False  # Whether some node seems to be running, so that a retry can help.
+        self._preferred_endpoint = 0
+        self._local = threading.local()  # The endpoint that gave each thread its last response.
+
+    @cached_property
+    def w3(self) -> Web3:
+        """A `Web3` on this provider, without ENS. The default middleware would add eth_chainId requests."""
+        w3 = Web3(self, middleware=[], ens=None)
+        # A short id is then padded, so a user gets the contract's "not found" instead of an error from web3.py.
+        w3.strict_bytes_type_checking = False
+        return w3
+
+    @property
+    def hosts(self) -> str:
+        """The hosts of the endpoints, for messages. The whole URLs may contain API keys."""
+        return ", ".join(map(host_of, self.urls))
+
+    @property
+    def head_hash(self) -> bytes | None:
+        """The hash of the highest block. After `next_endpoint`, it is None until `head` is called."""
+        header = self._headers.get(self.highest_block)
+        return None if header is None else header["hash"]
+
+    def retry(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Repeat `read` while it raises ChainUnavailableError, for at most `retry_seconds`."""
+        has_warned = False
+
+        def warn_once(state: RetryCallState) -> None:
+            nonlocal has_warned
+            if not has_warned and state.outcome is not None and time.monotonic() - state.start_time > 1:
+                has_warned = True
+                log.warning("%s; trying again for up to %.0f s", state.outcome.exception(), self.retry_seconds)
+
+        retrying = Retrying(
+            retry=retry_if_exception(self._is_worth_retrying),
+            # `stop_after_delay` would not notice that another thread has lowered `retry_seconds`.
+            stop=lambda state: time.monotonic() - state.start_time >= self.retry_seconds,
+            wait=wait_exponential(multiplier=0.1, max=1.0),
+            before_sleep=warn_once,
+            sleep=self._sleep,
+            reraise=True,
+        )
+        return retrying(read, *args, **kwargs)
+
+    def header(self, number: int) -> BlockData:
+        """Return the header of a block, from the cache if it is a recent one."""
+        return self._headers.get(number) or self.w3.eth.get_block(number)
+
+    def head(self) -> int:
+        """Return the block height, which never decreases. That usually takes one request.
+
+        Raises:
+            ChainUnavailableError: The node is far behind, or serves another chain than before.
+        """
+        known_height = self.highest_block
+        headers = self._headers
+        header = self.w3.eth.get_block("latest")
+        number: int = header["number"]
+        endpoint = self._local.endpoint
+        if number == known_height and headers.get(number) == header:
+            return number
+
+        # A new endpoint, a wrong answer or an unusual height may mean another chain, so the genesis block is checked.
+        is_small_step = known_height < number <= known_height + POOL_LAG
+        if endpoint != self._head_endpoint or not headers or not is_small_step:
+            self._require_same_chain()
+        if number < known_height - POOL_LAG:
+            raise self.reject_answer(f"its node is behind: it is at block {number}, and block {known_height} exists")
+        if number < known_height:  # A small lag is tolerated, and the known height stays.
+            self.next_endpoint()
+            return self.highest_block
+        # Check that a large jump is real, because one invented height would make every honest node seem behind.
+        if number > known_height + POOL_LAG:
+            self._require_block(number, endpoint)
+
+        # Cached headers stay only if the new block is their child. Otherwise a reorganization may have replaced them.
+        ancestors = {}
+        if number - 1 in headers and headers[number - 1]["hash"] == header["parentHash"]:
+            ancestors = {height: headers[height] for height in headers if number - POOL_LAG < height < number}
+        with self._head_lock:
+            if number >= self.highest_block:
+                self._headers = ancestors | {number: header}
+                self.highest_block = number
+                self._head_endpoint = endpoint
+            return self.highest_block
+
+    def next_endpoint(self) -> None:
+        """Switch away from the endpoint that gave this thread its last answer, and forget the cached headers."""
+        self._preferred_endpoint = getattr(self._local, "endpoint", self._preferred_endpoint) + 1
+        self._headers = {}
+
+    def reject_answer(self, reason: str) -> ChainUnavailableError:
+        """Return the error for this thread's last answer. The next request goes to another endpoint."""
+        host = host_of(self.urls[getattr(self._local, "endpoint", 0)])
+        self.next_endpoint()
+        return ChainUnavailableError(f"{host}: {reason}")
+
+    def disconnect(self) -> None:
+        """Close the idle connections. The next request opens a new one."""
+        self._endpoints = {}
+
+    def make_request(self, method: RPCEndpoint, params: Any) -> RPCResponse:
+        """Send a request for web3.py. Errors are raised as in `request`, so web3.py never parses an untrusted one."""
+        if method == "eth_estimateGas":  # web3.py adds "latest", but a node's own default may be the pending block.
+            params = params[:1]
+        return {"jsonrpc": "2.0", "id": 1, "result": self.request(method, *params)}
+
+    def request(self, method: str, *params: Any) -> Any:
+        """Send a request and return its validated JSON result. Prefer `w3.eth` for the methods that it has.
+
+        Raises:
+            RevertError: The call reverts.
+            RpcError: The node rejects the request.
+            ChainUnavailableError: No endpoint gives a valid response.
+        """
+        body = self.encode_rpc_request(RPCEndpoint(method), params)
+        failures: dict[str, str] = {}
+        for pause in (*self._pauses, None):
+            first = self._preferred_endpoint
+            for offset in range(len(self.urls)):
+                endpoint = (first + offset) % len(self.urls)
+                url = self.urls[endpoint]
+                try:
+                    answer = self._post(url, body)
+                    refusal = _parse_error(method, answer.get("error"), url)
+                    result = None if refusal else validate_result(method, params, answer.get("result"))
+                except (*NETWORK_ERRORS, ValueError, zlib.error, RecursionError) as error:
+                    failures[host_of(url) + describe_route(url)] = _describe_failure(error)
+                    is_timeout = isinstance(error, httpcore.TimeoutException)
+                    self._node_is_listening |= is_timeout and not isinstance(error, httpcore.ConnectTimeout)
+                    continue
+                self._local.endpoint = endpoint
+                if offset:
+                    self._preferred_endpoint = endpoint
+                if refusal is None:
+                    return result
+                # Stay with a node that refuses a transaction, because the caller next asks it for that hash.
+                if isinstance(refusal, RpcError) and method != "eth_sendRawTransaction":
+                    self.next_endpoint()
+                raise refusal
+            if pause is not None:
+                self._sleep(pause)
+        if set(failures.values()) == {"connection refused"}:
+            self._node_is_listening = False
+        reasons = "; ".join(f"{host}: {reason}" for host, reason in failures.items())
+        raise ChainUnavailableError(f"no RPC endpoint answers ({reasons})")
+
+    def _is_worth_retrying(self, error: BaseException) -> bool:
+        """Return whether waiting can help. It cannot if the address is wrong, or if the node was stopped."""
+        if isinstance(error, ReorganizationError):
+            return False
+        return isinstance(error, ChainUnavailableError) and self._node_is_listening
+
+    def _require_block(self, number: int, endpoint: int) -> None:
+        try:
+            self.w3.eth.get_block(number)
+        except ChainUnavailableError:
+            self._preferred_endpoint = endpoint + 1
+            raise
+
+    def _require_same_chain(self) -> None:
+        genesis = self.w3.eth.get_block(0)["hash"]
+        if self._genesis and genesis != self._genesis:
+            raise self.reject_answer(
+                "its genesis block has changed. If a local network was restarted, restart this program "
+                "too; otherwise set SENTINEL_RPC"
+            )
+        self._genesis = genesis
+
+    def _post(self, url: str, body: bytes) -> dict[str, Any]:
+        if (endpoint := self._endpoints.get(url)) is None:
+            endpoint = _Endpoint(url, certificate=self._certificates.get(url), timeout=self._timeout)
+            self._endpoints[url] = endpoint
+        status, content = endpoint.post(body)
+        if status >= 500 or status == 429:
+            self._node_is_listening = True
+            raise BadAnswerError(f"HTTP status {status}")
+        try:
+            answer = json.loads(content)
+        except ValueError:
+            answer = None
+        if not isinstance(answer, dict) or not answer.keys() & {"result", "error"}:
+            raise BadAnswerError(f"HTTP status {status}, without a JSON-RPC response")
+        self._node_is_listening |= status < 400
+        return answer
+
+
+def _describe_failure(error: Exception) -> str:
+    """Return a short reason. The text of a library's error is left out, because it may contain the whole URL."""
+    if isinstance(error, BadAnswerError):
+        return str(error)
+    phrases = ("Connection refused", "timed out", "Name or service not known", "certificate verify failed")
+    return next((phrase.lower() for phrase in phrases if phrase in str(error)), type(error).__name__)
+
+
+def _parse_error(method: str, error: Any, url: str) -> RevertError | RpcError | None:
+    if error is None:
+        return None
+    if not isinstance(error, dict):
+        error = {"message": error}
+    code = error.get("code")
+    data = error.get("data")
+    message = str(error.get("message", ""))
+    # Some nodes repeat the API key that they refuse. Any long word in the URL, outside its host, may be that key.
+    for secret in re.findall(r"[\w-]{8,}", url.replace(host_of(url), "")):
+        message = message.replace(secret, "...")
+    message = escape_controls(message[:300])
+    while isinstance(data, dict):  # Some nodes nest the revert data.
+        data = data.get("data")
+    has_revert_data = isinstance(data, str) and _HEX_DATA.fullmatch(data) is not None
+    # Nodes mark a revert in different ways: with its data, with the error code 3, or only in the text.
+    if method in _METHODS_THAT_REVERT and (has_revert_data or code == 3 or "revert" in message.lower()):
+        return RevertError(bytes.fromhex(data[2:]) if has_revert_data else b"", message)
+    if not isinstance(code, int):
+        raise BadAnswerError(f"{escape_controls(str(code or 'error')[:40])}: {message[:120]}")
+    return RpcError(code, f"{host_of(url)}: {message}")

@@ -1,0 +1,106 @@
+"""Deposits and withdraws stake and earnings, in base units. A function may send several transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.submitter import is_over
+from sentinel_market.network.chain.vault import Account
+from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
+
+_RESERVE_GAS: Final = 20 * 300_000
+"""This is the gas for twenty transactions of 300,000 gas each."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reservation:
+    """The stake that one slot reserves while the account holds it.
+
+    Attributes:
+        job: The job's number.
+        deposit: The part that a drop would burn.
+    """
+
+    job: int
+    slot: int
+    amount: int
+    deposit: int
+
+
+def gas_reserve(chain: ChainClient) -> int:
+    """Return the gas reserve of each key in wei, which covers about twenty transactions."""
+    return _RESERVE_GAS * chain.transactor.gas_price()
+
+
+def choose_hot_key_limit(account: Account, amount: int) -> int:
+    """Return the hot key's limit after a deposit. It covers the whole stake, unless the owner has set a lower one."""
+    if account.hot_key is not None and account.hot_key_limit < account.stake:
+        return account.hot_key_limit
+    return max(account.hot_key_limit, account.stake + amount)
+
+
+def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int | None = None) -> None:
+    """Register the sender's hot key with a limit, and deposit an amount, which may be zero.
+
+    Args:
+        hot_key: The key's address.
+        limit: The most stake that the key may reserve. None leaves it to `choose_hot_key_limit`.
+
+    Raises:
+        ConfigError: Another hot key is registered. Ours may have been replaced because it was stolen.
+    """
+    account = chain.vault.get_account(chain.address)
+    if account.hot_key not in (None, hot_key):
+        raise ConfigError(
+            f"the account's hot key is {account.hot_key}, and this machine has {hot_key}; import the present key "
+            "with `sentinel key import`, or make another with `sentinel key rotate`"
+        )
+    # If an interrupted command has sent the deposit already, it must not raise the limit a second time.
+    was_sent = amount > 0 and chain.vault.approve_deposit(amount)
+    if limit is None:
+        limit = choose_hot_key_limit(account, 0 if was_sent else amount)
+    if (account.hot_key, account.hot_key_limit) != (hot_key, limit):
+        chain.vault.set_hot_key(hot_key, limit)
+    if amount > 0:
+        chain.vault.send_deposit(amount)
+
+
+def list_reservations(chain: ChainClient, account: str, *, block: int) -> list[Reservation]:
+    """Return what each of an account's slots reserves, by job and slot."""
+    reservations = []
+    for lease in chain.market.list_held_leases(account, block=block):
+        job = chain.market.get_job(lease.job, block=block)
+        reservations.append(
+            Reservation(job=job.number, slot=lease.id.slot, amount=job.terms.stake, deposit=job.terms.deposit)
+        )
+    return sorted(reservations, key=lambda reservation: (reservation.job, reservation.slot))
+
+
+def withdraw_all_due(chain: ChainClient, account: str) -> int:
+    """Refund the account's ended jobs, and withdraw its balance and its unbonded stake. Return the amount."""
+    block = chain.block_number()
+    jobs = [chain.market.get_job(job_id, block=block) for job_id in chain.market.list_jobs(block=block)]
+    ended = [job for job in jobs if job.submitter == account and is_over(job)]
+    for job in ended:
+        with _ignore_revert("AlreadyRefunded"):
+            chain.market.refund_job(job.id)
+    if ended or chain.vault.get_account(account).withdrawable(chain.head_time()):
+        with _ignore_revert("NothingToWithdraw"):
+            receipt = chain.vault.withdraw(account)
+            if not receipt.is_simulated:
+                return int(receipt.get_event("Withdrawn").args["amount"])
+    return 0
+
+
+@contextmanager
+def _ignore_revert(error_name: str) -> Iterator[None]:
+    """Ignore one revert, which means that a running program of the account has done the same thing first."""
+    try:
+        yield
+    except TransactionRejectedError as error:
+        if error.name != error_name:
+            raise

@@ -1,0 +1,92 @@
+"""Finds, closes and refunds a submitter's jobs.
+
+A closed job takes no new workers, but accepts round records for a grace period. After that, the remaining escrow can be
+refunded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, Literal
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.keys import Identity
+from sentinel_market.protocol.market import Job
+from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
+
+_RECENT_JOBS: Final = 200
+
+JobState = Literal["waiting", "running", "closing", "ended", "done"]
+
+
+def get_job(chain: ChainClient, number: int) -> Job:
+    """Return the job that people know by this number. Raises ConfigError if there is none."""
+    job_id = chain.market.find_job_id(number)
+    if job_id is None:
+        raise ConfigError(f"there is no job {number} on this chain; see `sentinel job list`")
+    return chain.market.get_job(job_id)
+
+
+def list_newest_jobs(chain: ChainClient, limit: int) -> list[Job]:
+    """Return up to `limit` jobs, newest first."""
+    return list(_iterate_newest_jobs(chain, limit))
+
+
+def find_funded_jobs(chain: ChainClient, submitter: str) -> Iterator[Job]:
+    """Yield the recent jobs of a submitter, newest first, except those that were closed without a paid step."""
+    for job in _iterate_newest_jobs(chain, _RECENT_JOBS):
+        if job.submitter == submitter and (job.recorded_steps or not job.is_closed):
+            yield job
+
+
+def get_job_state(job: Job) -> JobState:
+    """Return the word for a job's state.
+
+    A job is `done` when all steps are paid. Before that, an open job is `running` if it has a worker, or else
+    `waiting`, for its acceptance or for workers. A closed job is `closing` in its grace period, and `ended` after it.
+    """
+    if job.recorded_steps == job.terms.steps:
+        return "done"
+    if job.is_closed:
+        return "ended" if is_over(job) else "closing"
+    return "running" if job.holders else "waiting"
+
+
+def is_over(job: Job) -> bool:
+    """Return whether a job takes no more records. One that nobody has claimed has no grace period."""
+    return job.has_ended or (job.is_closed and not job.claimed)
+
+
+def require_submitter(job: Job, identity: Identity) -> None:
+    """Raise ConfigError unless this identity may close the job."""
+    if job.submitter != identity.account:
+        raise ConfigError(f"only its submitter {job.submitter} can close job {job.number}, not {identity.name}")
+
+
+def close_and_refund(sender: ChainClient, job: Job) -> Job:
+    """Close a job, collect its refund if it is over then, and return its new state. `sender` signs as the submitter."""
+    if not job.is_closed:
+        sender.market.close_job(job.id)
+        job = sender.market.get_job(job.id)
+    if is_over(job):
+        collect_refund(sender, job)
+    return sender.market.get_job(job.id)
+
+
+def collect_refund(chain: ChainClient, job: Job) -> int:
+    """Refund a job that is over, and withdraw the submitter's balance. Return the amount that was withdrawn."""
+    if not job.refunded:
+        try:
+            chain.market.refund_job(job.id)
+        except TransactionRejectedError as error:
+            if error.name != "AlreadyRefunded":  # Anybody may have sent it.
+                raise
+    balance = chain.vault.get_account(job.submitter).withdrawable(chain.head_time())
+    if balance:
+        chain.vault.withdraw(job.submitter)
+    return balance
+
+
+def _iterate_newest_jobs(chain: ChainClient, limit: int) -> Iterator[Job]:
+    for number in range(chain.market.job_count(), 0, -1)[:limit]:
+        yield get_job(chain, number)

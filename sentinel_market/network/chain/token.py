@@ -1,0 +1,53 @@
+"""The client of the ERC-20 contract in which a network stakes and pays. Use it as `ChainClient.token`."""
+
+from __future__ import annotations
+
+from sentinel_market.network.chain.abis import require_in_range
+from sentinel_market.network.chain.contract import ContractClient
+from sentinel_market.network.chain.reverts import build_rejection
+from sentinel_market.network.chain.transactor import TransactionReceipt
+from sentinel_market.utils.amounts import exact_amount
+
+
+class Token(ContractClient):
+    """The client of an ERC-20 token."""
+
+    NAME = "Token"
+
+    def balance_of(self, account: str, *, block: int | None = None) -> int:
+        """Return what an account has in its wallet."""
+        return int(self._reader.call(self.functions.balanceOf(account), block=block))
+
+    def transfer(self, recipient: str, amount: int, *, once: bool = True) -> TransactionReceipt:
+        """Send money from the sender's wallet. For `once`, see `Transactor.send`."""
+        require_in_range(self.functions.transfer.abi, recipient, amount)
+        intent = f"send {exact_amount(amount)} to {recipient}"
+        return self._transactor.send(self.functions.transfer(recipient, amount), intent=intent, once=once)
+
+    def approve_payment(self, amount: int, *, contract: str, intent: str) -> bool:
+        """Approve the amount that the StakeVault contract takes in a later call, such as a deposit.
+
+        Nothing is sent if the allowance is enough, or if an interrupted command has sent the later call already.
+
+        Args:
+            contract: The address that the later call goes to.
+            intent: The description of the later call, exactly as `Transactor.send` will get it.
+
+        Returns:
+            Whether the later call was sent before.
+
+        Raises:
+            TransactionRejectedError: The sender has less than the amount. Nothing was sent.
+        """
+        if self._transactor.was_sent(contract, intent):
+            return True
+        sender = self._transactor.address
+        vault = self._reader.addresses["StakeVault"]
+        balance = self.balance_of(sender)
+        if balance < amount:
+            values = {"sender": sender, "balance": balance, "needed": amount}
+            raise build_rejection("ERC20InsufficientBalance", values, intent)
+        if self._reader.call(self.functions.allowance(sender, vault)) < amount:
+            approval = self.functions.approve(vault, amount)
+            self._transactor.send(approval, intent=f"let the vault take {exact_amount(amount)}")
+        return False

@@ -1,0 +1,463 @@
+"""Sends transactions: simulate, write to the journal, broadcast, wait for confirmations, and check the receipt.
+
+Because the journal keeps each signed transaction, a call that is repeated after a crash or a timeout waits for the
+first transaction instead of sending a second. A transaction that is not mined is rebroadcast, with a higher fee if
+needed.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final
+
+from eth_account.typed_transactions.typed_transaction import TypedTransaction
+from hexbytes import HexBytes
+from web3 import Web3
+from web3.contract.contract import ContractFunction
+from web3.exceptions import TransactionNotFound
+from web3.types import TxParams, TxReceipt
+
+from sentinel_market.network.chain.abis import ZERO_ADDRESS, encode_call, encode_creation
+from sentinel_market.network.chain.journal import Journal, JournalEntry
+from sentinel_market.network.chain.logs import ChainEvent
+from sentinel_market.network.chain.plan import PlannedTransaction, TransactionPlan
+from sentinel_market.network.chain.reader import ChainReader
+from sentinel_market.network.chain.reverts import decode_revert, format_chain_time
+from sentinel_market.network.chain.rpc import POOL_LAG, RevertError, RpcError
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
+
+log = logging.getLogger(__name__)
+
+GAS_MARGIN_PERCENT: Final = 130
+"""The gas limit exceeds the estimate, because the state may change before the transaction is mined."""
+GAS_EXTRA: Final = 60_000
+"""This much gas is added on top of the margin."""
+MAX_TRANSACTION_GAS: Final = 2**24
+"""Ethereum refuses a higher limit (EIP-7825), so the margin stops here."""
+RECEIPT_TIMEOUT_SECONDS: Final = 60.0
+RESEND_SECONDS: Final = 5.0
+_MIN_TRANSACTION_GAS: Final = 21_000
+_NO_FUNDS_PHRASES: Final = ("insufficient funds", "enough funds", "enough balance")
+_INVALID_PHRASES: Final = (
+    *_NO_FUNDS_PHRASES,
+    "gas limit",
+    "intrinsic gas",
+    "oversized",
+    "configured cap",
+    "nonce too high",
+)
+"""Nodes use these phrases for a transaction that they did not take. After any other error it may be pending."""
+_ALREADY_SENT_PHRASES: Final = ("already known", "alreadyknown", "already imported", "nonce too low")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TransactionReceipt:
+    """A mined transaction, or the empty result of a simulated one.
+
+    Attributes:
+        contract_address: The contract that the transaction has deployed, if any.
+    """
+
+    hash: str = ""
+    block: int = 0
+    gas_used: int = 0
+    events: tuple[ChainEvent, ...] = ()
+    contract_address: str | None = None
+
+    @property
+    def is_simulated(self) -> bool:
+        """Whether nothing was sent, as in a dry run. Then there are no events."""
+        return not self.hash
+
+    def get_event(self, name: str) -> ChainEvent:
+        """Return the first event of a name. Raises ChainUnavailableError if the node has left it out."""
+        for event in self.events:
+            if event.name == name:
+                return event
+        raise ChainUnavailableError(f"the node's receipt of transaction {self.hash} lacks the event {name}")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Call:
+    """A call to send. An empty target deploys a contract. The intent reads like "claim slot 3"."""
+
+    contract: str
+    function: str
+    target: str
+    data: bytes
+    intent: str
+    value: int = 0
+
+
+class Transactor:
+    """Sends the transactions of one key. Without a key it only simulates them, as `account`. It is thread-safe.
+
+    Attributes:
+        receipt_timeout: How many seconds a transaction may take to be mined.
+    """
+
+    def __init__(
+        self,
+        reader: ChainReader,
+        *,
+        chain_id: int,
+        confirmations: int,
+        key: SigningKey | None = None,
+        account: str | None = None,
+        journal: Journal | None = None,
+        plan: TransactionPlan | None = None,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self.address = key.address if key is not None else account or ZERO_ADDRESS
+        self._sender = Web3.to_checksum_address(self.address)
+        self.journal = journal or Journal()
+        self.receipt_timeout = RECEIPT_TIMEOUT_SECONDS
+        self._reader = reader
+        self._provider = reader.provider
+        self._eth = reader.w3.eth
+        self._chain_id = chain_id
+        self._confirmations = confirmations
+        self._key = key
+        self._plan = plan
+        self._sleep = sleep
+        self._provider.highest_block = max(self._provider.highest_block, self.journal.highest_block())
+
+    def send(self, function: ContractFunction, *, intent: str, once: bool = False) -> TransactionReceipt:
+        """Send a transaction and wait for its confirmations.
+
+        Args:
+            function: A function with bound arguments, such as `market.functions.claimSlot(job, 3, worker)`.
+            intent: What the transaction does, such as "claim slot 3". It appears in errors.
+            once: Set it for a call that would take effect twice. For example, a command is killed after its deposit
+                was mined, and the user runs it again. The second call has the same contract and intent, so it returns
+                the first one's receipt and deposits nothing. That lasts until the user has seen the result: until
+                this method returns or, with a plan, until the plan is acknowledged.
+
+        Raises:
+            TransactionRejectedError: The contract refuses the call. If the simulation shows that, it costs no gas.
+            ChainUnavailableError: The node fails, or the transaction is not mined in time. The call may be repeated.
+                It then waits for the transaction that is pending.
+        """
+        contract_names = {address: name for name, address in self._reader.addresses.items()}
+        call = _Call(
+            contract=contract_names[function.address],
+            function=function.fn_name,
+            target=function.address,
+            data=bytes(encode_call(function)),
+            intent=intent,
+        )
+        return self._transact(call, once=once)
+
+    def deploy(self, contract: str, *args: Any, intent: str) -> TransactionReceipt:
+        """Deploy a contract. Repeating an interrupted call does not deploy a second copy."""
+        data = encode_creation(contract, args)
+        call = _Call(contract=contract, function="constructor", target="", data=data, intent=intent)
+        return self._transact(call, once=True)
+
+    def send_coin(self, recipient: str, wei: int) -> TransactionReceipt:
+        """Send the native token. If an earlier transfer to the recipient is pending, wait for that instead."""
+        call = _Call(contract="", function="", target=recipient, data=b"", intent=f"send gas to {recipient}", value=wei)
+        return self._transact(call, once=False)
+
+    def was_sent(self, target: str, intent: str) -> bool:
+        """Return whether `send` with `once` would wait for an earlier transaction to the contract at this address."""
+        with self.journal.exclusive():
+            self._update_journal()
+            return self.journal.find_unacknowledged(target, intent) is not None
+
+    def gas_price(self) -> int:
+        """Return the most that a transaction would now pay for a unit of gas, in wei."""
+        base_fee, tip = self._read_fees()
+        return 2 * base_fee + tip  # This leaves room for the base fee to double before the transaction is mined.
+
+    def reconcile(self) -> None:
+        """Bring the journal up to date with the chain, and send again what is not mined."""
+        with self.journal.exclusive():
+            self._update_journal()
+            self._resend_unfinished()
+
+    def _transact(self, call: _Call, *, once: bool) -> TransactionReceipt:
+        if self._key is None:
+            return self._simulate(call)
+        with self.journal.exclusive():
+            entry = self._find_earlier_attempt(call, once=once)
+            self._resend_unfinished()  # A later nonce would be stuck behind a lost one.
+            if entry is None:
+                entry = self._sign_new_transaction(call)
+                self.journal.prepare(entry, unacknowledged=once)
+                self._broadcast(entry)
+            else:
+                sent_at = format_chain_time(int(entry.created))
+                log.warning("%s: sent before, at %s as %s, and not again now", call.intent, sent_at, entry.hash)
+        receipt = self._wait_for_receipt(entry)
+        if once and self._plan is not None:
+            self._plan.on_acknowledge.append(partial(self.journal.acknowledge, entry.hash))
+        elif once:
+            self.journal.acknowledge(entry.hash)
+        return receipt
+
+    def _find_earlier_attempt(self, call: _Call, *, once: bool) -> JournalEntry | None:
+        """Return the transaction of the journal that makes this call already, if there is one."""
+        attempts = self._update_journal()
+        if once:
+            return self.journal.find_unacknowledged(call.target, call.intent)
+        for entry in attempts:
+            if entry.target == call.target and entry.data == call.data:
+                return entry
+        return None
+
+    def _sign_new_transaction(self, call: _Call) -> JournalEntry:
+        gas = self._estimate_gas_limit(call)
+        self._add_to_plan(call, gas)
+        pending_nonce = self._provider.retry(self._eth.get_transaction_count, self._sender, "pending")
+        nonce = self.journal.next_nonce(max(self._read_mined_nonce(), pending_nonce))
+        base_fee, tip = self._read_fees()
+        unsigned = JournalEntry(hash="", nonce=nonce, intent=call.intent, target=call.target, data=call.data, raw=b"")
+        raw, tx_hash = self._sign(unsigned, value=call.value, gas=gas, price=2 * base_fee + tip, tip=tip)
+        return replace(unsigned, hash=tx_hash, raw=raw)
+
+    def _simulate(self, call: _Call) -> TransactionReceipt:
+        try:
+            self._add_to_plan(call, self._estimate_gas_limit(call))
+        except TransactionRejectedError as error:
+            if self._plan is None or not self._plan.transactions:
+                raise
+            # The call may revert only because the plan's earlier transactions, such as an approval, were not sent.
+            self._add_to_plan(call, None, str(error))
+        return TransactionReceipt()
+
+    def _add_to_plan(self, call: _Call, gas: int | None, problem: str = "") -> None:
+        if self._plan is None:
+            return
+        self._plan.add(
+            PlannedTransaction(
+                contract=call.contract,
+                function=call.function,
+                sender=self.address,
+                to=call.target,
+                data="0x" + call.data.hex(),
+                intent=call.intent,
+                gas=gas,
+                price=self.gas_price(),
+                balance=self._reader.gas_balance(self.address),
+                problem=problem,
+            )
+        )
+
+    def _estimate_gas_limit(self, call: _Call) -> int:
+        gas = self._provider.retry(self._estimate_gas, call)
+        with_margin = gas * GAS_MARGIN_PERCENT // 100 + GAS_EXTRA
+        # The cap cuts only the margin, and never the estimate itself.
+        return min(with_margin, max(gas, MAX_TRANSACTION_GAS))
+
+    def _estimate_gas(self, call: _Call) -> int:
+        request = self._build_request(call.target, call.data)
+        try:
+            gas = self._eth.estimate_gas(request)
+        except RevertError as error:
+            # A node that lags may lack our last transaction. So the revert counts only if the newest block repeats it.
+            try:
+                self._eth.call(request, self._provider.head())
+            except RevertError:
+                raise decode_revert(error.data, intent=call.intent, fallback=str(error)) from None
+            raise self._provider.reject_answer(f"it refuses to {call.intent}, which the newest block allows") from None
+        except RpcError as error:
+            raise self._explain_refusal(error, call.intent) from None
+        if not _MIN_TRANSACTION_GAS <= gas < 2**63:
+            raise self._provider.reject_answer(f"its estimate of {gas} gas to {call.intent} is impossible")
+        return gas
+
+    def _build_request(self, target: str, data: bytes) -> TxParams:
+        request: TxParams = {"from": self._sender, "data": data}
+        if target:
+            request["to"] = Web3.to_checksum_address(target)
+        return request
+
+    def _read_fees(self) -> tuple[int, int]:
+        """Return the base fee and the usual tip, in wei for a unit of gas."""
+        base_fee = self._reader.header(self._reader.block_number())["baseFeePerGas"] or 0
+
+        def read_tip() -> int:
+            try:
+                return self._eth.max_priority_fee
+            except RpcError:  # Not every node has the method.
+                return max(0, self._eth.gas_price - base_fee)
+
+        return base_fee, self._provider.retry(read_tip)
+
+    def _read_mined_nonce(self, depth: int = 0) -> int:
+        """Return how many of our transactions are at least `depth` blocks below the newest."""
+
+        def read() -> int:
+            block = max(0, self._provider.head() - depth)
+            return self._eth.get_transaction_count(self._sender, block)
+
+        return self._provider.retry(read)
+
+    def _update_journal(self) -> list[JournalEntry]:
+        """Record what became of our transactions.
+
+        Returns:
+            The entries that were unfinished and are not lost. Those that turn out to be mined are included, because
+            their caller has not seen a receipt, and may be repeating its call now.
+        """
+        # If the chain does not count the nonce of a mined entry as used, a reorganization may have undone the entry.
+        for entry in self.journal.list_mined(self._read_mined_nonce()):
+            if self._find_receipt(entry) is None:
+                log.warning("transaction %s (%s) was undone by a reorganization", entry.hash, entry.intent)
+                self.journal.reopen(entry.hash)
+        attempts = []
+        for entry in self.journal.list_unfinished():
+            if (receipt := self._find_receipt(entry)) is not None:
+                self._record_result(entry, receipt)
+            elif entry.nonce < self._read_mined_nonce(POOL_LAG) and self._is_unknown_to_node(entry):
+                self.journal.finish(entry.hash, "dropped")
+                log.warning("the nonce of transaction %s (%s) was used by another one", entry.hash, entry.intent)
+                continue
+            attempts.append(entry)
+        return attempts
+
+    def _is_unknown_to_node(self, entry: JournalEntry) -> bool:
+        for tx_hash in self.journal.list_versions(entry.hash):
+            with suppress(TransactionNotFound):
+                self._provider.retry(self._eth.get_transaction, HexBytes(tx_hash))
+                return False
+        return True
+
+    def _resend_unfinished(self) -> None:
+        for entry in self.journal.list_unfinished():
+            try:
+                self._broadcast(self._reprice(entry))
+            except (TransactionRejectedError, ChainUnavailableError) as error:
+                log.warning("%s could not be sent again: %s", entry.hash, error)
+
+    def _reprice(self, entry: JournalEntry) -> JournalEntry:
+        """Return the transaction with a higher fee, if it pays less than the chain asks now."""
+        fields = TypedTransaction.from_bytes(HexBytes(entry.raw)).as_dict()
+        base_fee, tip = self._read_fees()
+        if fields["maxFeePerGas"] >= base_fee + tip and fields["maxPriorityFeePerGas"] >= tip:
+            return entry
+        # Nodes take a replacement only if both the tip and the price rise by a tenth. An eighth is safely above that.
+        tip = max(tip, fields["maxPriorityFeePerGas"] * 9 // 8 + 1)
+        price = max(2 * base_fee + tip, fields["maxFeePerGas"] * 9 // 8 + 1)
+        if price * fields["gas"] > self._reader.gas_balance(self.address):
+            log.warning("%s: fees have risen; send %s more of the chain's coin", entry.intent, self.address)
+            return entry
+        raw, tx_hash = self._sign(entry, value=fields["value"], gas=fields["gas"], price=price, tip=tip)
+        self.journal.replace(entry.hash, tx_hash, raw)
+        log.warning("%s: fees have risen; transaction %s pays up to %d wei for gas", entry.intent, tx_hash, price)
+        return replace(entry, raw=raw)
+
+    def _sign(self, entry: JournalEntry, *, value: int, gas: int, price: int, tip: int) -> tuple[bytes, str]:
+        assert self._key is not None
+        transaction = {
+            "type": 2,
+            "chainId": self._chain_id,
+            "nonce": entry.nonce,
+            "to": entry.target,
+            "data": entry.data,
+            "value": value,
+            "gas": gas,
+            "maxFeePerGas": price,
+            "maxPriorityFeePerGas": tip,
+        }
+        return self._key.sign_transaction(transaction)
+
+    def _broadcast(self, entry: JournalEntry) -> None:
+        """Send a signed transaction. Raise only if it is invalid. Otherwise the receipt tells what became of it."""
+        try:
+            self._eth.send_raw_transaction(entry.raw)
+        except RevertError:
+            pass  # Hardhat mines a transaction that reverts, and also reports it here. It has a receipt.
+        except ChainUnavailableError as error:
+            # An RpcError is the node's own refusal. Any other error means that no usable answer has come.
+            if isinstance(error, RpcError) and _mentions(error, _INVALID_PHRASES) and self._is_unknown_to_node(entry):
+                # Dropping an older entry would leave a gap in the nonces, which blocks all later transactions.
+                has_highest_nonce = entry.nonce + 1 == self.journal.next_nonce(chain_nonce=0)
+                if has_highest_nonce:
+                    self.journal.finish(entry.hash, "dropped")
+                raise self._explain_refusal(error, entry.intent) from None
+            if not _mentions(error, _ALREADY_SENT_PHRASES):
+                log.warning("%s: %s; the same transaction is sent again until it is mined", entry.intent, error)
+
+    def _find_receipt(self, entry: JournalEntry) -> TxReceipt | None:
+        """Return the receipt of the entry or of a replacement with a higher fee, if the present chain has its block."""
+        for tx_hash in self.journal.list_versions(entry.hash):
+            with suppress(TransactionNotFound):
+                receipt = self._provider.retry(self._eth.get_transaction_receipt, HexBytes(tx_hash))
+                block = receipt["blockNumber"]
+                if block <= self._reader.block_number() and receipt["blockHash"] == self._reader.header(block)["hash"]:
+                    receipt["transactionHash"] = HexBytes(tx_hash)
+                    return receipt
+        return None
+
+    def _wait_for_receipt(self, entry: JournalEntry) -> TransactionReceipt:
+        waited = 0.0  # Only the pauses count, and the time of an outage does not.
+        resent_at = 0.0
+        pause = 0.02
+        while True:
+            receipt = self._find_receipt(entry)
+            if receipt is not None and self._provider.highest_block - receipt["blockNumber"] >= self._confirmations:
+                return self._check_receipt(entry, receipt)
+            timeout = self.receipt_timeout
+            if receipt is not None:  # The transaction is mined. Allow one more timeout for each confirmation.
+                timeout *= 2 + self._confirmations
+            if waited >= timeout:
+                raise ChainUnavailableError(
+                    f"{entry.intent}: transaction {entry.hash} was not {'confirmed' if receipt else 'mined'} in "
+                    f"{timeout:.0f} s. Try again: it is in the journal, and will not be sent twice"
+                )
+            if receipt is None and waited - resent_at >= RESEND_SECONDS:
+                resent_at = waited
+                self._provider.next_endpoint()  # The current node may accept transactions and not relay them.
+                self.reconcile()
+            self._sleep(pause)
+            waited += pause
+            pause = min(1.0, pause * 1.5)
+
+    def _record_result(self, entry: JournalEntry, receipt: TxReceipt) -> bool:
+        succeeded = receipt["status"] == 1
+        self.journal.finish(entry.hash, "mined" if succeeded else "reverted", receipt["blockNumber"])
+        return succeeded
+
+    def _check_receipt(self, entry: JournalEntry, receipt: TxReceipt) -> TransactionReceipt:
+        if not self._record_result(entry, receipt):
+            raise self._explain_failure(entry, receipt["blockNumber"])
+        return TransactionReceipt(
+            hash=receipt["transactionHash"].to_0x_hex(),
+            block=receipt["blockNumber"],
+            gas_used=receipt["gasUsed"],
+            events=tuple(self._reader.logs.decode(receipt["logs"])),
+            contract_address=receipt["contractAddress"],
+        )
+
+    def _explain_failure(self, entry: JournalEntry, block: int) -> TransactionRejectedError:
+        """Replay a failed transaction to learn why it reverted, because a receipt has no revert data."""
+        # If the call succeeds before its block, another transaction in that block may have made it fail.
+        for replay_block in (max(0, block - 1), block):
+            try:
+                self._eth.call(self._build_request(entry.target, entry.data), replay_block)
+            except RevertError as error:
+                return decode_revert(error.data, intent=entry.intent, fallback=str(error))
+            except ChainUnavailableError:
+                break
+        return decode_revert(b"", intent=entry.intent, fallback=f"transaction {entry.hash} failed in block {block}")
+
+    def _explain_refusal(self, error: RpcError, intent: str) -> TransactionRejectedError | ChainUnavailableError:
+        if _mentions(error, _NO_FUNDS_PHRASES):
+            return TransactionRejectedError(
+                "InsufficientGas",
+                f"cannot {intent}: {self.address} cannot pay for gas; send it some of the chain's coin (on a local "
+                "network: `sentinel network faucet`)",
+            )
+        return ChainUnavailableError(f"cannot {intent}: the node refused: {error}")
+
+
+def _mentions(error: Exception, phrases: Sequence[str]) -> bool:
+    return any(phrase in str(error).lower() for phrase in phrases)

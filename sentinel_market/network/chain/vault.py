@@ -1,0 +1,121 @@
+"""The client of the StakeVault contract, which holds all stakes, balances and job budgets.
+
+An account's money moves like this:
+
+    wallet --deposit--> stake --unbond--> unbonding --withdraw, after a slashable period--> wallet
+    pay and refunds --> balance --withdraw--> wallet
+
+Amounts are integers in the smallest unit of the currency. Each `intent` describes its transaction in error messages.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sentinel_market.network.chain.abis import ZERO_ADDRESS, require_in_range
+from sentinel_market.network.chain.contract import ContractClient
+from sentinel_market.network.chain.token import Token
+from sentinel_market.network.chain.transactor import TransactionReceipt
+from sentinel_market.utils.amounts import exact_amount
+
+
+@dataclass(frozen=True, kw_only=True)
+class Account:
+    """The money and the keys that the vault keeps for an account.
+
+    Attributes:
+        balance: Pay and refunds. It can be withdrawn at any time.
+        stake: All bonded stake.
+        reserved_stake: The part that the account's slots reserve now. After a loss it can exceed `stake`.
+        unbonding: Unbonding stake, which is still slashable. It can be withdrawn from `unbonding_ends_at` on.
+        hot_key: The address of a key on a running machine. It acts for the account, but cannot redirect its money.
+        hot_key_limit: The hot key cannot raise the reserved stake above this.
+        recipient: Where withdrawals go. None means the account itself.
+    """
+
+    balance: int
+    banned: bool
+    stake: int
+    reserved_stake: int
+    unbonding: int
+    unbonding_ends_at: int
+    hot_key: str | None
+    hot_key_limit: int
+    recipient: str | None
+
+    @property
+    def free_stake(self) -> int:
+        """The stake that can be reserved or unbonded."""
+        return max(0, self.stake - self.reserved_stake)
+
+    @property
+    def reservable_stake(self) -> int:
+        """The free stake, up to what is left of the limit that the owner has set for the hot key."""
+        return 0 if self.banned else max(0, min(self.free_stake, self.hot_key_limit - self.reserved_stake))
+
+    def withdrawable(self, time: int) -> int:
+        """Return what a withdrawal pays out at this time of the chain's clock."""
+        return self.balance + (self.unbonding if time >= self.unbonding_ends_at else 0)
+
+
+class StakeVault(ContractClient):
+    """The client of contracts/StakeVault.sol."""
+
+    NAME = "StakeVault"
+
+    def get_account(self, account: str, *, block: int | None = None) -> Account:
+        """Return the state of an account. For an address that the vault does not know, all amounts are zero."""
+        result = self._reader.call(self.functions.getAccount(account), block=block)
+        fields = result["stored"]
+        return Account(
+            balance=fields["balance"],
+            banned=fields["bannedAt"] != 0,
+            stake=fields["stake"],
+            reserved_stake=result["reservedStake"],
+            unbonding=fields["unbonding"],
+            unbonding_ends_at=fields["unbondingEndsAt"],
+            hot_key=None if fields["hotKey"] == ZERO_ADDRESS else fields["hotKey"],
+            hot_key_limit=fields["hotKeyLimit"],
+            recipient=None if fields["recipient"] == ZERO_ADDRESS else fields["recipient"],
+        )
+
+    def deposit(self, amount: int) -> TransactionReceipt:
+        """Move money from the sender's wallet to its stake, with an ERC-20 approval first if one is needed."""
+        self.approve_deposit(amount)
+        return self.send_deposit(amount)
+
+    def approve_deposit(self, amount: int) -> bool:
+        """Allow the vault to take `amount` from the sender's wallet. Call `send_deposit` afterwards.
+
+        Returns:
+            Whether an earlier, interrupted command has already sent the deposit itself.
+        """
+        token = Token(self._reader, self._transactor)
+        return token.approve_payment(amount, contract=self.address, intent=f"deposit {exact_amount(amount)}")
+
+    def send_deposit(self, amount: int) -> TransactionReceipt:
+        """Send the deposit that `approve_deposit` has allowed."""
+        require_in_range(self.functions.deposit.abi, amount)
+        intent = f"deposit {exact_amount(amount)}"
+        return self._transactor.send(self.functions.deposit(amount), intent=intent, once=True)
+
+    def unbond(self, account: str, amount: int) -> TransactionReceipt:
+        """Start to unbond free stake. What is still unbonding waits a whole slashable period again."""
+        require_in_range(self.functions.unbond.abi, account, amount)
+        intent = f"unbond {exact_amount(amount)}"
+        return self._transactor.send(self.functions.unbond(account, amount), intent=intent, once=True)
+
+    def withdraw(self, account: str) -> TransactionReceipt:
+        """Send the balance and the stake that has finished unbonding to the account, or to its recipient."""
+        return self._transactor.send(self.functions.withdraw(account), intent="withdraw the balance")
+
+    def set_hot_key(self, key: str | None, limit: int) -> TransactionReceipt:
+        """Let the key with this address act for the sender, in place of any earlier key. None revokes the key."""
+        require_in_range(self.functions.setHotKey.abi, key, limit)
+        intent = f"register the hot key {key} with a limit of {exact_amount(limit)}" if key else "revoke the hot key"
+        return self._transactor.send(self.functions.setHotKey(key or ZERO_ADDRESS, limit), intent=intent)
+
+    def set_recipient(self, address: str | None) -> TransactionReceipt:
+        """Name where the sender's withdrawals go. None means the sender itself."""
+        intent = f"direct withdrawals to {address or 'the account'}"
+        return self._transactor.send(self.functions.setRecipient(address or ZERO_ADDRESS), intent=intent)

@@ -1,0 +1,214 @@
+"""Requests test funds from a faucet, plans the first stake, and prepares transfers.
+
+Each function is safe to repeat after a crash. ERC-20 amounts are in base units, and gas is in wei. Both the account and
+its hot key need gas.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.network.chain.abis import ZERO_ADDRESS
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.plan import format_coin
+from sentinel_market.network.chain.staking import gas_reserve, withdraw_all_due
+from sentinel_market.network.chain.vault import Account
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.keys import Identity, Keystore
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.protocol.listing import ListedRole
+from sentinel_market.utils.amounts import brief_amount, exact_amount, parse_amount
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+
+_LOCAL_GIFT: Final = "1000"
+"""The default amount of test money on a local network, in its currency."""
+_TEST_STAKE: Final = 50
+"""The default stake on a network with a faucet, in its currency. It is half of the faucet's gift."""
+_MIN_STAKE_MULTIPLE: Final = 10
+"""Without a faucet, the default stake is this multiple of the network's minimum."""
+
+
+@dataclass(frozen=True)
+class Shortfall:
+    """What an address lacks: money in base units, and gas in wei."""
+
+    address: str
+    money: int
+    gas: int
+
+    def __str__(self) -> str:
+        parts = []
+        if self.money:
+            parts.append(brief_amount(self.money, is_needed=True))
+        if self.gas:
+            parts.append(f"{format_coin(self.gas)} of the chain's coin")
+        return f"{' and '.join(parts)} to {self.address}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class StakePlan:
+    """What `sentinel join` must send before an identity can serve its role.
+
+    Attributes:
+        deposit: The stake to add, in base units.
+        needs_transaction: Whether there is a deposit, or the hot key is not registered yet.
+        risks_own_money: Whether the transaction spends more than what the faucet has just given.
+    """
+
+    deposit: int
+    needs_transaction: bool
+    risks_own_money: bool
+
+
+def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: str | None = None) -> list[Shortfall]:
+    """Return what must be sent, so that the account has `money` in its wallet, and the keys have gas.
+
+    A key lacks gas if it has less than half of `gas_reserve`, and the shortfall then fills the whole reserve. So a user
+    who has sent that amount is not asked again after a few transactions.
+    """
+    reserve = gas_reserve(chain)
+    shortfalls = []
+    for address in filter(None, (account, hot_key)):
+        missing_money = max(0, money - chain.token.balance_of(account)) if address == account else 0
+        gas = chain.gas_balance(address)
+        missing_gas = reserve - gas if 2 * gas < reserve else 0
+        if missing_money or missing_gas:
+            shortfalls.append(Shortfall(address, missing_money, missing_gas))
+    return shortfalls
+
+
+def _owns_nothing(chain: ChainClient, account: str) -> bool:
+    """Return whether an account has neither money in its wallet nor gas."""
+    return not chain.token.balance_of(account) and not chain.gas_balance(account)
+
+
+def use_faucet(chain: ChainClient, identity: Identity) -> None:
+    """Ask the coordinator for test money, and for gas for both keys. A refusal raises CoordinatorUnavailableError."""
+    with closing(connect_coordinator(chain)) as coordinator:
+        coordinator.use_faucet(account=identity.account, hot_key=identity.hot)
+
+
+def request_test_money(chain: ChainClient, identity: Identity, *, amount: int | None) -> None:
+    """Get test money and gas: any amount on a local network, and the faucet's fixed gift on a shared one.
+
+    Raises:
+        ConfigError: The network has no faucet, or it is shared and `amount` is given.
+        CoordinatorUnavailableError: The faucet refuses.
+    """
+    network = chain.network
+    if network.local:
+        amount = parse_amount(_LOCAL_GIFT, network.decimals) if amount is None else amount
+        chain.block_number()  # This gives the usual message if the chain does not answer.
+        LocalChain(network.rpc).fund(network, gas=[identity.account, identity.hot], amounts={identity.account: amount})
+    elif not network.faucet:
+        raise ConfigError(f"this network has no faucet; send money and the chain's coin to {identity.account}")
+    elif amount is not None:
+        raise ConfigError("the faucet of a shared network gives a fixed amount; leave out --amount")
+    else:
+        use_faucet(chain, identity)
+
+
+def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_hot_key: bool) -> None:
+    """Make sure that the wallet has `money` and the keys have gas. A faucet is used only if something is missing.
+
+    Raises:
+        ConfigError: Something is still missing. The message says which address needs how much.
+        CoordinatorUnavailableError: The faucet refuses.
+    """
+    hot_key = identity.hot if needs_hot_key else None
+    shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
+    if shortfalls and chain.network.faucet:
+        use_faucet(chain, identity)
+        shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
+    if shortfalls:
+        reason = "the faucet gives too little for this" if chain.network.faucet else "this network has no faucet"
+        payments = ", and ".join(map(str, shortfalls))
+        raise ConfigError(f"{reason}; on chain {chain.network.chain_id}, send {payments}, then try again")
+
+
+def has_open_job(chain: ChainClient, submitter: str) -> bool:
+    """Return whether an account has paid for a job that is not closed."""
+    jobs = map(chain.market.get_job, chain.market.list_jobs())
+    return any(job.submitter == submitter and not job.is_closed for job in jobs)
+
+
+def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, wanted_stake: int | None) -> StakePlan:
+    """Work out an identity's deposit, and make sure that its wallet and its gas cover it. Nothing is deposited yet.
+
+    Args:
+        wanted_stake: The stake to reach, in base units. With None, a stake that has the network's minimum stays as it
+            is, and a lower one is raised to the default. A verifier needs none.
+
+    Raises:
+        ConfigError: The account is banned, the wanted stake is too low, or money or gas is missing.
+        CoordinatorUnavailableError: The faucet refuses.
+    """
+    account = chain.vault.get_account(identity.account)
+    if account.banned:
+        raise ConfigError(
+            f"the account of {identity.name} is banned on this network; take its money out with "
+            f"`sentinel send all ADDRESS --key {identity.name}`"
+        )
+    deposit = missing_stake(chain, account, wanted_stake) if role == "worker" else 0
+    if deposit == 0 and account.hot_key == identity.hot:
+        return StakePlan(deposit=0, needs_transaction=False, risks_own_money=False)
+
+    # An operator can offer a faucet although the money is real. So only an empty account risks nothing.
+    is_gift = chain.network.faucet and _owns_nothing(chain, identity.account)
+    try:
+        require_funds(chain, identity, money=deposit, needs_hot_key=True)
+    except (ConfigError, CoordinatorUnavailableError) as error:
+        wallet = chain.token.balance_of(identity.account)
+        if wanted_stake is None or wallet >= deposit:
+            raise
+        raise ConfigError(
+            f"--stake asks for {exact_amount(deposit)} from a wallet that has {brief_amount(wallet)}; "
+            f"choose a lower --stake, or add money ({error})"
+        ) from None
+    return StakePlan(deposit=deposit, needs_transaction=True, risks_own_money=not is_gift)
+
+
+def missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> int:
+    """Return what to deposit, so that the stake is `wanted`. For None, see `prepare_stake`.
+
+    Raises:
+        ConfigError: The wanted stake is below the network's minimum.
+    """
+    stake = account.stake
+    min_stake = chain.deployment.min_stake
+    if wanted is not None and wanted < min_stake:
+        raise ConfigError(f"--stake is {exact_amount(wanted)}; this network asks for {exact_amount(min_stake)} or more")
+    if wanted is not None:
+        return max(0, wanted - stake)
+    if stake >= min_stake:
+        return 0
+    default = _TEST_STAKE * 10**chain.network.decimals if chain.network.faucet else _MIN_STAKE_MULTIPLE * min_stake
+    return int(max(default, min_stake)) - stake
+
+
+def require_recipient(chain: ChainClient, sender: str, recipient: str, *, keystore: Keystore) -> None:
+    """Raise ConfigError if the recipient is the sender, or cannot use money. See `require_can_receive`."""
+    if recipient == sender:
+        raise ConfigError(f"{recipient} is the sender itself; name another address")
+    require_can_receive(chain, recipient, keystore=keystore)
+
+
+def require_can_receive(chain: ChainClient, recipient: str, *, keystore: Keystore) -> None:
+    """Raise ConfigError if the recipient is a present or retired hot key, a contract of ours, or zero."""
+    for identity in keystore.identities():
+        if recipient in keystore.hot_keys(identity.name):
+            raise ConfigError(f"{recipient} is a hot key, which holds no money; name its account, {identity.name}")
+    if recipient in (ZERO_ADDRESS, *chain.network.contracts.values()):
+        raise ConfigError(f"money that is sent to {recipient} is lost; name the address of an account")
+
+
+def move_all_to_wallet(chain: ChainClient) -> None:
+    """Withdraw all that the client's account can take out of the vault now, and start to unbond its free stake.
+
+    If the account has named a recipient, the money goes there instead of to the wallet.
+    """
+    withdraw_all_due(chain, chain.address)
+    if free_stake := chain.vault.get_account(chain.address).free_stake:
+        chain.vault.unbond(chain.address, free_stake)

@@ -1,0 +1,158 @@
+"""The first transactions of a network: deploying the contracts, and admitting and funding its verifiers.
+
+The *operator* runs `sentinel network up`, and with it two verifiers, unless the options name other accounts.
+`launch.py` calls this at every start.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.deployer import deploy_contracts, read_currency
+from sentinel_market.network.chain.plan import TransactionPlan
+from sentinel_market.network.chain.reader import ChainReader, read_chain_id
+from sentinel_market.network.chain.rpc import FallbackProvider
+from sentinel_market.network.chain.staking import deposit_stake
+from sentinel_market.network.chain.transactor import Transactor
+from sentinel_market.network.hosting.folder import NetworkFolder
+from sentinel_market.network.hosting.options import TEST_TOKEN, ShareOptions, contract_parameters
+from sentinel_market.network.keys.keystore import Identity
+from sentinel_market.network.manifest import Network
+from sentinel_market.utils.amounts import TEST_CURRENCY, format_amount
+from sentinel_market.utils.errors import ConfigError
+
+OPERATOR: Final = "operator"
+"""The identity that deploys, is the first owner, funds its verifiers, and gets the coordinator's fees."""
+OWN_VERIFIERS: Final = ("verifier-1", "verifier-2")
+"""The identities of the operator's verifiers. It takes two to slash a worker."""
+
+_COIN_DECIMALS: Final = 18
+_DEPLOYMENT_GAS: Final = 18_000_000
+_ACCOUNT_GAS: Final = 1_000_000
+"""The gas for an account's own few transactions, such as the registration of its hot key."""
+_HOT_KEY_GAS: Final = 20_000_000
+"""A verifier's gas pays for about a hundred round records."""
+
+
+def list_own_verifiers(options: ShareOptions) -> tuple[str, ...]:
+    """Return the identities of the verifiers that the operator runs. There are none if other accounts are named."""
+    return () if options.verifier else OWN_VERIFIERS
+
+
+class Bootstrapper:
+    """Creates the operator's keys, deploys the contracts, and admits and funds the first verifiers.
+
+    Each step is safe to repeat, so the same command finishes an interrupted start.
+
+    Args:
+        rpc: The URLs of the chain's own nodes, not those of the coordinator's proxy.
+        password: The password of all keys in the folder.
+    """
+
+    def __init__(self, folder: NetworkFolder, options: ShareOptions, *, rpc: tuple[str, ...], password: str) -> None:
+        self._folder = folder
+        self._options = options
+        self._rpc = rpc
+        self._password = password
+        self._keystore = folder.keystore
+        self.identities = {name: self._ensure_identity(name) for name in (OPERATOR, *list_own_verifiers(options))}
+
+    def deploy(self, plan: TransactionPlan) -> Network:
+        """Deploy the contracts, admit the first verifiers, offer the ownership, and return the new network.
+
+        Call `plan.acknowledge` when the network is saved. Until then, another call returns the same deployment.
+
+        Raises:
+            ConfigError: The operator's account lacks gas. Nothing was sent.
+        """
+        options = self._options
+        currency = TEST_CURRENCY if options.token == TEST_TOKEN else read_currency(self._rpc, options.token)
+        parameters = contract_parameters(options, currency, operator=self.identities[OPERATOR].account)
+        self._require_gas()
+        network = deploy_contracts(
+            self._rpc,
+            parameters,
+            key=self._keystore.open_cold(OPERATOR, self._password),
+            confirmations=options.confirmations,
+            journal_dir=self._folder.journal_dir,
+            plan=plan,
+        )
+        own_accounts = [self.identities[name].account for name in list_own_verifiers(options)]
+        with closing(self._connect(network, OPERATOR)) as chain:
+            for account in options.verifier or own_accounts:
+                if not chain.registry.is_admitted(account):
+                    chain.registry.admit(account)
+            if options.owner is not None and chain.registry.pending_owner() != options.owner:
+                chain.registry.transfer_ownership(options.owner)
+        return network
+
+    def fund_verifiers(self, network: Network) -> dict[str, str]:
+        """Give the operator's verifiers gas and hot keys, and return the accounts of the admitted ones by name."""
+        admitted = {}
+        with closing(ChainClient.connect(network)) as reader:
+            for name in list_own_verifiers(self._options):
+                identity = self.identities[name]
+                if not reader.registry.is_admitted(identity.account):
+                    continue
+                if reader.vault.get_account(identity.account).hot_key is None:
+                    with closing(self._connect(network, OPERATOR)) as chain:
+                        _send_gas(chain, identity)
+                    with closing(self._connect(network, name)) as chain:
+                        deposit_stake(chain, 0, hot_key=identity.hot)
+                admitted[name] = identity.account
+        return admitted
+
+    def _ensure_identity(self, name: str) -> Identity:
+        if self._keystore.has(name):
+            return self._keystore.get(name)
+        return self._keystore.complete(name, self._password, light=self._options.token == TEST_TOKEN)
+
+    def _connect(self, network: Network, name: str) -> ChainClient:
+        key = self._keystore.open_cold(name, self._password)
+        return ChainClient.connect(network, key=key, journal_dir=self._folder.journal_dir)
+
+    def _require_gas(self) -> None:
+        """Raise one ConfigError that names all the gas that the operator lacks for the first start.
+
+        Nothing is checked after the operator's first transaction, because an interrupted start has spent some money.
+        """
+        operator = self.identities[OPERATOR].account
+        provider = FallbackProvider(self._rpc)
+        chain_id = read_chain_id(provider)
+        reader = ChainReader(provider, {})
+        nonce = reader.w3.eth.get_transaction_count(reader.w3.to_checksum_address(operator), "pending")
+        if nonce > 0:
+            return
+        gas = _DEPLOYMENT_GAS + (_ACCOUNT_GAS + _HOT_KEY_GAS) * len(list_own_verifiers(self._options))
+        cost = gas * Transactor(reader, chain_id=chain_id, confirmations=0).gas_price()
+        missing_wei = cost - reader.gas_balance(operator)
+        if missing_wei > 0:
+            raise _missing_gas_error(operator, missing_wei, chain_id)
+
+
+def _send_gas(chain: ChainClient, identity: Identity) -> None:
+    """Send the operator's coin to each key of an identity that has less than half of its gas."""
+    price = chain.transactor.gas_price()
+    for address, gas in ((identity.account, _ACCOUNT_GAS), (identity.hot, _HOT_KEY_GAS)):
+        if 2 * chain.gas_balance(address) >= gas * price:
+            continue
+        # The operator must keep some gas for its own transactions.
+        missing = (gas + _ACCOUNT_GAS) * price - chain.gas_balance()
+        if missing > 0:
+            raise _missing_gas_error(chain.address, missing, chain.network.chain_id)
+        chain.transactor.send_coin(address, gas * price)
+
+
+def _missing_gas_error(operator: str, wei: int, chain_id: int) -> ConfigError:
+    needs = f"{_format_coin_request(wei)} of the chain's coin for gas"
+    return ConfigError(f"send {needs} to {operator} on chain {chain_id}, then run the same command again")
+
+
+def _format_coin_request(wei: int) -> str:
+    """Return how much coin to ask for: a quarter more, because fees change, rounded up to two significant digits."""
+    wei += wei // 4
+    unit = 10 ** max(0, len(str(wei)) - 2)
+    rounded_up = (wei + unit - 1) // unit * unit
+    return format_amount(rounded_up, _COIN_DECIMALS)

@@ -1,0 +1,96 @@
+"""Ties the network of `sentinel network up` to a home directory, which runs one network at a time.
+
+While it runs, the home's network file points to it, so other commands use it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import find_lock_holder
+from sentinel_market.utils.settings import Settings, child_environment
+
+READY_TEXT: Final = "The network is up"
+"""`sentinel network up` prints this, and `start_detached` waits for it in the log."""
+_STOP_SECONDS: Final = 60
+_DETACH_SECONDS: Final = 1800
+"""How long `start_detached` waits. A deployment on a real chain needs about ten transactions."""
+
+
+def start_detached(settings: Settings, options: Sequence[str], secrets: Mapping[str, str]) -> int:
+    """Run `sentinel network up` in the background, wait until the network is up, and return the process id.
+
+    Args:
+        secrets: Variables for its environment. On the command line, other users of the machine could read them.
+    """
+    log_file = settings.home / "logs" / "network.log"
+    log_file.parent.mkdir(parents=True, exist_ok=True)
+    with log_file.open("ab") as output:
+        start = output.tell()
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "sentinel_market", "network", "up", *options],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            env=child_environment() | dict(secrets),
+            start_new_session=True,
+        )
+    deadline = time.monotonic() + _DETACH_SECONDS
+    while True:
+        has_ended = process.poll() is not None
+        text = log_file.read_bytes()[start:].decode(errors="replace").strip()
+        if has_ended:
+            reason = f"\n{text}".rpartition("\nError: ")[2].strip()
+            raise ConfigError(reason or f"the network did not start; see {log_file}")
+        if READY_TEXT in text:
+            return process.pid
+        if time.monotonic() > deadline:
+            process.terminate()
+            raise ConfigError(f"the network was not up in {_DETACH_SECONDS} s; see {log_file}")
+        time.sleep(0.1)
+
+
+def stop_network(home: Path) -> int:
+    """Stop a home's network, wait until it is gone, and return the id of its process."""
+    pid = running_pid(home)
+    if pid is None:
+        raise ConfigError(f"no network of {home} is running")
+    os.kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + _STOP_SECONDS
+    while running_pid(home) is not None:
+        if time.monotonic() > deadline:
+            raise ConfigError(f"process {pid} does not stop; end it with `kill -9 {pid}`")
+        time.sleep(0.05)
+    return pid
+
+
+def running_pid(home: Path) -> int | None:
+    """Return the process that runs a home's network, or None."""
+    return find_lock_holder(home / "network.lock")
+
+
+@contextmanager
+def lock_home(home: Path) -> Iterator[None]:
+    """Mark this process as the one that runs a home's network. Raises ConfigError if another does."""
+    home.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with (home / "network.lock").open("ab", buffering=0) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(
+                f"a network of {home} is running already (pid {running_pid(home) or 'unknown'}); use it, stop "
+                "it with `sentinel network down`, or choose another SENTINEL_HOME"
+            ) from None
+        file.truncate(0)
+        file.write(f"{os.getpid()}\n".encode())
+        yield

@@ -1,0 +1,318 @@
+"""Runs the network of `sentinel network up`: a chain, a coordinator, and by default two verifiers of the operator.
+
+The chain is that of `--rpc`, or else an Anvil test chain on this machine. The first start deploys the contracts.
+With a host, the network is *shared*: its coordinator has a public port with TLS, and later starts resume from its
+`NetworkFolder`. Without one it is *local*: it listens on loopback, and its folder is deleted when it stops.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NoReturn
+from urllib.parse import urlsplit
+
+from sentinel_market.network.chain.plan import TransactionPlan
+from sentinel_market.network.hosting.bootstrap import Bootstrapper
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate, read_certificate
+from sentinel_market.network.hosting.folder import NetworkFolder
+from sentinel_market.network.hosting.home import lock_home, start_detached
+from sentinel_market.network.hosting.options import ShareOptions, public_url, resolve_options, to_arguments
+from sentinel_market.network.manifest import Network, load_network
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.network.testnet.anvil import Anvil
+from sentinel_market.network.testnet.local_chain import POLL_SECONDS, LocalChain
+from sentinel_market.network.testnet.process import HOST
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.market import Domain
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.ports import port_error, require_free_port
+from sentinel_market.utils.settings import PasswordSource, Settings
+from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
+
+log = logging.getLogger(__name__)
+
+_TICK_SECONDS: Final = 0.25
+_START_SECONDS: Final = 300
+"""A program has this long to get ready."""
+_FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
+_PORT_SECONDS: Final = 5.0
+"""After kill -9, the earlier run's coordinator may keep its port for this long."""
+_STORAGE_VARIABLES: Final = ("AWS_", "PG")
+"""The prefixes of the variables that hold the coordinator's secrets. No other program gets them."""
+_SECRET_OPTIONS: Final = ("rpc", "database")
+"""These URLs may contain passwords, so they never appear in a command line."""
+
+
+@dataclass(frozen=True)
+class RunningNetwork:
+    """A network that is up. `anvil` is its own test chain, if it has one."""
+
+    supervisor: Supervisor
+    anvil: Anvil | None
+
+    def run_forever(self) -> NoReturn:
+        """Keep the test chain going, and restart programs that end, until Ctrl-C."""
+        warnings = WarningLog(log)
+        while True:
+            try:
+                self.supervisor.restart_ended()
+                if self.anvil is not None:
+                    self.anvil.tick()
+            except (ConfigError, ChainUnavailableError, OSError) as error:  # A full disk, for example, may go away.
+                warnings.warn(error)
+            time.sleep(_TICK_SECONDS)
+
+
+@contextmanager
+def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> Iterator[RunningNetwork]:
+    """Create the home's network if there is none, start it, and stop it at the end.
+
+    Args:
+        host: Where others reach this machine, or None for a local network.
+        given: Those fields of `ShareOptions` that the operator has named this time.
+    """
+    is_local = host is None
+    folder = NetworkFolder.in_home(settings, is_local=is_local)
+    log_dir = settings.home / "logs"
+    with ExitStack() as stack:
+        stack.enter_context(lock_home(settings.home))
+        _require_replaceable(settings)
+        if is_local:
+            stack.enter_context(_forgetting(folder, settings.network_file))
+        options = resolve_options(given, folder.read_options())
+        url = f"http://{HOST}:{options.port}" if host is None else public_url(host, options)
+        address = _listen_address(url, options)
+        _wait_for_port(address, options.port)
+        password = folder.choose_password(settings)
+        certificate = None if is_local else _prepare_certificate(folder, options)
+
+        anvil = None
+        if not options.rpc:
+            anvil = _start_anvil(folder, log_dir / "chain.log", port=options.rpc_port)
+            stack.callback(anvil.stop)
+        # Members must pin a self-signed certificate, because no public authority vouches for it.
+        pin = certificate if options.is_self_signed else None
+        network, verifiers = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
+        network = replace(options.manifest.apply(network), slashing_classes=options.slashing_class, local=is_local)
+
+        # Programs on this machine connect to 127.0.0.1, which no certificate names, so they always pin the certificate.
+        own_url = f"{'http' if certificate is None else 'https'}://{HOST}:{options.port}"
+        network = replace(network, coordinator=url)
+        network.save(folder.coordinator_file)
+        # The members of a local network reach its chain directly, so that they can mint money and move its clock.
+        (network if is_local else replace(network.served_at(own_url), certificate=certificate)).save(folder.member_file)
+
+        supervisor = stack.enter_context(closing(Supervisor(log_dir / "fork-server.log", _base_environment(folder))))
+
+        def start(name: str, words: Sequence[str], variables: Mapping[str, str], is_ready: Callable[[], bool]) -> None:
+            command = [sys.executable, "-P", "-u", "-m", "sentinel_market", "run", *words]
+            program = Program(command=command, log=log_dir / f"{name}.log", environment=variables)
+            supervisor.start(name, program)
+            stack.callback(supervisor.stop, name)  # The verifiers stop before their coordinator does.
+            _wait_for_program(name, is_ready, supervisor=supervisor, anvil=anvil, log_file=program.log)
+
+        domain = Domain(chain_id=network.chain_id, market=network.contracts["Market"], court=network.contracts["Court"])
+        with CoordinatorClient(own_url, domain, certificate=certificate, timeout=5) as coordinator:
+            words = ["coordinator", *_coordinator_arguments(folder, options, address)]
+            variables = _coordinator_variables(folder, options)
+            start("coordinator", words, variables, lambda: _list_online_verifiers(coordinator) is not None)
+            flags = [f"--private-for={account}" for account in options.private_for]
+            flags += ["--device", options.device] if options.device else []
+            variables = _password_variables(password)
+            for name, account in verifiers.items():
+                # Each measures the machine before it is online, and would measure half of it beside the other.
+                # On a local network they measure nothing.
+                is_ready = (lambda: True) if is_local else partial(_is_online, coordinator, account)
+                start(name, ["verifier", name, *flags], variables, is_ready)
+
+        write_atomically(folder.options_file, options.model_dump_json(indent=2))
+        write_atomically(folder.join_line_file, network.join_line(url) + "\n")
+        _replace_symlink(settings.network_file, folder.member_file)
+        yield RunningNetwork(supervisor, anvil)
+
+
+def run_detached(settings: Settings, host: str | None, given: dict[str, Any]) -> int:
+    """Run `run_network` in the background, wait until the network is up, and return the process id."""
+    public = {name: value for name, value in given.items() if name not in _SECRET_OPTIONS}
+    arguments = to_arguments(public if host is None else {"share": host} | public)
+    variables = {
+        "SENTINEL_RPC": ",".join(given.get("rpc", ())),
+        "SENTINEL_DATABASE": given.get("database"),
+        "SENTINEL_PASSWORD": settings.password.value,
+        "SENTINEL_PASSWORD_FILE": settings.password.file,
+    }
+    return start_detached(settings, arguments, {name: str(value) for name, value in variables.items() if value})
+
+
+def _wait_for_program(
+    name: str, is_ready: Callable[[], bool], *, supervisor: Supervisor, anvil: Anvil | None, log_file: Path
+) -> None:
+    """Poll until `is_ready` is true. Raises ConfigError if the program ends, or if the wait takes too long."""
+    deadline = time.monotonic() + _START_SECONDS
+    while not is_ready():
+        if anvil is not None:
+            anvil.tick()
+        if supervisor.exit_code(name) is not None:
+            reason = "".join(read_tail(log_file, 1)).removeprefix("Error: ")
+            raise ConfigError(f"{name} did not start: {reason} (its log is {log_file})")
+        if time.monotonic() > deadline:
+            raise ConfigError(f"{name} was not ready in {_START_SECONDS} s; see {log_file}")
+        time.sleep(_TICK_SECONDS)
+
+
+def _listen_address(url: str, options: ShareOptions) -> str:
+    if options.behind_proxy or urlsplit(url).hostname in (HOST, "localhost"):
+        return HOST
+    return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+
+
+def _list_online_verifiers(coordinator: CoordinatorClient) -> set[str] | None:
+    """Return the verifiers that have announced themselves to the coordinator, or None if it does not answer yet."""
+    try:
+        return {listing.account for listing in coordinator.get_listings() if listing.role == "verifier"}
+    except CoordinatorUnavailableError:
+        return None
+
+
+def _is_online(coordinator: CoordinatorClient, verifier: str) -> bool:
+    return verifier in (_list_online_verifiers(coordinator) or ())
+
+
+def _wait_for_port(address: str, port: int) -> None:
+    deadline = time.monotonic() + _PORT_SECONDS
+    while port_error(address, port) and time.monotonic() < deadline:
+        time.sleep(_TICK_SECONDS)
+    require_free_port(address, port, name="the coordinator", option="--port")
+
+
+def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | None:
+    """Write the coordinator's TLS file, and return the certificate that it will show."""
+    if options.behind_proxy:
+        return None
+    if options.tls_certificate is not None and options.tls_key is not None:
+        write_atomically(folder.tls_file, read_certificate(Path(options.tls_certificate), Path(options.tls_key)))
+    elif not folder.coordinator_file.exists():
+        write_atomically(folder.tls_file, make_certificate())
+    return leaf_certificate(folder.tls_file.read_bytes())
+
+
+def _start_anvil(folder: NetworkFolder, log_file: Path, *, port: int | None) -> Anvil:
+    """Start the test chain: from its saved state if the contracts are deployed, and otherwise as a new chain."""
+    if folder.coordinator_file.exists():
+        if not folder.chain_file.exists():
+            raise ConfigError(f"the chain's state {folder.chain_file} is missing; restore it from a backup")
+        chain_id = load_network(folder.coordinator_file).chain_id
+    else:
+        folder.chain_file.unlink(missing_ok=True)  # The first start did not get far, so nobody has used that chain.
+        # With a random chain id, a signature for one network is invalid on all others.
+        chain_id = _FIRST_TEST_CHAIN_ID + secrets.randbelow(10**9)
+    anvil = Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file, port=port)
+    anvil.start()
+    return anvil
+
+
+def _prepare_chain(
+    folder: NetworkFolder, options: ShareOptions, *, anvil: Anvil | None, password: PasswordSource, pin: str | None
+) -> tuple[Network, dict[str, str]]:
+    """Deploy if needed, and return the network with the chain's own RPC URL, and the operator's verifiers by name.
+
+    Args:
+        anvil: The network's own test chain, or None if it uses the chain of `--rpc`.
+        pin: The only certificate that members will accept from the coordinator. None trusts public authorities.
+    """
+    rpc = options.rpc if anvil is None else (anvil.url,)
+    bootstrapper = Bootstrapper(folder, options, rpc=rpc, password=password.read() or "")
+    if folder.coordinator_file.exists():
+        network = replace(load_network(folder.coordinator_file), rpc=rpc)
+    else:
+        if anvil is not None:
+            for identity in bootstrapper.identities.values():
+                LocalChain(rpc).give_gas(identity.account)
+                LocalChain(rpc).give_gas(identity.hot)
+        plan = TransactionPlan(None)
+        network = replace(bootstrapper.deploy(plan), certificate=pin)
+        if anvil is not None:
+            network = replace(network, faucet=True, poll_seconds=POLL_SECONDS)
+            anvil.save()
+        # Only starting the programs tests the excluded options, so `run_network` stores those afterwards.
+        write_atomically(
+            folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"})
+        )
+        network.save(folder.coordinator_file)
+        plan.acknowledge()
+    return network, bootstrapper.fund_verifiers(network)
+
+
+def _coordinator_arguments(folder: NetworkFolder, options: ShareOptions, address: str) -> list[str]:
+    arguments = ["--host", address, "--port", str(options.port), "--dir", str(folder.path / "coordinator")]
+    if options.behind_proxy:
+        arguments += ["--trusted-proxy", HOST]
+    elif folder.tls_file.exists():
+        arguments += ["--tls-certificate", str(folder.tls_file), "--tls-key", str(folder.tls_file)]
+    return arguments if options.blobs is None else [*arguments, "--blobs", options.blobs]
+
+
+def _base_environment(folder: NetworkFolder) -> dict[str, str]:
+    """Return the environment that all programs share. It has no secret of ours."""
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("SENTINEL_", *_STORAGE_VARIABLES)) or name in ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG")
+    }
+    return inherited | {"SENTINEL_HOME": str(folder.path)}
+
+
+def _coordinator_variables(folder: NetworkFolder, options: ShareOptions) -> dict[str, str]:
+    variables = {name: value for name, value in os.environ.items() if name.startswith(_STORAGE_VARIABLES)}
+    variables["SENTINEL_NETWORK"] = str(folder.coordinator_file)
+    # The database's URL may contain a password, and other users can read a command line.
+    return variables if options.database is None else variables | {"SENTINEL_DATABASE": options.database}
+
+
+def _password_variables(password: PasswordSource) -> dict[str, str]:
+    if password.value is not None:
+        return {"SENTINEL_PASSWORD": password.value}
+    return {"SENTINEL_PASSWORD_FILE": str(password.file)}
+
+
+def _require_replaceable(settings: Settings) -> None:
+    """Raise ConfigError if the home uses a network that it does not run, and which it would forget."""
+    if not settings.network_file.exists():
+        return
+    network = load_network(settings.network_file)
+    if not network.local and not NetworkFolder.in_home(settings).holds(network):
+        raise ConfigError(f"{settings.network_file} is of another network; choose another SENTINEL_HOME for yours")
+
+
+@contextmanager
+def _forgetting(folder: NetworkFolder, network_file: Path) -> Iterator[None]:
+    """Start with an empty folder, and delete it at the end. The home then uses its shared network again, if any."""
+    earlier = network_file.readlink() if network_file.is_symlink() else None
+    shutil.rmtree(folder.path, ignore_errors=True)  # A killed network has left it behind.
+    try:
+        yield
+    finally:
+        shutil.rmtree(folder.path, ignore_errors=True)
+        if earlier is not None and earlier.exists():
+            _replace_symlink(network_file, earlier)
+        elif network_file.is_symlink():
+            network_file.unlink()
+
+
+def _replace_symlink(link: Path, target: Path) -> None:
+    partial = link.with_name(f".{link.name}.link")
+    partial.unlink(missing_ok=True)
+    partial.symlink_to(target)
+    partial.replace(link)

@@ -1,0 +1,298 @@
+"""The options of `sentinel network up`: their defaults, and which of them a later start may change.
+
+A shared network stores its options for the next start. In this module, `given` holds only the options that the operator
+has named this time, and `stored` holds those of the last start.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from sentinel_market.network.chain.deployer import DeploymentParameters, require_safe_periods
+from sentinel_market.network.hosting.manifest_options import (
+    DEFAULT_CONTACT_SECONDS,
+    DEFAULT_GAS_PRICE,
+    DEFAULT_STORAGE_PRICE,
+    ManifestOptions,
+    parse_amount_option,
+)
+from sentinel_market.network.identity import resolve_account, resolve_submitters
+from sentinel_market.network.keys import Keystore
+from sentinel_market.network.testnet.process import HOST
+from sentinel_market.protocol.listing import MAX_PRIVATE_SUBMITTERS
+from sentinel_market.protocol.signing import parse_address
+from sentinel_market.train.config.spec import Digest
+from sentinel_market.utils.amounts import Currency
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import Settings, host_of
+
+TEST_TOKEN: Final = "test"
+"""The value of `--token` that deploys an ERC-20 which anybody can mint."""
+_NO_CLASS: Final = "none"
+"""The value of `--slashing-class` that empties the list."""
+_NUMBER: Final = re.compile("[0-9]+|0[xX][0-9a-fA-F]*")
+_HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(\.(?!-)[A-Za-z0-9-]{1,63})*")
+_FIXED: Final = (
+    "token",
+    "verifier",
+    "owner",
+    "countersignatures",
+    "min_stake",
+    "min_deposit",
+    "fee_bps",
+    "grace_minutes",
+    "slashable_minutes",
+    "confirmations",
+)
+"""These options cannot change. They have gone into the deployment, or into its first transactions."""
+_SHARED_ONLY: Final = frozenset({"rpc", "token", "tls_certificate", "tls_key", "behind_proxy", "database", "blobs"})
+_TEST_TOKEN_DEFAULTS: Final = {"min_stake": "0.1", "grace_minutes": 20, "slashable_minutes": 40}
+
+
+class ShareOptions(BaseModel):
+    """The options of `sentinel network up`, under their own names. The defaults are those for real money.
+
+    Attributes:
+        rpc_port: The port of a local network's chain. None chooses one.
+        rpc: The endpoints of the chain. Without any, the network has a test chain of its own.
+        token: The address of the ERC-20 of stake and pay, or `test`.
+        behind_proxy: Whether a reverse proxy does TLS, so that the coordinator serves plain HTTP on loopback.
+        database: The URL of the coordinator's PostgreSQL database. None uses a file.
+        blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
+        device: Where the operator's verifiers compute. With None they choose, as `sentinel join` does.
+        private_for: The submitters whom the operator's verifiers serve with models that are not public.
+        owner: The account to which the operator offers the ownership after the first admissions. None keeps it.
+        verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
+        slashing_class: See `Manifest.slashing_classes`. They may change, and the network then has a new join line.
+        contact_seconds, gas_price, storage_price: See `ManifestOptions`. They may change in the same way.
+        countersignatures, min_stake, min_deposit: See `Deployment`. The amounts are decimal numbers of the currency.
+        fee_bps: The operator's fee on all pay, in hundredths of a percent.
+        grace_minutes: How long a closed job can still record and pay its last steps.
+        slashable_minutes: How long a worker can still be reported after it has left a job.
+        confirmations: A block counts when so many blocks follow it.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    port: int = 8700
+    rpc_port: int | None = None
+    rpc: tuple[str, ...] = Field(default=(), repr=False)
+    token: str = TEST_TOKEN
+    tls_certificate: str | None = None
+    tls_key: str | None = None
+    behind_proxy: bool = False
+    database: str | None = Field(default=None, repr=False)
+    blobs: str | None = None
+    device: str | None = None
+    private_for: tuple[str, ...] = Field(default=(), max_length=MAX_PRIVATE_SUBMITTERS)
+    owner: str | None = None
+    verifier: tuple[str, ...] = ()
+    slashing_class: tuple[Digest, ...] = Field(default=(), max_length=256)
+    contact_seconds: int = DEFAULT_CONTACT_SECONDS
+    gas_price: str = DEFAULT_GAS_PRICE
+    storage_price: str = DEFAULT_STORAGE_PRICE
+    countersignatures: int = 1
+    min_stake: str = "1"
+    min_deposit: str = "0.01"
+    fee_bps: int = 200
+    grace_minutes: int = 60
+    slashable_minutes: int = 1440
+    confirmations: int = 3
+
+    @property
+    def manifest(self) -> ManifestOptions:
+        """The options that go into the manifest."""
+        return ManifestOptions(
+            contact_seconds=self.contact_seconds, gas_price=self.gas_price, storage_price=self.storage_price
+        )
+
+    @property
+    def is_self_signed(self) -> bool:
+        """Whether the coordinator makes its own TLS certificate, which is then the only one that members accept."""
+        return self.tls_certificate is None and not self.behind_proxy
+
+
+def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: bool) -> dict[str, Any]:
+    """Add a shared network's options from the environment, and convert names to addresses and paths to absolute ones.
+
+    Raises:
+        UserError: A URL, an address or the name of an identity is wrong, or an option is for the other kind of network.
+    """
+    if is_shared and "rpc_port" in given:
+        raise ConfigError("--rpc-port is for a local network; leave it out with --share")
+    if not is_shared and (misplaced := sorted(given.keys() & _SHARED_ONLY)):
+        raise ConfigError(f"{option_flag(misplaced[0])} is for a shared network; add --share HOST")
+    from_environment = {
+        "rpc": settings.rpc,
+        "database": os.environ.get("SENTINEL_DATABASE"),
+        "blobs": os.environ.get("SENTINEL_BLOBS"),
+    }
+    options: dict[str, Any] = {name: value for name, value in from_environment.items() if value and is_shared} | given
+    for url in options.get("rpc", ()):
+        if not re.fullmatch("https?://[!-~]+", url):
+            raise ConfigError(f"--rpc: {host_of(url)!r} is no URL that starts with http:// or https://")
+    keystore = Keystore(settings.keys_dir)
+    if "verifier" in options:
+        accounts = {resolve_account(keystore, text) for text in options["verifier"]}
+        options["verifier"] = tuple(sorted(accounts, key=str.lower))
+    if "owner" in options:
+        options["owner"] = resolve_account(keystore, options["owner"])
+    if "private_for" in options:
+        options["private_for"] = resolve_submitters(keystore, options["private_for"])
+    for name in options.keys() & {"tls_certificate", "tls_key"}:
+        options[name] = str(Path(options[name]).absolute())
+    if options.get("token", TEST_TOKEN) != TEST_TOKEN:
+        options["token"] = parse_address(options["token"])
+    return options
+
+
+def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> ShareOptions:
+    """Return the options of this run. What was not given comes from the stored network, or else from the defaults.
+
+    Raises:
+        ConfigError: The options contradict each other or the stored network.
+    """
+    if ("tls_certificate" in given) != ("tls_key" in given):
+        raise ConfigError("--tls-certificate and --tls-key belong together; give both")
+    if "tls_certificate" in given and "behind_proxy" in given:
+        raise ConfigError("with --behind-proxy the proxy has the certificate; leave out --tls-certificate")
+    if "tls_certificate" in given or "behind_proxy" in given:
+        # A new choice for TLS replaces all three stored options.
+        given = {"tls_certificate": None, "tls_key": None, "behind_proxy": False} | given
+    if "slashing_class" in given:
+        given = given | {"slashing_class": _parse_class_ids(given["slashing_class"])}
+    defaults = _choose_defaults(given) if stored is None else dict(stored)
+    try:
+        options = ShareOptions(**defaults | given)
+    except ValidationError as error:
+        problem = error.errors()[0]
+        flag = option_flag(str(problem["loc"][0]))
+        raise ConfigError(f"{flag} {problem['input']!r} is not allowed; see `sentinel network up --help`") from None
+    if stored is not None:
+        _require_same_network(options, stored)
+    return options
+
+
+def _parse_class_ids(texts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the ids of `--slashing-class`. They are sorted, so that their order does not change the join line."""
+    if texts == (_NO_CLASS,):
+        return ()
+    for text in texts:
+        if not re.fullmatch("[0-9a-f]{64}", text):
+            raise ConfigError(
+                f"--slashing-class {text!r} is no id; give the 64 digits that `sentinel doctor --device cuda` prints, "
+                f"or only {_NO_CLASS}"
+            )
+    return tuple(sorted(set(texts)))
+
+
+def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:
+    if "rpc" in given and "token" not in given:
+        raise ConfigError("--rpc needs the currency too; add --token ADDRESS, or --token test for play money")
+    is_test_money = given.get("token", TEST_TOKEN) == TEST_TOKEN
+    if "rpc" not in given and not is_test_money:
+        raise ConfigError(f"--token {given['token']} needs its chain; add --rpc URL")
+    defaults = dict(_TEST_TOKEN_DEFAULTS) if is_test_money else {}
+    if "rpc" not in given:
+        defaults["confirmations"] = 0  # The network's own test chain never reorganizes.
+    return defaults
+
+
+def _require_same_network(options: ShareOptions, stored: ShareOptions) -> None:
+    advice = "leave the option out, or make a new network with another SENTINEL_HOME"
+    if options.rpc and not stored.rpc:
+        raise ConfigError(f"--rpc does not fit this network, which has its own test chain; {advice}")
+    if stored.is_self_signed and not options.is_self_signed:
+        flag = "--behind-proxy" if options.behind_proxy else "--tls-certificate"
+        raise ConfigError(f"{flag} does not fit this network, whose members trust only its own certificate; {advice}")
+    for name in _FIXED:
+        value = getattr(stored, name)
+        if getattr(options, name) != value:
+            if isinstance(value, tuple):
+                value = ", ".join(value) or None
+            value = "the operator's own" if value is None else value
+            raise ConfigError(f"{option_flag(name)} cannot change, and this network was made with {value}; {advice}")
+
+
+def option_flag(name: str) -> str:
+    """Return the option of the command line that sets a field."""
+    return "--" + name.replace("_", "-")
+
+
+def to_arguments(given: dict[str, Any]) -> list[str]:
+    """Return the command line that gives these options again."""
+    arguments = []
+    for name, value in given.items():
+        if value is True:
+            arguments.append(option_flag(name))
+        else:
+            arguments += [f"{option_flag(name)}={part}" for part in (value if isinstance(value, tuple) else (value,))]
+    return arguments
+
+
+def public_url(host: str, options: ShareOptions) -> str:
+    """Return where others reach the coordinator. A host may end in `:PORT`, if a router or a proxy has another port.
+
+    Raises:
+        ConfigError: The host is no name and no IP address.
+    """
+    match = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", host)
+    default_port = 443 if options.behind_proxy else options.port
+    name = match[1] if match else host
+    port = int(match[2]) if match else default_port
+    try:
+        address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
+        # For any host but 127.0.0.1, the coordinator listens on all interfaces, unless it is behind a proxy.
+        if (
+            (getattr(address, "ipv4_mapped", None) or address).is_loopback
+            and str(address) != HOST
+            and not options.behind_proxy
+        ):
+            raise ConfigError(f"--share {host!r} cannot be used; for a network of this machine alone, give {HOST}")
+        is_valid = not address.is_unspecified and "%" not in name
+        name = f"[{address}]" if address.version == 6 else str(address)
+    except ValueError:
+        # The system would read a name that ends in a number, such as 127.1, as an IP address.
+        is_valid = _HOST_NAME.fullmatch(name) is not None and not _NUMBER.fullmatch(name.rpartition(".")[2])
+    if not is_valid or not 0 < port < 2**16:
+        raise ConfigError(
+            f"--share {host!r} is no host; give the name or the IP address under which others reach this machine"
+        )
+    return f"https://{name}" if port == 443 else f"https://{name}:{port}"
+
+
+def contract_parameters(options: ShareOptions, currency: Currency, *, operator: str) -> DeploymentParameters:
+    """Return the parameters of the deployment. The operator is the first owner, and gets the fees.
+
+    Raises:
+        ConfigError: An amount or a period is wrong.
+    """
+    min_stake = parse_amount_option("--min-stake", options.min_stake, currency)
+    min_deposit = parse_amount_option("--min-deposit", options.min_deposit, currency)
+    # A drop needs no countersignature, so it must cost less than a slash.
+    if not 0 < min_deposit <= min_stake // 4:
+        raise ConfigError(
+            f"--min-deposit is {options.min_deposit}; choose more than 0, and at most a quarter of --min-stake "
+            f"{options.min_stake}"
+        )
+    options.manifest.parse_prices(currency)  # A mistake must show before the deployment is paid for.
+    parameters = DeploymentParameters(
+        owner=operator,
+        min_stake=min_stake,
+        min_deposit=min_deposit,
+        countersignatures=options.countersignatures,
+        grace_period=60 * options.grace_minutes,
+        slashable_period=60 * options.slashable_minutes,
+        coordinator=operator,
+        coordinator_fee_bps=options.fee_bps,
+        currency=currency,
+        token=None if options.token == TEST_TOKEN else options.token,
+    )
+    require_safe_periods(parameters)
+    return parameters

@@ -1,0 +1,99 @@
+"""Chooses the identity that a command uses, writes the first password, and rotates hot keys."""
+
+from __future__ import annotations
+
+import fcntl
+import secrets
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.keys import Keystore
+from sentinel_market.protocol.listing import ANY_SUBMITTER
+from sentinel_market.protocol.signing import parse_address
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.settings import Settings
+
+SUBMITTER: Final = "submitter"
+"""The default name of the identity that pays for jobs. Workers and verifiers are named after their role."""
+_OTHER_ROLES: Final = ("worker", "verifier", "owner")
+
+
+def resolve_account(keystore: Keystore, name_or_address: str) -> str:
+    """Return the address itself with its checksum, or the account of the identity with that name."""
+    if name_or_address.startswith("0x"):
+        return parse_address(name_or_address)
+    return keystore.get(name_or_address).account
+
+
+def resolve_submitters(keystore: Keystore, texts: Iterable[str]) -> tuple[str, ...]:
+    """Return the accounts of `--private-for`, sorted and each once. `*` stays as it is."""
+    return tuple(sorted({text if text == ANY_SUBMITTER else resolve_account(keystore, text) for text in texts}))
+
+
+def choose_submitter(keystore: Keystore) -> str:
+    """Return the name of the identity that pays for jobs. It may not exist yet.
+
+    That is `submitter`, unless the home has exactly one identity that is not named after another role.
+
+    Raises:
+        ConfigError: The home has several such identities, and none is named `submitter`.
+    """
+    names = [identity.name for identity in keystore.identities() if identity.name not in _OTHER_ROLES]
+    if not names or SUBMITTER in names:
+        return SUBMITTER
+    if len(names) > 1:
+        raise ConfigError(f"say with --key which identity is the submitter: {', '.join(names)}")
+    return names[0]
+
+
+def choose_only_identity(keystore: Keystore) -> str:
+    """Return the name of the home's only identity. Raises ConfigError if there is none, or if there are several."""
+    names = [identity.name for identity in keystore.identities()]
+    if not names:
+        raise ConfigError(f"there are no keys in {keystore.directory}; set SENTINEL_HOME to where they are")
+    if len(names) > 1:
+        raise ConfigError(f"say with --key which identity you mean: {', '.join(names)}")
+    return names[0]
+
+
+@contextmanager
+def lock_key_creation(settings: Settings) -> Iterator[None]:
+    """Let one command at a time make the password and the keys of a home, so that none overwrites another's."""
+    settings.home.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with (settings.home / "keys.lock").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def write_first_password(settings: Settings) -> bool:
+    """Write a random password to the home, unless a password is set or keys exist. Return whether it was written."""
+    if settings.password.read() is not None or any(settings.keys_dir.glob("*.json")):
+        return False
+    write_atomically(settings.home_password_file, secrets.token_urlsafe(32) + "\n")
+    return True
+
+
+def rotate_hot_key(chain: ChainClient, keystore: Keystore, name: str, *, password: str) -> Path:
+    """Register a new hot key for an identity, and return the file of the retired one.
+
+    The new key is saved before it is registered, so a second call finishes an interrupted rotation.
+
+    Args:
+        chain: A client that sends with the identity's cold key.
+    """
+    account = chain.vault.get_account(chain.address)
+    with keystore.lock(name):
+        hot_key = keystore.next_hot(name, password, light=chain.network.local).address
+        if account.hot_key != hot_key:
+            chain.vault.set_hot_key(hot_key, account.hot_key_limit)
+        return keystore.rotate(name)
+
+
+def simulate_rotation(chain: ChainClient) -> None:
+    """Add the transaction of a rotation to the plan of a dry run, without making a key."""
+    placeholder = "0x" + "f" * 40
+    chain.vault.set_hot_key(placeholder, chain.vault.get_account(chain.address).hot_key_limit)

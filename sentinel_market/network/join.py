@@ -1,0 +1,149 @@
+"""Joins a network: downloads its manifest, verifies it against the join line, and saves the network file.
+
+Because the join line has the manifest's digest, an impostor cannot replace the contracts' addresses or the pinned TLS
+certificate. A home uses one network at a time.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Final
+from urllib.parse import urlsplit
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.manifest import (
+    DIGEST_DIGITS,
+    MAX_FILE_BYTES,
+    Manifest,
+    Network,
+    digest_manifest,
+    load_network,
+    parse_manifest,
+)
+from sentinel_market.network.transport.http import HttpClient
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.settings import Settings, host_of, is_loopback
+
+_TIMEOUT_SECONDS: Final = 20
+_COPY_HINT: Final = "copy the whole line from the network's operator, such as https://market.example:8700#DIGEST"
+
+
+@dataclass(frozen=True)
+class JoinLine:
+    """The address of a coordinator, and the digest of the manifest that it must serve."""
+
+    url: str
+    digest: str
+
+
+def parse_join_line(text: str) -> JoinLine:
+    """Read a join line. Raises ConfigError."""
+    url, _, digest = text.strip().partition("#")
+    try:
+        parts = urlsplit(url)
+        has_host = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        has_host = False
+    if not has_host or not re.fullmatch(r"https?://[!-~]+", url) or re.search("[@?]", url):
+        raise ConfigError(f"{host_of(url)[:80]!r} does not begin a join line; {_COPY_HINT}")
+    if not re.fullmatch(f"[0-9a-fA-F]{{{DIGEST_DIGITS}}}", digest):
+        raise ConfigError(f"{url} must be followed by # and a digest of {DIGEST_DIGITS} digits; {_COPY_HINT}")
+    if parts.scheme == "http" and not is_loopback(parts.hostname or ""):
+        raise ConfigError(f"{url} is not encrypted, and is not this machine; use a line that begins with https://")
+    return JoinLine(url.rstrip("/"), digest.lower())
+
+
+def fetch_manifest(line: JoinLine) -> Manifest:
+    """Return the manifest that has the line's digest, from a server that has the manifest's certificate.
+
+    Raises:
+        ConfigError: The server is not that of the line.
+        CoordinatorUnavailableError: The server does not answer.
+        ProtocolMismatchError: The server uses another version of the protocol.
+    """
+    # The certificate is in the manifest, so the first connection cannot check it. The digest is the check.
+    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
+    try:
+        content = _download_manifest(line.url, unverified, is_verified=False)
+    except CoordinatorUnavailableError as error:
+        raise CoordinatorUnavailableError(f"{error}; check the address, or ask its operator whether it runs") from None
+    if digest_manifest(content) != line.digest:
+        raise ConfigError(
+            f"{line.url} serves another network than the one with the digest {line.digest}; ask the operator for "
+            "the present join line"
+        )
+    certificate = parse_manifest(content, ignore_unknown=True).certificate
+    try:  # The second download checks that the server has the manifest's certificate, and this program's version.
+        _download_manifest(line.url, client_context(certificate), is_verified=True)
+    except CoordinatorUnavailableError as error:
+        raise ConfigError(
+            f"{error}, when the network's certificate is required; if a proxy opens your TLS connections, "
+            "use a link without it, and otherwise tell the operator"
+        ) from None
+    return parse_manifest(content)
+
+
+def join_network(settings: Settings, text: str) -> Network:
+    """Check the network of a join line, save it as the home's network, and return it.
+
+    A home may join the same network again, for example after the coordinator has moved to another address.
+
+    Raises:
+        UserError: The line is wrong, the chain lacks the contracts, or the home has another network.
+        CoordinatorUnavailableError, ProtocolMismatchError: See `fetch_manifest`.
+    """
+    line = parse_join_line(text)
+    earlier = load_network(settings.network_file) if settings.network_file.exists() else None
+    if earlier is not None and _is_operator_of(earlier, line):
+        return earlier
+    network = fetch_manifest(line).served_at(line.url)
+    if earlier is not None:
+        _require_same_network(settings, earlier, network)
+        if not earlier.uses_rpc_relay:
+            network = replace(network, rpc=earlier.rpc)
+    # Connecting checks that the chain has the contracts.
+    ChainClient.connect(replace(network, rpc=settings.rpc or network.rpc)).close()
+    network.save(settings.network_file)
+    return network
+
+
+def _is_operator_of(network: Network, line: JoinLine) -> bool:
+    """Return whether `network` is the line's network with a pinned certificate that its manifest does not have.
+
+    Only the operator's own home has that, if the certificate is from a public authority. See `network.hosting.launch`.
+    """
+    manifest = replace(network, certificate=None).manifest_bytes()
+    return network.certificate is not None and digest_manifest(manifest) == line.digest
+
+
+def _require_same_network(settings: Settings, earlier: Network, network: Network) -> None:
+    """Raise ConfigError unless `network` is the one that the home has joined earlier.
+
+    Two test chains may have the same contract addresses, so the certificates are compared too.
+    """
+    if earlier.local:
+        raise ConfigError(
+            f"{settings.home} uses a local network; stop it with `sentinel network down`, or set SENTINEL_HOME to "
+            "another folder"
+        )
+    if any(getattr(earlier, name) != getattr(network, name) for name in ("chain_id", "contracts", "certificate")):
+        raise ConfigError(
+            f"{settings.home} has joined another network, at {host_of(earlier.coordinator or earlier.rpc[0])}; set "
+            f"SENTINEL_HOME to another folder, or take your money out and delete {settings.network_file}"
+        )
+
+
+def _download_manifest(url: str, tls: ssl.SSLContext, *, is_verified: bool) -> bytes:
+    with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=tls, is_coordinator=is_verified)) as http:
+        response = http.request("GET", "/manifest", headers={}, max_bytes=MAX_FILE_BYTES)
+    if response.status == 429 or response.status >= 500:
+        raise CoordinatorUnavailableError(f"the coordinator at {url} cannot answer now (status {response.status})")
+    if response.status != 200 or response.body is None:
+        raise ConfigError(f"{url} serves no manifest of a network (status {response.status}); {_COPY_HINT}")
+    return response.body

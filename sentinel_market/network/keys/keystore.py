@@ -1,0 +1,255 @@
+"""Encrypted keys on disk, in `NAME.cold.json` and `NAME.hot.json`, readable only by their owner.
+
+During a rotation, `NAME.hot-next.json` is the hot key that is not yet registered on chain. A retired key is kept as
+`NAME.hot-ADDRESS.json`, because it may still hold gas.
+
+The format is Web3 Secret Storage version 3 with scrypt, which any wallet can import. A *light* key decrypts in 0.02 s
+instead of 0.7 s and 256 MiB, and is meant for local networks with test funds.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from sentinel_market.network.keys.keylock import KeyLock
+from sentinel_market.protocol.signing import CURVE_ORDER, SigningKey, to_checksum_address
+from sentinel_market.utils.errors import KeystoreError
+from sentinel_market.utils.files import describe_os_error, write_atomically
+
+Kind = Literal["hot", "cold"]
+NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
+SCRYPT_N: Final = 262_144
+SCRYPT_N_LIGHT: Final = 4_096
+_MAX_FILE_BYTES: Final = 64 * 1024
+
+
+class ColdKey(SigningKey):
+    """The key of an account. Unlike a hot key, it can deposit, post jobs and name the recipient of withdrawals."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return f"ColdKey({self.address})"
+
+
+@dataclass(frozen=True)
+class Identity:
+    """A name with the addresses of its account and its hot key. It contains no secret."""
+
+    name: str
+    account: str
+    hot: str
+
+
+class Keystore:
+    """Creates, lists and decrypts the key files of one folder."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def path(self, name: str, kind: Kind) -> Path:
+        """Return the file of a key."""
+        return self.directory / f"{_require_name(name)}.{kind}.json"
+
+    def create(self, name: str, password: str, *, light: bool = False) -> Identity:
+        """Create both keys of a new identity. An existing key is never overwritten."""
+        for kind in ("hot", "cold"):
+            file = self.path(name, kind)
+            if file.exists():
+                raise KeystoreError(f"{file} already exists; choose a name other than {name!r}")
+        return self.complete(name, password, light=light)
+
+    def complete(self, name: str, password: str, *, light: bool = False) -> Identity:
+        """Make the keys that an identity lacks, for example after a crash. The password must open its cold key."""
+        if not password:
+            raise KeystoreError("the password is empty; choose one, because it protects your funds")
+        cold, hot = self.path(name, "cold"), self.path(name, "hot")
+        if cold.exists() or hot.exists():
+            self.open_cold(name, password)
+        for file in (cold, hot):
+            if not file.exists():
+                _write_new_key(file, password, light=light)
+        return self.get(name)
+
+    def has(self, name: str) -> bool:
+        """Return whether both keys of an identity are there."""
+        return self.path(name, "cold").exists() and self.path(name, "hot").exists()
+
+    def identities(self) -> list[Identity]:
+        """Return the identities that have both keys, sorted by name."""
+        names = sorted(file.name.removesuffix(".hot.json") for file in self.directory.glob("*.hot.json"))
+        return [self.get(name) for name in names if NAME_PATTERN.fullmatch(name) and self.path(name, "cold").exists()]
+
+    def get(self, name: str) -> Identity:
+        """Return the addresses of an identity. That needs no password."""
+        return Identity(
+            name, self._read_address(self.path(name, "cold"), name), self._read_address(self.path(name, "hot"), name)
+        )
+
+    def hot_keys(self, name: str) -> dict[str, Path]:
+        """Return the files of an identity's hot keys by their addresses. The present key comes before the retired."""
+        files = [self.path(name, "hot"), *sorted(self.directory.glob(f"{name}.hot-0x*.json"))]
+        return {self._read_address(file, name): file for file in files}
+
+    def open_hot(self, name: str, password: str) -> SigningKey:
+        """Decrypt the hot key, without locking it."""
+        return SigningKey(self._decrypt_file(self.path(name, "hot"), name, password))
+
+    def open_cold(self, name: str, password: str) -> ColdKey:
+        """Decrypt the key of the account."""
+        return ColdKey(self._decrypt_file(self.path(name, "cold"), name, password))
+
+    def lock(self, name: str) -> KeyLock:
+        """Return the lock of the hot key, not yet taken. A copy of the key under another name has the same lock."""
+        address = self.get(name).hot
+        return KeyLock(self.directory / "locks" / f"{address.lower()}.lock", label=f"{name} ({address})")
+
+    @contextmanager
+    def use_hot(self, name: str, password: str) -> Iterator[SigningKey]:
+        """Lock and decrypt the hot key for a program that runs with it."""
+        with self.lock(name):
+            yield self.open_hot(name, password)
+
+    def add_identity(
+        self, name: str, *, cold: dict[str, Any], hot: dict[str, Any], retired: list[dict[str, Any]], password: str
+    ) -> None:
+        """Add the encrypted keys of an identity. Nothing is overwritten, and the password must open them all."""
+        _require_different_keys(name, cold, hot)
+        files = {self.path(name, "cold"): cold, self.path(name, "hot"): hot}
+        for content in retired:
+            address = _parse_address(content, self.path(name, "hot")).lower()
+            files[self.directory / f"{name}.hot-{address}.json"] = content
+        self._add_files(files, password)
+
+    def add_key(self, name: str, kind: Kind, content: Mapping[str, Any], *, password: str) -> str:
+        """Add one encrypted key, and return its address. The password must also open the identity's other key."""
+        other_file = self.path(name, "hot" if kind == "cold" else "cold")
+        if other_file.exists():
+            self._decrypt_file(other_file, name, password)
+            _require_different_keys(name, self.read_encrypted(other_file, name), content)
+        file = self.path(name, kind)
+        self._add_files({file: dict(content)}, password)
+        return self._read_address(file, name)
+
+    def _add_files(self, files: Mapping[Path, dict[str, Any]], password: str) -> None:
+        for file in files:
+            if file.exists():
+                raise KeystoreError(f"{file} already exists; choose another --name")
+        for file, content in files.items():
+            decrypt_key(content, file, password)
+        for file, content in files.items():
+            write_atomically(file, json.dumps(content))
+
+    def next_hot(self, name: str, password: str, *, light: bool = False) -> SigningKey:
+        """Return the key that will replace the hot key. It is made once, so an interrupted rotation reuses it."""
+        self.open_hot(name, password)  # Check the password, so that the old and the new key share it.
+        file = self._next_path(name)
+        if not file.exists():
+            _write_new_key(file, password, light=light)
+        return SigningKey(self._decrypt_file(file, name, password))
+
+    def rotate(self, name: str) -> Path:
+        """Put the next hot key in the place of the present one, and return the file of the retired key."""
+        present = self.path(name, "hot")
+        retired = self.directory / f"{name}.hot-{self._read_address(present, name).lower()}.json"
+        if not retired.exists():
+            os.link(present, retired)
+        self._next_path(name).replace(present)
+        return retired
+
+    def _next_path(self, name: str) -> Path:
+        return self.directory / f"{_require_name(name)}.hot-next.json"
+
+    def list_exposed_files(self) -> list[Path]:
+        """Return the files and folders that others than their owner can read."""
+        paths = [self.directory, *sorted(self.directory.glob("*.json"))]
+        return [path for path in paths if path.exists() and path.stat().st_mode & 0o077]
+
+    def read_encrypted(self, file: Path, name: str) -> dict[str, Any]:
+        """Return the content of a key file of the identity with this name."""
+        try:
+            if file.stat().st_size > _MAX_FILE_BYTES:
+                raise KeystoreError(f"{file} is too large for a keystore; restore it from a backup")
+            content = json.loads(file.read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            known = ", ".join(sorted(key.name.removesuffix(".hot.json") for key in self.directory.glob("*.hot.json")))
+            raise KeystoreError(
+                f"there is no key {name!r}: {file} is missing; known here: {known or 'none'}. "
+                f"Make one with `sentinel key new {name}`, or set SENTINEL_HOME to where it is"
+            ) from None
+        except OSError as error:
+            raise KeystoreError(describe_os_error(error, file)) from None
+        except ValueError as error:
+            raise KeystoreError(f"cannot read the keystore {file}: {error}; restore it from a backup") from None
+        if not isinstance(content, dict) or not isinstance(content.get("address"), str):
+            raise KeystoreError(f"{file} is not a keystore; restore it from a backup")
+        return content
+
+    def _read_address(self, file: Path, name: str) -> str:
+        return _parse_address(self.read_encrypted(file, name), file)
+
+    def _decrypt_file(self, file: Path, name: str, password: str) -> bytes:
+        return decrypt_key(self.read_encrypted(file, name), file, password)
+
+
+def decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
+    """Return the secret of an encrypted key. The KeystoreError names `file`."""
+    from eth_keyfile.keyfile import decode_keyfile_json
+
+    try:
+        secret = bytes(decode_keyfile_json(content, password.encode("utf-8")))
+    except ValueError:  # The MAC does not match.
+        raise KeystoreError(
+            f"wrong password for {file}; set SENTINEL_PASSWORD (or SENTINEL_PASSWORD_FILE) to the one it was "
+            "made with, or unset both to be asked"
+        ) from None
+    except (KeyError, TypeError, NotImplementedError) as error:
+        raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
+    try:
+        address = SigningKey(secret).address
+    except ValueError:
+        raise KeystoreError(f"{file} holds no valid key; restore it from a backup") from None
+    if address != _parse_address(content, file):
+        raise KeystoreError(f"{file} holds a key that does not match its address; restore it from a backup")
+    return secret
+
+
+def _write_new_key(file: Path, password: str, *, light: bool) -> None:
+    from eth_keyfile.keyfile import create_keyfile_json
+
+    iterations = SCRYPT_N_LIGHT if light else SCRYPT_N
+    content = create_keyfile_json(_new_secret(), password.encode("utf-8"), kdf="scrypt", iterations=iterations)
+    write_atomically(file, json.dumps(content))
+
+
+def _parse_address(content: dict[str, Any], file: Path) -> str:
+    text = content["address"].lower().removeprefix("0x")
+    if not re.fullmatch(r"[0-9a-f]{40}", text):
+        raise KeystoreError(f"{file} holds no address; restore it from a backup")
+    return to_checksum_address(text)
+
+
+def _require_different_keys(name: str, first: Mapping[str, Any], second: Mapping[str, Any]) -> None:
+    if first["address"].lower().removeprefix("0x") == second["address"].lower().removeprefix("0x"):
+        raise KeystoreError(f"the hot key of {name} would be its cold key; import a different one as hot")
+
+
+def _require_name(name: str) -> str:
+    if not NAME_PATTERN.fullmatch(name):
+        raise KeystoreError(f"{name!r} is not a key name: 1 to 32 lower-case letters, digits, dashes or underscores")
+    return name
+
+
+def _new_secret() -> bytes:
+    while True:
+        secret = secrets.token_bytes(32)
+        if 0 < int.from_bytes(secret, "big") < CURVE_ORDER:
+            return secret

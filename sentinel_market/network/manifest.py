@@ -1,0 +1,219 @@
+"""The network file, which tells a program which chain, contracts and coordinator to use.
+
+The `Manifest` is the same for all members, and the digest in the join line authenticates it. A `Network` adds this
+machine's URLs, and is saved as the network file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import operator
+import ssl
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError, with_config
+
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.protocol.market import Address
+from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.train.config.spec import ComputeClass, Digest, describe_errors
+from sentinel_market.utils.amounts import TEST_CURRENCY, Currency, use_currency
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.settings import Settings, host_of
+from sentinel_market.utils.text import escape_controls
+
+CONTRACTS: Final = ("Token", "VerifierRegistry", "StakeVault", "Market", "Court")
+
+MAX_FILE_BYTES: Final = 64 * 1024
+SYMBOL_PATTERN: Final = r"^[A-Za-z0-9.$_-]{1,16}$"
+DIGEST_DIGITS: Final = 32
+
+
+def _require_all_contracts(contracts: dict[str, str]) -> dict[str, str]:
+    if sorted(contracts) != sorted(CONTRACTS):
+        raise ValueError(f"it must name {', '.join(CONTRACTS)}")
+    return {name: to_checksum_address(address) for name, address in contracts.items()}
+
+
+def _require_certificate(text: str) -> str:
+    try:
+        client_context(text)
+    except (ssl.SSLError, ValueError, TypeError):
+        raise ValueError("it is not a PEM certificate") from None
+    return text
+
+
+_Url = Annotated[str, Field(pattern=r"^https?://[!-~]+$")]
+
+
+@with_config(ConfigDict(strict=True, extra="forbid"))
+@dataclass(frozen=True, kw_only=True)
+class Manifest:
+    """What all members of a network agree on. It names no host, so its digest survives a change of address.
+
+    Attributes:
+        contracts: The address of each contract, by its name.
+        abi_version: The version of the contracts' interface that was deployed.
+        deployed_block: The contracts have no events before this block.
+        symbol: The symbol of the ERC-20 in which the network stakes and pays.
+        decimals: The decimals of that ERC-20.
+        confirmations: A block counts as final when this many blocks follow it.
+        poll_seconds: How often programs poll the chain. It is about the time of a block.
+        certificate: The only certificate (PEM) that the coordinator may show. None trusts public authorities.
+        contact_seconds: Verifiers drop a worker that has been out of contact for this long.
+        gas_price: What a million gas is worth, in base units. Verifiers accept only jobs that pay for their records.
+        storage_price: What the coordinator asks for a gigabyte and a day, in base units.
+        slashing_classes: The ids of the compute classes in which the operator has enabled slashing. A GPU's native
+            class needs that, and so does the portable class unless the currency is a test token.
+        test_token: Whether the currency is the test token, which anybody can mint.
+        faucet: Whether the coordinator gives away test funds and gas.
+    """
+
+    chain_id: Annotated[int, Field(ge=1, lt=2**64)]
+    contracts: Annotated[dict[str, Address], AfterValidator(_require_all_contracts)]
+    abi_version: str
+    deployed_block: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    symbol: Annotated[str, Field(pattern=SYMBOL_PATTERN)] = TEST_CURRENCY.symbol
+    decimals: Annotated[int, Field(ge=0, le=36)] = TEST_CURRENCY.decimals
+    confirmations: Annotated[int, Field(ge=0, le=10_000)] = 0
+    poll_seconds: Annotated[float, Field(ge=0.05, le=60)] = 2.0
+    certificate: Annotated[str, AfterValidator(_require_certificate)] | None = None
+    contact_seconds: Annotated[int, Field(ge=1, le=3600)] = 60
+    gas_price: Annotated[int, Field(ge=0, lt=2**80)] = 0
+    storage_price: Annotated[int, Field(ge=0, lt=2**80)] = 0
+    slashing_classes: Annotated[tuple[Digest, ...], Field(max_length=256)] = ()
+    test_token: Annotated[bool, Field(exclude_if=operator.not_)] = False
+    faucet: bool = False
+
+    def slashes_in(self, compute_class: ComputeClass) -> bool:
+        """Return whether a false step in this class costs stake."""
+        return compute_class.is_slashable(self.slashing_classes, test_token=self.test_token)
+
+    def manifest_bytes(self) -> bytes:
+        """Return the manifest as the coordinator serves it. Of a `Network`, it leaves out the URLs."""
+        return _MANIFEST_ADAPTER.dump_json(Manifest(**_manifest_fields(self)), indent=2) + b"\n"
+
+    def join_line(self, url: str) -> str:
+        """Return what others give to `sentinel join`, for a coordinator at this URL."""
+        return f"{url.rstrip('/')}#{digest_manifest(self.manifest_bytes())}"
+
+    def served_at(self, url: str) -> Network:
+        """Return the network whose coordinator is at this URL. The coordinator also forwards requests to the chain."""
+        url = url.rstrip("/")
+        return Network(**_manifest_fields(self), rpc=(f"{url}/rpc",), coordinator=url)
+
+    @property
+    def currency(self) -> Currency:
+        """The currency of stake and pay."""
+        return Currency(self.symbol, self.decimals)
+
+
+@with_config(ConfigDict(strict=True, extra="forbid"))
+@dataclass(frozen=True, kw_only=True)
+class Network(Manifest):
+    """A manifest, and the URLs at which this machine reaches the chain and the coordinator.
+
+    Attributes:
+        rpc: The URLs of the chain's nodes. They may contain API keys.
+        coordinator: The coordinator's URL.
+        local: Whether this is an ephemeral chain on this machine, with test funds and light keystores.
+    """
+
+    rpc: Annotated[tuple[_Url, ...], Field(min_length=1)] = field(repr=False)
+    coordinator: _Url | None = None
+    local: bool = False
+
+    @property
+    def uses_rpc_relay(self) -> bool:
+        """Whether the chain is reached only through the coordinator, and not through a node of one's own."""
+        return self.rpc == (f"{self.coordinator}/rpc",)
+
+    @property
+    def pinned_endpoints(self) -> dict[str, str]:
+        """The RPC endpoints that the coordinator serves, each with the certificate that it must show."""
+        if self.certificate is None or self.coordinator is None:
+            return {}
+        return {url: self.certificate for url in self.rpc if host_of(url) == host_of(self.coordinator)}
+
+    def redacted(self) -> Network:
+        """Return a copy that anybody may see. It keeps only the hosts of the RPC endpoints."""
+        return replace(self, rpc=tuple(map(host_of, self.rpc)))
+
+    def require_coordinator(self) -> str:
+        """Return the coordinator's URL. Raises ConfigError if there is none."""
+        if self.coordinator is None:
+            raise ConfigError("no coordinator is known: set SENTINEL_COORDINATOR or name one in the network file")
+        return self.coordinator
+
+    def save(self, path: Path) -> None:
+        """Write the network file."""
+        write_atomically(path, _NETWORK_ADAPTER.dump_json(self, indent=2) + b"\n")
+
+
+_MANIFEST_ADAPTER: Final = TypeAdapter(Manifest)
+_NETWORK_ADAPTER: Final = TypeAdapter(Network)
+
+
+def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
+    return {member.name: getattr(manifest, member.name) for member in fields(Manifest)}
+
+
+def digest_manifest(content: bytes) -> str:
+    """Return the digest of a join line: the first 128 bits of the manifest's SHA-256, in hex."""
+    return hashlib.sha256(content).hexdigest()[:DIGEST_DIGITS]
+
+
+def parse_manifest(content: bytes, *, ignore_unknown: bool = False) -> Manifest:
+    """Parse a manifest whose digest was checked. One of a later version may have unknown fields. Raises ConfigError."""
+    try:
+        return _MANIFEST_ADAPTER.validate_json(content, extra="ignore" if ignore_unknown else "forbid")
+    except ValidationError as error:
+        problems = "; ".join(describe_errors(error)[:3])
+        raise ConfigError(f"the network's manifest is wrong ({problems}); tell its operator") from None
+
+
+def parse_network(content: bytes, source: str) -> Network:
+    """Parse a network file. The ConfigError names `source` and all that is wrong."""
+    if len(content) > MAX_FILE_BYTES:
+        raise ConfigError(f"{source} is too large for a network file")
+    try:
+        return _NETWORK_ADAPTER.validate_json(content)
+    except ValidationError as error:
+        problems = [
+            f"{'.'.join(map(str, problem['loc'])) or 'the file'}: {problem['msg']}" for problem in error.errors()[:5]
+        ]
+        raise ConfigError(
+            f"the network file {source} is wrong ({escape_controls('; '.join(problems))}); get it again from the "
+            "network's operator, or start a local network with `sentinel network up`"
+        ) from None
+
+
+def load_network(path: Path) -> Network:
+    """Read a network file. Raises ConfigError."""
+    try:
+        with path.open("rb") as file:
+            return parse_network(file.read(MAX_FILE_BYTES + 1), str(path))
+    except FileNotFoundError:
+        raise ConfigError(
+            f"there is no network file {path}; start a local network with `sentinel network up`, join one with "
+            "`sentinel join`, or set SENTINEL_NETWORK"
+        ) from None
+    except OSError as error:
+        raise ConfigError(f"cannot read the network file {path}: {error.strerror}") from None
+
+
+def network_in_use(settings: Settings) -> Network:
+    """Load the network file, apply the overrides of the settings, and make its currency that of the process."""
+    network = load_network(settings.network_file)
+    use_currency(network.currency)
+    if settings.coordinator and network.uses_rpc_relay:  # Then the other coordinator relays the chain too.
+        network = replace(network, rpc=network.served_at(settings.coordinator).rpc)
+    return replace(
+        network,
+        rpc=settings.rpc or network.rpc,
+        coordinator=settings.coordinator or network.coordinator,
+        confirmations=network.confirmations if settings.confirmations is None else settings.confirmations,
+    )

@@ -1,0 +1,88 @@
+"""Starts a single server, such as a chain node, under a `Supervisor` of its own, and waits until it answers."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.utils.errors import ConfigError, FatalError
+from sentinel_market.utils.ports import port_error
+from sentinel_market.utils.settings import child_environment
+from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
+
+HOST: Final = "127.0.0.1"
+READY_SECONDS: Final = 120.0
+_NAME: Final = "server"
+
+
+class ChildProcess:
+    """A child process that ends with this process, also after kill -9. Its output goes to a log file.
+
+    Without `env`, it gets this process's environment without the keystore's password.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        log_file: Path,
+        cwd: Path | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        self.log_file = log_file
+        self._is_stopped = False
+        self._supervisor = Supervisor(log_file, child_environment() if env is None else env, cwd=cwd)
+        try:
+            self._supervisor.start(_NAME, Program(command=command, log=log_file))
+        except BaseException:
+            self.stop()
+            raise
+        self.pid = self._supervisor.pids()[_NAME]
+
+    def alive(self) -> bool:
+        """Tell whether it still runs."""
+        try:
+            return not self._is_stopped and self._supervisor.exit_code(_NAME) is None
+        except FatalError:  # Its fork server was killed.
+            return False
+
+    def tail(self, lines: int = 5) -> str:
+        """Return the end of its output, for error messages."""
+        return "\n".join(read_tail(self.log_file, lines))
+
+    def stop(self) -> None:
+        """End it and its group, and wait until it is gone."""
+        self._is_stopped = True
+        self._supervisor.close()
+
+    def __enter__(self) -> ChildProcess:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+
+def find_free_port() -> int:
+    """Return a free port below the ephemeral range, so that no outgoing connection takes it before it is used."""
+    while port_error(HOST, port := 20_000 + secrets.randbelow(12_000)):
+        pass
+    return port
+
+
+def wait_until_ready(child: ChildProcess, ready: Callable[[], bool], name: str) -> ChildProcess:
+    """Return the child once it is ready. If it dies or stays silent, stop it and raise ConfigError with its output."""
+    deadline = time.monotonic() + READY_SECONDS
+    try:
+        while not ready():
+            if not child.alive():
+                raise ConfigError(f"{name} did not start: {child.tail()}")
+            if time.monotonic() > deadline:
+                raise ConfigError(f"{name} was not ready in {READY_SECONDS:.0f} s: {child.tail()}")
+            time.sleep(0.05)
+    except BaseException:
+        child.stop()
+        raise
+    return child

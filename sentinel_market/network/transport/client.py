@@ -1,0 +1,405 @@
+"""The coordinator's client, for submitters, workers and verifiers.
+
+It verifies each blob and job file by its digest, and each message by its signature. Large blobs go directly to and from
+S3 if the coordinator offers that, and otherwise through the coordinator.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Self, TypeVar
+
+from pydantic import ValidationError
+
+from sentinel_market.network.transport.api import (
+    MAX_PAGE_BYTES,
+    MAX_REPORTED_JOBS,
+    MAX_STATUS_BYTES,
+    MAX_WAIT_SECONDS,
+    MIN_SEAL_BYTES_PER_SECOND,
+    MIN_SIGNED_BYTES,
+    UNKNOWN_BLOCK,
+    FaucetRequest,
+    FeedResponse,
+    ReportedJobs,
+    SignedUpload,
+    sign_access_token,
+)
+from sentinel_market.network.transport.http import HttpClient, Response
+from sentinel_market.network.transport.signed_urls import SignedUrlClient
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.protocol.history import JobPage, VerifierHistories
+from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
+from sentinel_market.protocol.listing import (
+    MAX_LISTING_BYTES,
+    MAX_LISTINGS,
+    MAX_OPEN_JOBS,
+    ListedRole,
+    Listing,
+    Listings,
+    OpenJobs,
+)
+from sentinel_market.protocol.market import MAX_SLOTS, Domain, Job, Terms
+from sentinel_market.protocol.messages import Envelope, Message, Signed, open_envelope
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
+from sentinel_market.utils.blobs import JsonModel, digest_blob
+from sentinel_market.utils.errors import CoordinatorUnavailableError, JobSpecError, MalformedError
+from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.throttle import Throttle
+
+_TOKEN_RENEWAL_SECONDS: Final = 60
+_MAX_SIGNED_URL_BYTES: Final = 8192
+_MAX_STEP_ENVELOPE_BYTES: Final = 8192
+_MAX_JOB_PAGE_BYTES: Final = 4 << 20
+_MAX_HISTORIES_BYTES: Final = 1 << 19
+_MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
+_Model = TypeVar("_Model", bound=JsonModel)
+
+
+class RequestRefusedError(CoordinatorUnavailableError):
+    """The coordinator has refused a request.
+
+    Attributes:
+        status: 401 without a valid access token; 402 if the job's storage fee is too low; 403 if the sender or the
+            signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob; 410 if the job is no
+            longer kept; 413 beyond a limit of size or storage; 422 for a wrong body; 429 for too many requests at once.
+    """
+
+    def __init__(self, status: int, message: str) -> None:
+        self.status = status
+        super().__init__(message)
+
+
+@dataclass(frozen=True)
+class FeedPage:
+    """Some messages of a job's feed, oldest first. The reader must check that each signer may send its message.
+
+    Attributes:
+        feed_id: The feed's id. It changes when the coordinator has lost the feed. Then read again from 0.
+        position: Pass this as `after` to get the next page.
+        more: Whether the feed already has further messages.
+        changed_block: A hint that the job has had no event on the chain after this block.
+    """
+
+    feed_id: str
+    messages: list[Signed[Message]]
+    position: int
+    more: bool
+    changed_block: int = UNKNOWN_BLOCK
+
+
+def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
+    """Parse a job file, and compare it with the job's terms on the chain. The caller must check its digest.
+
+    Raises:
+        JobSpecError: The file is not valid, or contradicts the terms.
+    """
+    spec = JobSpec.from_bytes(data)
+    pairs = {
+        "stages": (spec.parallelism.stages, terms.stages),
+        "replicas": (spec.parallelism.replicas, terms.replicas),
+        "steps": (spec.training.steps, terms.steps),
+    }
+    problems = [
+        f"{name} is {in_file} in the job file, but {on_chain} on the chain"
+        for name, (in_file, on_chain) in pairs.items()
+        if in_file != on_chain
+    ]
+    if problems:
+        raise JobSpecError(problems)
+    return spec
+
+
+class CoordinatorClient:
+    """A connection to the coordinator that threads may share.
+
+    Each method raises CoordinatorUnavailableError or its subclass RequestRefusedError. No method retries, because
+    only its caller knows how long a retry is useful.
+
+    Args:
+        domain: The chain and the contracts for which the access tokens are valid.
+        key: The key that signs the access tokens. Without it, only what is public can be read.
+        account: The account for which the key acts, if that is not the key's own address.
+        certificate: The only TLS certificate (PEM) that the coordinator may show. See `network.manifest.Manifest`.
+        timeout: The coordinator may be silent for this many seconds.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        domain: Domain,
+        key: SigningKey | None = None,
+        *,
+        account: str | None = None,
+        certificate: str | None = None,
+        timeout: float = 60,
+    ) -> None:
+        tls = None if certificate is None else client_context(certificate)
+        self._http = HttpClient(url, timeout=timeout, tls=tls, is_coordinator=True)
+        self.url = self._http.url
+        self._signed_urls = SignedUrlClient(self.url, timeout=timeout, tls=tls)
+        self._uplink = self._downlink = Throttle()
+        self._domain = domain
+        self._key = key
+        self._account = account
+        self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
+
+    def limit_bandwidth(self, bits_per_second: int | None) -> None:
+        """Limit the speed of all blobs together, in each direction. Messages and statuses never wait for them."""
+        self._uplink, self._downlink = Throttle(bits_per_second), Throttle(bits_per_second)
+
+    def close(self) -> None:
+        """Close all connections. This also ends the long polls of other threads."""
+        self._http.close()
+        self._signed_urls.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def put_blob(self, job_id: str, data: bytes, *, pause: Callable[[], None] | None = None) -> str:
+        """Upload a blob, and return its digest. `pause` is called between chunks, and may block to yield the link."""
+        has_begun = False
+
+        def wait(num_bytes: int) -> None:
+            nonlocal has_begun
+            if pause is not None and has_begun:
+                pause()
+            has_begun = True
+            self._uplink.wait(num_bytes)
+
+        digest = digest_blob(data)
+        may_use_s3 = len(data) >= MIN_SIGNED_BYTES and not self._signed_urls.is_paused
+        if may_use_s3 and self._put_signed(job_id, digest, data, pause=wait):
+            return digest
+        self._require_success(self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, pause=wait))
+        return digest
+
+    def _put_signed(self, job_id: str, digest: str, data: bytes, *, pause: Callable[[int], None] | None) -> bool:
+        """Upload a blob straight to S3. Return False if it has to go through the coordinator."""
+        path = f"/jobs/{job_id}/blobs/{digest}/upload?size={len(data)}"
+        response = self._request("POST", path, body=b"", max_bytes=_MAX_SIGNED_URL_BYTES)
+        if response.status == 204:  # The coordinator offers no signed URL for this blob.
+            self._signed_urls.pause()
+            return False
+        # The job's quota is full, but a plain PUT of a blob that the job already has still succeeds.
+        if response.status == 413 and self.has_blob(job_id, digest):
+            return False
+        upload = self._parse_response(response, SignedUpload, "a signed URL")
+        is_sent = self._signed_urls.transfer("PUT", upload.url, body=data, max_bytes=1024, pause=pause) is not None
+        # Finish the upload after a failure too, because that frees the reserved space.
+        hashing_seconds = len(data) / MIN_SEAL_BYTES_PER_SECOND
+        response = self._request("POST", f"/jobs/{job_id}/uploads/{upload.name}", body=b"", wait=hashing_seconds)
+        return is_sent and response.status == 204
+
+    def has_blob(self, job_id: str, digest: str) -> bool:
+        """Return whether the coordinator says that it has a blob."""
+        response = self._request("HEAD", f"/jobs/{job_id}/blobs/{digest}")
+        if response.status == 404:
+            return False
+        self._require_success(response)
+        return True
+
+    def get_blob(self, job_id: str, digest: str, *, max_bytes: int) -> bytes | None:
+        """Download a blob and check its digest. Return None if it is absent.
+
+        Raises:
+            MalformedError: The coordinator sends more than `max_bytes`.
+        """
+        path = f"/jobs/{job_id}/blobs/{digest}"
+        wait = self._downlink.wait
+        may_use_s3 = max_bytes >= MIN_SIGNED_BYTES and not self._signed_urls.is_paused
+        response = self._request("GET", f"{path}?signed=1" if may_use_s3 else path, max_bytes=max_bytes, pause=wait)
+        if may_use_s3 and response.status == 307:  # The body is a signed URL.
+            url = (response.body or b"").decode(errors="replace")
+            data = self._signed_urls.transfer("GET", url, max_bytes=max_bytes, pause=wait)
+            if data is not None and digest_blob(data) == digest:
+                return data
+            # The download from S3 has failed, so get the blob through the coordinator.
+            response = self._request("GET", path, max_bytes=max_bytes, pause=wait)
+        if response.status == 404:
+            return None
+        self._require_success(response)
+        if response.body is None:
+            raise MalformedError(f"the blob {digest[:16]} is larger than {max_bytes:,} bytes")
+        if digest_blob(response.body) != digest:
+            raise CoordinatorUnavailableError(
+                f"the coordinator at {self.url} sent wrong bytes for the blob {digest[:16]}"
+            )
+        return response.body
+
+    def put_job_file(self, job_id: str, data: bytes) -> None:
+        """Upload the job file that the job's terms name."""
+        self._require_success(self._request("PUT", f"/jobs/{job_id}/file", body=data))
+
+    def get_job_file(self, job: Job) -> JobSpec | None:
+        """Download a job's file, which is public. Return None if it is absent.
+
+        Raises:
+            JobSpecError: The file is not valid, or contradicts the job's terms.
+        """
+        response = self._request("GET", f"/jobs/{job.id}/file", max_bytes=MAX_JOB_FILE_BYTES)
+        if response.status == 404:
+            return None
+        self._require_success(response)
+        if response.body is None or digest_blob(response.body) != job.terms.job_file:
+            raise CoordinatorUnavailableError(f"the coordinator at {self.url} sent a wrong file for job {job.number}")
+        return parse_job_file(response.body, job.terms)
+
+    def post_message(self, job_id: str, envelope: Envelope) -> None:
+        """Append a message to the feed, unless it is there already. The caller must upload its blobs first."""
+        self._require_success(self._request("POST", f"/jobs/{job_id}/feed", body=envelope.to_bytes()))
+
+    def get_message(self, job_id: str, digest: str) -> Signed[Message] | None:
+        """Return a worker's message by its digest, or None if the feed lacks it."""
+        response = self._request("GET", f"/jobs/{job_id}/feed/{digest}", max_bytes=_MAX_STEP_ENVELOPE_BYTES)
+        if response.status == 404:
+            return None
+        envelope = self._parse_response(response, Envelope, "a message")
+        with contextlib.suppress(MalformedError):
+            if (signed := open_envelope(envelope)).digest == digest:
+                return signed
+        raise CoordinatorUnavailableError(f"the coordinator at {self.url} sent a wrong message for {digest[:16]}")
+
+    def read_feed(
+        self,
+        job_id: str,
+        *,
+        after: int = 0,
+        wait: float = 0,
+        topic: str | None = None,
+        changed_block: int | None = None,
+    ) -> FeedPage:
+        """Return the messages after a position. If there are none, wait up to `wait` seconds for one.
+
+        Envelopes that are not valid, or belong to another job, are left out.
+
+        Args:
+            topic: Read only the messages of this topic. See `protocol.messages.find_topic`.
+            changed_block: Also end the wait when the page's `changed_block` differs from this.
+        """
+        wait = max(0, min(wait, MAX_WAIT_SECONDS))
+        path = f"/jobs/{job_id}/feed?after={after}&wait={wait:.3f}"
+        if topic is not None:
+            path += f"&topic={topic}"
+        if changed_block is not None:
+            path += f"&changed_block={changed_block}"
+        response = self._request("GET", path, max_bytes=MAX_PAGE_BYTES, wait=wait)
+        page = self._parse_response(response, FeedResponse, "a feed")
+        messages = []
+        for text, signature in page.envelopes:
+            with contextlib.suppress(MalformedError, ValidationError):
+                messages.append(open_envelope(Envelope(text=text, signature=signature)))
+        messages = [signed for signed in messages if signed.message.job == job_id]
+        return FeedPage(
+            page.feed_id, messages, position=page.position, more=page.more, changed_block=page.changed_block
+        )
+
+    def put_status(self, job_id: str, status: Status) -> tuple[SeenStatus, ...]:
+        """Replace this key's status in a job, and return the statuses that its role needs."""
+        response = self._request("PUT", f"/jobs/{job_id}/status", body=status.to_bytes(), max_bytes=_MAX_STATUSES_BYTES)
+        return self._parse_response(response, JobStatuses, "a list of statuses").statuses
+
+    def get_statuses(self, job_id: str) -> tuple[SeenStatus, ...]:
+        """Return the newest status of each key in a job. Its parties and all accounts with stake may read them."""
+        response = self._request("GET", f"/jobs/{job_id}/statuses", max_bytes=_MAX_STATUSES_BYTES)
+        return self._parse_response(response, JobStatuses, "a list of statuses").statuses
+
+    def get_reported_jobs(self) -> tuple[str, ...]:
+        """Return the ids of the stored jobs that have a report. Only admitted verifiers and the owner may ask."""
+        response = self._request("GET", "/reported-jobs", max_bytes=128 * MAX_REPORTED_JOBS)
+        return self._parse_response(response, ReportedJobs, "a list of jobs").jobs
+
+    def get_job_page(self, *, before: int) -> tuple[Job, ...]:
+        """Return the next JOBS_PER_PAGE jobs with a lower number, from the event index. They are for display only."""
+        response = self._request("GET", f"/history/jobs?before={before}", max_bytes=_MAX_JOB_PAGE_BYTES)
+        return self._parse_response(response, JobPage, "a list of jobs").jobs
+
+    def get_verifier_histories(self) -> VerifierHistories:
+        """Return what the admitted verifiers have done, from the event index. It is for display only."""
+        response = self._request("GET", "/history/verifiers", max_bytes=_MAX_HISTORIES_BYTES)
+        return self._parse_response(response, VerifierHistories, "the history of verifiers")
+
+    def put_listing(self, listing: Listing) -> None:
+        """Publish the listing of this account. It expires after LISTING_SECONDS."""
+        self._require_success(self._request("PUT", f"/listings/{listing.role}", body=listing.to_bytes()))
+
+    def delete_listing(self, role: ListedRole) -> None:
+        """Withdraw the listing of this account."""
+        self._require_success(self._request("DELETE", f"/listings/{role}"))
+
+    def get_listings(self) -> tuple[Listing, ...]:
+        """Return the workers and verifiers that are online. The list is public."""
+        response = self._request("GET", "/listings", max_bytes=MAX_LISTINGS * MAX_LISTING_BYTES)
+        return self._parse_response(response, Listings, "a list of machines").listings
+
+    def get_open_jobs(self, *, after: str = "", wait: float = 0) -> OpenJobs:
+        """Return the jobs that need workers.
+
+        Args:
+            after: The version of the list that the caller already has.
+            wait: The longest time to wait for a different version, in seconds.
+        """
+        wait = max(0, min(wait, MAX_WAIT_SECONDS))
+        path = f"/open-jobs?after={after}&wait={wait:.3f}"
+        response = self._request("GET", path, max_bytes=128 * MAX_OPEN_JOBS, wait=wait)
+        return self._parse_response(response, OpenJobs, "a list of jobs")
+
+    def send_speed_test(self, num_bytes: int) -> None:
+        """Upload up to MAX_SPEED_TEST_BYTES random bytes, which the coordinator drops. The account needs stake."""
+        self._require_success(self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes)))
+
+    def use_faucet(self, *, account: str, hot_key: str) -> None:
+        """Request test funds for an account, and for gas for both keys. Only a test network has a faucet."""
+        body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
+        self._require_success(self._request("POST", "/faucet", body=body))
+
+    def _parse_response(self, response: Response, model: type[_Model], description: str) -> _Model:
+        self._require_success(response)
+        try:
+            return model.from_bytes(response.body or b"")
+        except MalformedError:
+            raise CoordinatorUnavailableError(
+                f"the coordinator at {self.url} sent {description} that is not valid"
+            ) from None
+
+    def _request(
+        self,
+        method: str,
+        path: str,
+        *,
+        body: bytes | None = None,
+        max_bytes: int = 0,
+        wait: float = 0,
+        pause: Callable[[int], None] | None = None,
+    ) -> Response:
+        return self._http.request(
+            method, path, headers=self._build_headers(), body=body, max_bytes=max_bytes, wait=wait, pause=pause
+        )
+
+    def _build_headers(self) -> dict[str, str]:
+        if self._key is None:
+            return {}
+        now = time.time()
+        signed_at, token = self._token
+        if abs(now - signed_at) > _TOKEN_RENEWAL_SECONDS:
+            token = sign_access_token(self._key, self._domain, self._account or self._key.address, now=now)
+            self._token = (now, token)
+        return {"Authorization": f"Bearer {token}"}
+
+    def _require_success(self, response: Response) -> None:
+        if response.status in (200, 204):
+            return
+        reason = escape_controls((response.body or b"").decode(errors="replace")[:300]) or "it gives no reason"
+        if 400 <= response.status < 500:
+            raise RequestRefusedError(
+                response.status, f"the coordinator at {self.url} refuses ({response.status}): {reason}"
+            )
+        raise CoordinatorUnavailableError(f"the coordinator at {self.url} fails ({response.status}): {reason}")

@@ -1,0 +1,28 @@
+"""The health check of a coordinator."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Final
+
+from sentinel_market.network.transport.http import HttpClient
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProtocolMismatchError
+
+_TIMEOUT_SECONDS: Final = 5
+
+
+def find_coordinator_problem(url: str, certificate: str | None = None) -> str | None:
+    """Return why the coordinator at a URL cannot be used, or None. With a certificate (PEM), it must show that one."""
+    try:
+        tls = client_context(certificate)
+        with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=tls, is_coordinator=True)) as http:
+            status = http.request("GET", "/healthz", headers={}).status
+    except (ConfigError, CoordinatorUnavailableError, ProtocolMismatchError) as error:
+        return str(error)
+    return None if status == 200 else f"the coordinator at {url} answers its health check with status {status}"
+
+
+def coordinator_answers(url: str, certificate: str | None = None) -> bool:
+    """Return whether a coordinator runs at a URL, and can be used."""
+    return find_coordinator_problem(url, certificate) is None

@@ -1,0 +1,258 @@
+"""The HTTP client for the coordinator, S3 and RPC nodes. Servers are untrusted, so time and size are bounded.
+
+It is built on httpcore, the layer below httpx, which follows no redirects, decompresses nothing, and allows one
+deadline for a whole request, headers included. httpx only has a timeout per read, so a server that sends one byte at a
+time could block it indefinitely. See decision 0053.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes, urlsplit
+
+import httpcore
+
+from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
+from sentinel_market.network.transport.proxy import describe_route, find_proxy, host_and_port
+from sentinel_market.network.transport.release import require_same_version
+from sentinel_market.network.transport.tls import client_context
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.text import escape_controls
+
+_MAX_ERROR_BYTES: Final = 4096
+_CHUNK_BYTES: Final = 256 * 1024
+NETWORK_ERRORS: Final = (
+    httpcore.TimeoutException,
+    httpcore.NetworkError,
+    httpcore.ProtocolError,
+    httpcore.ProxyError,
+    OSError,
+)
+
+
+@dataclass(frozen=True)
+class Response:
+    """The status and the body of an answer. The body is None if it is larger than the request allowed."""
+
+    status: int
+    body: bytes | None
+
+
+class _RequestDeadline(threading.local):
+    """The time by which this thread's request must end.
+
+    Each byte of a body extends it by the time that the byte may take at the minimum speed.
+    """
+
+    def __init__(self, min_bytes_per_second: float) -> None:
+        self._min_bytes_per_second = min_bytes_per_second
+
+    def start(self, seconds: float) -> None:
+        self._idle_seconds = seconds
+        self._ends_at = time.monotonic() + seconds
+
+    def extend(self, num_bytes: int) -> None:
+        self._ends_at += num_bytes / self._min_bytes_per_second
+
+    def next_timeout(self) -> float:
+        """Return the seconds that the next read or write may take."""
+        remaining = self._ends_at - time.monotonic()
+        if remaining <= 0:
+            raise httpcore.TimeoutException("timed out")
+        return min(remaining, self._idle_seconds)
+
+
+class _DeadlineStream(httpcore.NetworkStream):
+    """A stream that uses the request's deadline in place of httpcore's timeout for each operation."""
+
+    def __init__(self, stream: httpcore.NetworkStream, deadline: _RequestDeadline) -> None:
+        self._stream = stream
+        self._deadline = deadline
+
+    def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ARG002
+        return self._stream.read(max_bytes, self._deadline.next_timeout())
+
+    def write(self, buffer: bytes, timeout: float | None = None) -> None:  # noqa: ARG002
+        self._stream.write(buffer, self._deadline.next_timeout())
+
+    def start_tls(
+        self,
+        ssl_context: ssl.SSLContext,
+        server_hostname: str | None = None,
+        timeout: float | None = None,  # noqa: ARG002
+    ) -> httpcore.NetworkStream:
+        return _DeadlineStream(
+            self._stream.start_tls(ssl_context, server_hostname, self._deadline.next_timeout()), self._deadline
+        )
+
+    def get_extra_info(self, info: str) -> Any:
+        return self._stream.get_extra_info(info)
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):  # Only a shutdown wakes another thread that waits in a long poll.
+            self._stream.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+        self._stream.close()
+
+
+class _DeadlineBackend(httpcore.NetworkBackend):
+    """Opens httpcore's TCP connections, and wraps each in a `_DeadlineStream`."""
+
+    def __init__(self, deadline: _RequestDeadline) -> None:
+        self._deadline = deadline
+
+    def connect_tcp(
+        self,
+        host: str,
+        port: int,
+        timeout: float | None = None,  # noqa: ARG002
+        local_address: str | None = None,
+        socket_options: Iterable[Any] | None = None,
+    ) -> httpcore.NetworkStream:
+        stream = httpcore.SyncBackend().connect_tcp(
+            host, port, self._deadline.next_timeout(), local_address=local_address, socket_options=socket_options
+        )
+        return _DeadlineStream(stream, self._deadline)
+
+
+class HttpClient:
+    """Connections to one server, which stay open between requests. Threads may share it.
+
+    Args:
+        timeout: A request may be silent for this many seconds, and take this much longer than its bodies need at the
+            minimum speed.
+        tls: The trust store. By default it has the public certificate authorities.
+        is_coordinator: Whether `tls` authenticates the network's coordinator. Only that may name a release to install.
+        min_bytes_per_second: The minimum speed. With `math.inf`, the timeout bounds the whole request.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        timeout: float,
+        tls: ssl.SSLContext | None = None,
+        is_coordinator: bool = False,
+        min_bytes_per_second: float = MIN_BYTES_PER_SECOND,
+    ) -> None:
+        self.url = url.rstrip("/")
+        self._timeout = timeout
+        self._is_coordinator = is_coordinator
+        self._deadline = _RequestDeadline(min_bytes_per_second)
+        self._is_closed = False
+        self._host = _build_host_header(self.url)
+        self._pool = httpcore.ConnectionPool(
+            ssl_context=tls or (client_context(None) if self.url.startswith("https") else None),
+            proxy=_build_proxy(self.url),
+            max_connections=None,
+            max_keepalive_connections=16,
+            keepalive_expiry=KEEP_ALIVE_SECONDS - 10,  # Drop an idle connection before the coordinator closes it.
+            network_backend=_DeadlineBackend(self._deadline),
+        )
+
+    def close(self) -> None:
+        """Close all connections. Requests that are in progress fail."""
+        self._is_closed = True
+        self._pool.close()
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes | None = None,
+        max_bytes: int = 0,
+        wait: float = 0,
+        pause: Callable[[int], None] | None = None,
+    ) -> Response:
+        """Like `send`, but a network error becomes CoordinatorUnavailableError."""
+        if self._is_closed:
+            raise CoordinatorUnavailableError(f"the connection to the coordinator at {self.url} was closed")
+        try:
+            return self.send(method, path, headers=headers, body=body, max_bytes=max_bytes, wait=wait, pause=pause)
+        except NETWORK_ERRORS as error:
+            reason = escape_controls(str(error)[:200]) or type(error).__name__
+            message = f"the coordinator at {self.url} does not answer{describe_route(self.url)}: {reason}"
+            raise CoordinatorUnavailableError(message) from None
+
+    def send(
+        self,
+        method: str,
+        path: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes | None = None,
+        max_bytes: int = 0,
+        wait: float = 0,
+        pause: Callable[[int], None] | None = None,
+    ) -> Response:
+        """Send a request, and read at most `max_bytes` of a successful answer. A long poll gets `wait` seconds more.
+
+        Args:
+            pause: It gets the size of each chunk that is about to be sent or has arrived, and may block.
+
+        Raises:
+            NETWORK_ERRORS: The connection fails, or the deadline passes.
+            ProtocolMismatchError: The server speaks another version of the protocol.
+        """
+        self._deadline.start(self._timeout + wait)
+        all_headers = {"Host": self._host, "Accept-Encoding": "identity", **headers}
+        if body is not None:
+            all_headers["Content-Length"] = str(len(body))
+        content = None if body is None else self._split_body(body, pause)
+        with self._pool.stream(method, self.url + path, headers=[*all_headers.items()], content=content) as answer:
+            if self._is_coordinator:
+                require_same_version(self.url, answer.headers)
+            limit = max_bytes if answer.status == 200 else _MAX_ERROR_BYTES
+            if method != "HEAD" and _find_number(answer.headers, "Content-Length") > limit:
+                return Response(answer.status, None)  # This closes the connection, and downloads nothing.
+            return Response(answer.status, self._read_body(answer.iter_stream(), limit, pause))
+
+    def _split_body(self, body: bytes, pause: Callable[[int], None] | None) -> Iterator[bytes]:
+        for start in range(0, len(body), _CHUNK_BYTES):
+            chunk = body[start : start + _CHUNK_BYTES]
+            if pause is not None:
+                pause(len(chunk))
+            self._deadline.extend(len(chunk))
+            yield chunk
+
+    def _read_body(self, chunks: Iterable[bytes], max_bytes: int, pause: Callable[[int], None] | None) -> bytes | None:
+        body = io.BytesIO()
+        for chunk in chunks:
+            if body.tell() + len(chunk) > max_bytes:
+                return None
+            body.write(chunk)
+            if pause is not None:
+                pause(len(chunk))
+            self._deadline.extend(len(chunk))
+        return body.getvalue()
+
+
+def _find_number(headers: list[tuple[bytes, bytes]], name: str) -> int:
+    """Return the value of a header, or 0 if it is missing or no number of at most 20 digits."""
+    value = next((value for key, value in headers if key.lower() == name.lower().encode()), b"")
+    return int(value) if value.isdigit() and len(value) <= 20 else 0
+
+
+def _build_host_header(url: str) -> str:
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isascii():
+            return host_and_port(parts)
+    raise ConfigError(f"the coordinator's address is {url!r}; write it like https://host:8700")
+
+
+def _build_proxy(url: str) -> httpcore.Proxy | None:
+    proxy = find_proxy(urlsplit(url))
+    if proxy is None:
+        return None
+    auth = (unquote_to_bytes(proxy.username), unquote_to_bytes(proxy.password or "")) if proxy.username else None
+    return httpcore.Proxy(f"http://{host_and_port(proxy)}", auth=auth)

@@ -1,0 +1,93 @@
+"""The release that a coordinator serves, and the `pip install` line that installs it.
+
+Programs of every version must understand each other here, so the header and the wheel's path must never change.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import urlsplit
+
+from sentinel_market.network.transport.proxy import host_and_port
+from sentinel_market.utils.errors import ProtocolMismatchError
+from sentinel_market.utils.settings import is_loopback
+from sentinel_market.utils.version import __version__
+
+RELEASE_HEADER: Final = "Sentinel-Release"
+"""Every answer of the coordinator has this header. Its value is `VERSION+BUILD SHA256`."""
+_HEADER_VALUE: Final = re.compile(rb"([0-9]{1,6}\.[0-9]{1,6}\.[0-9]{1,6})\+([0-9a-z]{1,32}) ([0-9a-f]{64})")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Release:
+    """A wheel of this package.
+
+    Attributes:
+        version: `0.PROTOCOL.NUMERICS`. All programs of a network must have the same.
+        build: A digest of the source files. pip skips a wheel whose version is installed, so a fix must change this.
+        sha256: The digest of the wheel, in hex.
+    """
+
+    version: str
+    build: str
+    sha256: str
+
+    @property
+    def filename(self) -> str:
+        """The name of the wheel's file."""
+        return f"sentinel_market-{self.version}+{self.build}-py3-none-any.whl"
+
+    @property
+    def path(self) -> str:
+        """The path at which the coordinator serves the wheel."""
+        return f"/wheel/{self.filename}"
+
+    @property
+    def header(self) -> str:
+        """The value of RELEASE_HEADER."""
+        return f"{self.version}+{self.build} {self.sha256}"
+
+    def install_line(self, url: str) -> str:
+        """Return the shell command that installs this release from the coordinator at a URL, for every member's role.
+
+        pip cannot verify a self-signed certificate, so it skips that check for this one host, and checks the hash.
+        """
+        requirement = f"sentinel-market[tune] @ {url.rstrip('/')}{self.path}#sha256={self.sha256}"
+        return shlex.join(["pip", "install", "--trusted-host", host_and_port(urlsplit(url)), requirement])
+
+
+def parse_release(header: bytes) -> Release | None:
+    """Parse the untrusted value of RELEASE_HEADER, or return None if it is malformed."""
+    match = _HEADER_VALUE.fullmatch(header)
+    if match is None:
+        return None
+    version, build, sha256 = (part.decode() for part in match.groups())
+    return Release(version=version, build=build, sha256=sha256)
+
+
+def require_same_version(url: str, headers: list[tuple[bytes, bytes]]) -> None:
+    """Check the headers of an answer that has come from the coordinator, whose certificate was verified if it has one.
+
+    Raises:
+        ProtocolMismatchError: The network runs another version. Over TLS, the message ends with its pip line.
+    """
+    values = {key.lower(): value for key, value in headers}
+    release = parse_release(values.get(RELEASE_HEADER.lower().encode(), b""))
+    if release is None or release.version == __version__:  # A proxy's own error page names no release.
+        return
+    mismatch = f"the network at {url} runs version {release.version}, and this program is {__version__}"
+    parts = urlsplit(url)
+    if parts.scheme != "https" and not is_loopback(parts.hostname or ""):  # Anybody on the path could choose the hash.
+        raise ProtocolMismatchError(f"{mismatch}; ask its operator for the line that installs it")
+    if _version_numbers(release.version) > _version_numbers(__version__):
+        advice = "upgrade with this line, and run your command again"
+    else:
+        advice = "ask its operator to upgrade, or install the network's version with this line"
+    raise ProtocolMismatchError(f"{mismatch}; {advice}:\n  {release.install_line(url)}")
+
+
+def _version_numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".")]

@@ -1,0 +1,71 @@
+"""Follows whether the owner lets a worker or a verifier take new work: its pause and its working hours."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import Final, Self
+
+from sentinel_market.node.discovery import ListingHeartbeat
+from sentinel_market.node.hours import WorkingHours, local_time
+from sentinel_market.node.participant import Participant
+
+log = logging.getLogger(__name__)
+
+_POLL_SECONDS: Final = 0.25
+
+
+class Availability:
+    """A context manager whose thread withdraws the listing during a pause, and outside the working hours.
+
+    Attributes:
+        reason: Why the program takes no new work, or None if it does.
+        interrupting: It is set while there is a reason or the program stops, to end work that nobody waits for.
+    """
+
+    def __init__(self, participant: Participant, heartbeat: ListingHeartbeat, hours: WorkingHours) -> None:
+        self.reason: str | None = None
+        self.interrupting = threading.Event()
+        self._participant = participant
+        self._heartbeat = heartbeat
+        self._hours = hours
+        self._closed = threading.Event()
+        self._update()
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._update_until_closed, daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closed.set()
+
+    def lasts(self, seconds: float) -> bool:
+        """Return whether the program may take new work, and its working hours last at least this much longer."""
+        is_interrupted = self.interrupting.is_set() or self._participant.stopping.is_set()
+        return not is_interrupted and self._hours.seconds_left(local_time()) >= seconds
+
+    def report(self, *, is_idle: bool) -> None:
+        """Tell `sentinel pause` whether the program has finished all its work."""
+        if self._participant.pause_switch is not None:
+            self._participant.pause_switch.report(is_idle=is_idle)
+
+    def _update_until_closed(self) -> None:
+        while not self._closed.wait(_POLL_SECONDS):
+            self._update()
+
+    def _update(self) -> None:
+        switch, now = self._participant.pause_switch, local_time()
+        if switch is not None and switch.is_paused:
+            reason, event = "its owner has paused it", "Paused: no new jobs until `sentinel resume`."
+        elif not self._hours.is_open(now):
+            reason, event = "its working hours are over", f"Outside working hours until {self._hours.next_start(now)}."
+        else:
+            reason, event = None, "Resumed: waiting for a job."
+        if reason != self.reason:
+            log.info("%s", event)
+            self.reason = reason
+            self._heartbeat.set_listed(reason is None)
+        if reason is not None or self._participant.stopping.is_set():
+            self.interrupting.set()
+        else:
+            self.interrupting.clear()

@@ -1,0 +1,166 @@
+"""Rebuilds a recorded checkpoint from an earlier one and the updates since, because most are never uploaded.
+
+A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. So
+everything here is found by a digest that leads back to the chain, and no signature has to be trusted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import takewhile, tee
+from pathlib import Path
+
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.outbox import read_blob
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, UpdateMessage
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, max_checkpoint_bytes
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.payloads import decode_gradient, max_update_bytes
+from sentinel_market.train.engine.stage import StageLayout
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+
+
+class BlobMissingError(CoordinatorUnavailableError):
+    """The coordinator does not have a blob. The job's parties may upload it again."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Route:
+    """The way to one stage of a recorded checkpoint.
+
+    Attributes:
+        base: The digest of the stage's blob to start from, or None for the initial state, which follows from the seed.
+        base_steps: The steps of the job that are in that state.
+        updates: The digests of the updates' blobs to apply, oldest first.
+        target: The digest that the result must have, or None if there is nothing to apply.
+    """
+
+    base: str | None
+    base_steps: int = 0
+    updates: Sequence[str] = ()
+    target: str | None = None
+
+
+@dataclass(frozen=True)
+class CheckpointSource:
+    """The checkpoints of a job at the coordinator, and in a local `directory` of blobs if there is one.
+
+    The methods take `records`: the record whose checkpoint is wanted, and then the earlier ones, newest first. They
+    read only as many as they need.
+
+    Each method raises BlobMissingError if the checkpoint cannot be rebuilt now, CoordinatorUnavailableError if the
+    coordinator does not answer, and MalformedError if the records do not fit the job.
+
+    Attributes:
+        wait: If it is given, a failed download is repeated after this call, which may raise to give up.
+    """
+
+    coordinator: CoordinatorClient
+    job_id: str
+    spec: JobSpec
+    directory: Path | None = None
+    wait: Callable[[CoordinatorUnavailableError], None] | None = None
+
+    def rebuild(
+        self, model: StageLayout, records: Iterable[RoundRecord], *, after_step: Callable[[], None] = lambda: None
+    ) -> Checkpoint:
+        """Return the state of a stage. `after_step` is called after each update, and may raise to give up."""
+        records, same_records = tee(records)
+        try:
+            return self._follow_route(model, self.find_route(model.stage, records), after_step)
+        except BlobMissingError:
+            # When a newer checkpoint arrives, the coordinator deletes the blobs before it, even during our download.
+            route = self.find_route(model.stage, same_records)
+            if not self.is_complete(route):
+                raise
+        return self._follow_route(model, route, after_step)
+
+    def _follow_route(self, model: StageLayout, route: Route, after_step: Callable[[], None]) -> Checkpoint:
+        if route.base is None:
+            state = Checkpoint.initial(model, self.spec.seed)
+        else:
+            state = Checkpoint.from_bytes(self._read(route.base, max_checkpoint_bytes(model.size)), size=model.size)
+        config = training_config(self.spec)
+        # With one replica, a step's position in the learning rate schedule is the number of steps before it.
+        for position, digest in enumerate(route.updates, route.base_steps):
+            gradient = decode_gradient(self._read(digest, max_update_bytes(model, config)), model, config)
+            try:
+                state = apply_gradient(model, state, gradient, config=config, position=position)
+            except NonFiniteError as error:
+                raise MalformedError(f"the recorded step {position + 1} cannot be applied: {error}") from None
+            after_step()
+        if route.target is not None and digest_blob(state.to_bytes()) != route.target:
+            raise MalformedError("the recorded checkpoint does not follow from the recorded updates")
+        return state
+
+    def find_route(self, stage: int, records: Iterable[RoundRecord]) -> Route:
+        """Return the route from the newest checkpoint that is stored. This downloads no tensors."""
+        passed: list[RoundRecord] = []
+        base: str | None
+        for record in takewhile(lambda record: any(record.cursors), records):
+            base, base_steps = self._read_stage_digest(record.checkpoint, stage), sum(record.cursors)
+            if self._has(base):
+                break
+            if self.spec.parallelism.replicas > 1:  # Merged checkpoints are all uploaded, so this one is gone.
+                raise self._missing(base)
+            passed.append(record)
+        else:
+            start = self.spec.start.checkpoint
+            base, base_steps = self._read_stage_digest(start, stage) if start else None, 0
+        if not passed:
+            return Route(base=base, base_steps=base_steps)
+        updates = [digest for record in reversed(passed) for digest in self._list_updates(record, stage)]
+        target = self._read_stage_digest(passed[0].checkpoint, stage)
+        return Route(base=base, base_steps=base_steps, updates=updates, target=target)
+
+    def is_complete(self, route: Route) -> bool:
+        """Return whether all blobs of a route are stored."""
+        return all(self._has(digest) for digest in (route.base, *route.updates) if digest is not None)
+
+    def _list_updates(self, record: RoundRecord, stage: int) -> list[str]:
+        """Return the digests of the blobs of the updates that a record pays to a stage, oldest first."""
+        work = next((work for work in record.work if work.slot == stage), None)
+        if work is None:
+            return []
+        blobs = []
+        digest = work.newest_update
+        for _ in range(work.steps):
+            if (signed := self.coordinator.get_message(self.job_id, digest)) is None:
+                raise self._missing(digest)
+            if not isinstance(signed.message, UpdateMessage):
+                raise MalformedError("a record pays for a message that is not an update")
+            blobs.append(signed.message.blob)
+            digest = signed.message.previous
+        return blobs[::-1]
+
+    def _read_stage_digest(self, checkpoint: str, stage: int) -> str:
+        manifest = self._read(checkpoint, MAX_INDEX_BYTES)
+        return CheckpointManifest.for_stages(manifest, self.spec.parallelism.stages).stages[stage]
+
+    def _has(self, digest: str) -> bool:
+        is_local = self.directory is not None and (self.directory / digest).exists()
+        return is_local or self.coordinator.has_blob(self.job_id, digest)
+
+    def _read(self, digest: str, max_bytes: int) -> bytes:
+        data = None if self.directory is None else read_blob(self.directory, digest)
+        if (data := data or self._download(digest, max_bytes)) is None:
+            raise self._missing(digest)
+        return data
+
+    def _download(self, digest: str, max_bytes: int) -> bytes | None:
+        while True:
+            try:
+                return self.coordinator.get_blob(self.job_id, digest, max_bytes=max_bytes)
+            except CoordinatorUnavailableError as error:
+                if self.wait is None:
+                    raise
+                self.wait(error)
+
+    def _missing(self, digest: str) -> BlobMissingError:
+        return BlobMissingError(f"the coordinator lacks {digest[:12]}, which a recorded checkpoint needs")

@@ -1,0 +1,113 @@
+"""Estimates how long a step of a job keeps a worker or a verifier busy on a given machine.
+
+Workers and verifiers use these times to decide whether to take a job, and the quote uses them to predict that decision.
+They depend on what fits the machine's memory, so they need torch, and raise ConfigError if the model cannot be built.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from sentinel_market.node.memory import MemoryNeed, streamed_bytes_per_step, verifier_memory, worker_memory
+from sentinel_market.protocol.costs.hardware import JobMachines, downlink
+from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.costs.workload import (
+    Streaming,
+    Workload,
+    checking_seconds,
+    round_checking_seconds,
+    stored_base_bytes,
+    working_seconds,
+)
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS
+from sentinel_market.protocol.listing import Machine
+from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.train.engine.memory import group_sizes, needs_activation_checkpointing
+
+VERIFIER_PRESENCE: Final = 0.25
+"""Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
+VERIFIER_TOLERANCE: Final = 2
+"""A verifier may need this many times the planned time of an audit."""
+_MIN_STEP_SECONDS: Final = 0.1
+"""However small the model is, each step has to be signed, sent and recorded."""
+
+
+def job_workload(spec: JobSpec, machines: JobMachines) -> Workload:
+    """Return the workload of a job on these machines."""
+    worker_need = worker_memory(spec, machines, resident=True)
+    verifier_need = verifier_memory(spec, machines, resident=True)
+    worker_streaming = _find_streaming(spec, machines.worker, worker_need, stages=spec.parallelism.stages)
+    verifier_streaming = _find_streaming(spec, machines.verifier, verifier_need, stages=1)
+    is_streamed = worker_streaming is not None or verifier_streaming is not None
+    return Workload(
+        model=spec.model,
+        parallelism=spec.parallelism,
+        mean_length=spec.data.mean_length or spec.model.seq_len,
+        machines=machines,
+        precision=spec.training.precision,
+        objective=spec.training.objective,
+        sampling=spec.training.sampling,
+        microbatch_size=spec.training.microbatch_size,
+        activation_bits=spec.training.activation_bits,
+        activation_checkpointing=is_streamed or needs_activation_checkpointing(spec, stage=0),
+        portable=spec.compute_class.kind == "portable",
+        worker_streaming=worker_streaming,
+        verifier_streaming=verifier_streaming,
+    )
+
+
+def _find_streaming(spec: JobSpec, machine: Machine, resident: MemoryNeed, *, stages: int) -> Streaming | None:
+    """Return how a machine streams its share of the base model, or None if it holds it or the job cannot stream."""
+    group = max(group_sizes(spec))
+    if not group or (resident.gpu_bytes <= machine.gpu_bytes and resident.host_bytes <= machine.host_bytes):
+        return None
+    # Beside a GPU, the layers may stay in the page cache. Half of the memory that the job leaves is counted for that.
+    is_cached = machine.has_gpu and 2 * stored_base_bytes(spec.model, stages) < machine.host_bytes - resident.host_bytes
+    return Streaming(group=group, disk_seconds=0.0 if is_cached else streamed_bytes_per_step(spec) / machine.disk_speed)
+
+
+def workload_on(spec: JobSpec, machine: Machine) -> Workload:
+    """Return a job's workload if all its parties had this machine."""
+    return job_workload(spec, JobMachines(local=False, worker=machine, verifier=machine))
+
+
+def worker_seconds(spec: JobSpec, machine: Machine) -> float:
+    """Return how long a step keeps a worker busy, with its waits for merging and for the verifiers.
+
+    Those are taken to have the worker's own speed, unless the job plans longer audits.
+    """
+    steps = spec.training.steps / spec.parallelism.replicas
+    workload = replace(workload_on(spec, machine), min_audit_seconds=spec.rounds.audit_seconds)
+    return max(_MIN_STEP_SECONDS, working_seconds(workload, spec) / steps)
+
+
+def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
+    """Return the time for which a verifier is paid in each step. It does not depend on the machine's link."""
+    seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
+    computing = checking_seconds(workload_on(spec, machine), spec) / spec.training.steps
+    return computing + VERIFIER_PRESENCE * seconds_between_steps
+
+
+def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
+    """Return whether a verifier is about as fast as the job plans, and checks a round before the workers give up."""
+    workload, rounds = workload_on(spec, machine), spec.rounds
+    allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, rounds.step_seconds))
+    is_as_planned = workload.audit_seconds(spec.training.batch_size) <= allowed
+    return is_as_planned and round_checking_seconds(workload, spec) <= max_stall_seconds(spec)
+
+
+def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:
+    """Return whether a worker needs half the time that the job allows for a step, and catches up before it is dropped.
+
+    Otherwise a job could burn an honest worker's deposit with its settings alone.
+    """
+    workload, training, rounds = workload_on(spec, machine), spec.training, spec.rounds
+    step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    catch_up_seconds = workload.longest_catch_up_seconds(
+        training, checkpoint_steps=rounds.checkpoint_steps, round_steps=rounds.steps
+    )
+    catch_up_seconds += 8 * spec.data.size / downlink(machine)  # Only a worker that holds a slot may read the data.
+    is_first_in_time = catch_up_seconds + step_seconds <= rounds.step_seconds + rounds.timeout_seconds
+    return is_first_in_time and 2 * step_seconds <= rounds.step_seconds

@@ -1,0 +1,88 @@
+"""Download the evidence of a case into a folder, and judge it in a child process."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Report
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.verification.evidence_folder import (
+    CASE_FILE,
+    FALSE_STEP_FILE,
+    INDEX_FILE,
+    JOB_FILE,
+    QUALIFYING_STEP_FILE,
+    CaseFile,
+    max_tensors_bytes,
+)
+
+if TYPE_CHECKING:  # Downloading evidence needs no torch.
+    from sentinel_market.node.policy import ModelPolicy
+    from sentinel_market.train.engine.stage import Stage
+    from sentinel_market.verification.judge import Ruling
+
+
+def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Report, folder: Path) -> None:
+    """Download a report's evidence into a folder. Evidence that is malformed is written as far as it can be read.
+
+    Raises:
+        RecoverableError: A part is missing or too large, or a server does not answer.
+        JobSpecError: The job file is not one of this version.
+    """
+    job = chain.market.get_job(report.job)
+    if (spec := coordinator.get_job_file(job)) is None:
+        raise CoordinatorUnavailableError(f"the coordinator lacks the file of job {job.number}")
+    index = _download(coordinator, report.job, report.evidence, max_bytes=MAX_INDEX_BYTES)
+    try:
+        steps = EvidenceIndex.from_bytes(index)
+    except MalformedError:
+        pass  # The judge cannot parse the index either, and refuses the report.
+    else:
+        # The download is held in memory, so it may take at most half of what is free.
+        limit = min(max_tensors_bytes(spec), free_memory() // 2)
+        for name, step in ((QUALIFYING_STEP_FILE, steps.qualifying_step), (FALSE_STEP_FILE, steps.false_step)):
+            write_atomically(folder / name, _download(coordinator, report.job, step.tensors, max_bytes=limit))
+
+    case_file = CaseFile(case=chain.domain.report_digest(report), report=report, job_file=job.terms.job_file)
+    write_atomically(folder / JOB_FILE, spec.to_bytes())
+    write_atomically(folder / INDEX_FILE, index)
+    write_atomically(folder / CASE_FILE, case_file.to_bytes())
+
+
+def judge_folder(
+    folder: Path, devices: Devices, *, policy: ModelPolicy | None = None, stopping: threading.Event | None = None
+) -> Ruling:
+    """Run `judge_evidence` with the model in a `JobProcess`, which takes `policy` and `stopping`."""
+    from sentinel_market.node.job_process import JobProcess
+    from sentinel_market.verification.judge import judge_evidence
+
+    @contextmanager
+    def open_stage(spec: JobSpec, stage: int) -> Iterator[Stage]:
+        # A judge replays one stage, so it needs no more memory than the accused worker.
+        with JobProcess(spec, [stage], devices, role="worker", policy=policy, stopping=stopping) as process:
+            yield process.stages[0]
+
+    return judge_evidence(folder, open_stage)
+
+
+def _download(coordinator: CoordinatorClient, job_id: str, digest: str, *, max_bytes: int) -> bytes:
+    try:
+        blob = coordinator.get_blob(job_id, digest, max_bytes=max_bytes)
+    except MalformedError as error:
+        # The blob is too large, and its digest is unchecked, so the coordinator may have made it up. That must not
+        # lead to a refusal, which marks the reporter as a liar.
+        raise CoordinatorUnavailableError(str(error)) from None
+    if blob is None:
+        raise CoordinatorUnavailableError(f"the coordinator lacks the evidence {digest[:16]}")
+    return blob

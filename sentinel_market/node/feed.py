@@ -1,0 +1,177 @@
+"""A local index of a job's feed.
+
+`Feed.poll` downloads new messages, and the other methods look them up in memory. A step is identified by its cursor and
+its *run*, an unbroken series of steps by the same workers. If a worker signs two messages about the same part of a
+step, the first one counts.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Hashable, Sequence
+from typing import Final, Generic, TypeVar, cast
+
+from sentinel_market.network.transport.api import UNKNOWN_BLOCK
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
+from sentinel_market.protocol.messages import Message, Signed, StepMessage, TensorMessage, UpdateMessage, VoteMessage
+from sentinel_market.utils.errors import CoordinatorUnavailableError
+
+M = TypeVar("M", bound=Message)
+K = TypeVar("K", bound=Hashable)
+
+# An honest coordinator limits each signer. This limit is for one that does not.
+_MAX_CACHED_BYTES: Final = 64 << 20
+
+
+class Feed:
+    """The messages of a job that may still matter. Several threads may use it.
+
+    It does not check whether a signer may send a message. `find_step_message` matches the worker's key, and a caller of
+    `messages` must check the signers itself.
+
+    Args:
+        topic: Follow only the messages of this topic. See `protocol.messages.find_topic`.
+
+    Attributes:
+        id: The feed's id. It changes when the coordinator has lost the feed. All messages are forgotten then.
+        is_current: Whether the last poll succeeded.
+        changed_block: The coordinator's hint that the job has had no event on the chain after this block.
+    """
+
+    def __init__(self, coordinator: CoordinatorClient, job_id: str, topic: str | None = None) -> None:
+        self.topic = topic
+        self.id: str | None = None
+        self.is_current = False
+        self.changed_block = UNKNOWN_BLOCK
+        self._coordinator = coordinator
+        self._job_id = job_id
+        self._lock = threading.Condition()
+        self._position = 0  # The next poll reads the feed after this position.
+        self._cursors: Sequence[int] = ()  # These are the cursors of the newest round record, by replica.
+        self._steps: _Index[tuple[object, ...]] = _Index()
+        self._others: _Index[str] = _Index()
+        self._signed_twice: set[tuple[str, LeaseId]] = set()
+
+    def poll(self, wait: float = 0.0) -> None:
+        """Read to the end of the feed. If nothing is new there or on the chain, wait up to `wait` seconds.
+
+        Raises:
+            CoordinatorUnavailableError: The coordinator does not answer.
+        """
+        while True:
+            feed_id, after = self.id, self._position
+            try:
+                page = self._coordinator.read_feed(
+                    self._job_id, after=after, wait=wait, topic=self.topic, changed_block=self.changed_block
+                )
+            except CoordinatorUnavailableError:
+                self.is_current = False
+                raise
+            with self._lock:
+                if self.id != feed_id or self._position < after:
+                    continue  # Another thread has restarted the feed, or `forget_recorded` has rewound it.
+                if page.feed_id != self.id:
+                    self._restart(page.feed_id)
+                    if after > 0:
+                        continue  # This page is from the middle of the new feed, so read it from its start.
+                for signed in page.messages:
+                    self._add(signed)
+                self._position = max(self._position, page.position)
+                self.changed_block = page.changed_block
+                self._lock.notify_all()
+            if not page.more:
+                self.is_current = True
+                return
+
+    def find_step_message(
+        self,
+        kind: type[M],
+        worker: Lease,
+        run: str,
+        *,
+        cursor: int,
+        part: tuple[str, int] | None = None,
+        wait: float = 0.0,
+    ) -> Signed[M] | None:
+        """Return a worker's message about a step.
+
+        Args:
+            part: The direction and the microbatch of a tensor message.
+            wait: The most seconds to wait until another thread's poll has brought the message.
+        """
+        key = (kind, worker.key, worker.id, run, cursor, part)
+        with self._lock:
+            signed = self._lock.wait_for(lambda: self._steps.messages.get(key), wait)
+        return cast("Signed[M] | None", signed)
+
+    def has_signed_twice(self, worker: Lease) -> bool:
+        """Return whether a worker's key has signed two different updates for one step, as two copies of it do."""
+        with self._lock:
+            return (worker.key, worker.id) in self._signed_twice
+
+    def messages(self, kind: type[M]) -> list[Signed[M]]:
+        """Return the votes, findings, held-out losses or rulings, in the order of the feed."""
+        with self._lock:
+            matches = [signed for signed in self._others.messages.values() if isinstance(signed.message, kind)]
+        return cast("list[Signed[M]]", matches)
+
+    def forget_recorded(self, cursors: Sequence[int]) -> None:
+        """Forget the steps and the votes that a round record on the chain has made obsolete.
+
+        Args:
+            cursors: The cursor of each replica in that record.
+        """
+        with self._lock:
+            if sum(cursors) < sum(self._cursors):
+                self._position = 0  # The chain has undone a record, so its messages are needed again.
+            self._cursors = cursors
+            for index in (self._steps, self._others):
+                for key, signed in list(index.messages.items()):
+                    if self._is_recorded(signed.message):
+                        index.remove(key)  # type: ignore[arg-type]
+
+    def _restart(self, feed_id: str) -> None:
+        self.id = feed_id
+        self._position = 0
+        self._steps = _Index()
+        self._others = _Index()
+
+    def _add(self, signed: Signed[Message]) -> None:
+        message = signed.message
+        if message.job != self._job_id or self._is_recorded(message):
+            return
+        if isinstance(message, StepMessage):
+            part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
+            key = (type(message), signed.signer, message.worker, message.run, message.cursor, part)
+            is_rival = self._steps.messages.get(key, signed).digest != signed.digest
+            if is_rival and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
+                self._signed_twice.add((signed.signer, message.worker))
+            self._steps.add(key, signed)
+        else:
+            self._others.add(signed.signer + signed.digest, signed)
+
+    def _is_recorded(self, message: Message) -> bool:
+        if isinstance(message, VoteMessage):
+            return sum(message.record.cursors) < sum(self._cursors)
+        if isinstance(message, StepMessage) and message.replica < len(self._cursors):
+            return message.cursor < self._cursors[message.replica]
+        return False
+
+
+class _Index(Generic[K]):
+    """A dictionary of messages in the order of their arrival. It evicts the oldest when it is full."""
+
+    def __init__(self) -> None:
+        self.messages: dict[K, Signed[Message]] = {}
+        self._size = 0
+
+    def add(self, key: K, signed: Signed[Message]) -> None:
+        if key not in self.messages:
+            self.messages[key] = signed
+            self._size += len(signed.envelope.text)
+        while self._size > _MAX_CACHED_BYTES:
+            self.remove(next(iter(self.messages)))
+
+    def remove(self, key: K) -> None:
+        self._size -= len(self.messages.pop(key).envelope.text)

@@ -1,0 +1,301 @@
+"""A job's model in a child process that has the job's compute class, a time limit, and on a CPU a memory limit.
+
+Workers and verifiers open a `JobProcess`, and pass its `stages` to the functions of `train.engine.step`. The child
+runs the functions of `rank`. The program itself never builds a model, and never touches a GPU.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+from torch import Tensor
+
+from sentinel_market.node import rank
+from sentinel_market.node.policy import ModelPolicy
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
+from sentinel_market.train.compute.classes import portable_class, probe_native_class
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.memory import RESIDENT
+from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_implementation, run_self_test
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_DOWNLOAD_SECONDS: Final = 12 * 3600
+_BUILD_SECONDS: Final = 3600
+_MIN_PASS_SECONDS: Final = 120
+
+
+class RemoteStage(Stage):
+    """A stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
+
+    Attributes:
+        compute_seconds: The time of all its forward and backward passes so far.
+    """
+
+    def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
+        spec = process.spec
+        super().__init__(spec.model, stage, spec.parallelism.stages, specs)
+        self.process = process
+        self.compute_seconds = 0.0
+        self._choose_group()
+
+    def _choose_group(self) -> None:
+        process = self.process
+        if process.spec.compute_class.tensor_parallel == 1:
+            self.parallel_microbatches = max(len(process.rank_devices), process.memory_plan.group)
+
+    def initial_weights(self, seed: int) -> Tensor:
+        weights, *_ = self.process.call(rank.initial_weights, self.stage, seed)
+        assert weights is not None
+        return weights
+
+    def load_weights(self, weights: Tensor) -> None:
+        self.process.call(rank.load_weights, self.stage, weights)
+        self._choose_group()  # A process that was started again has planned its memory anew.
+
+    def load_reference(self, weights: Tensor) -> None:
+        self.process.call(rank.load_reference, self.stage, weights)
+
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        start = time.monotonic()
+        num_passes = math.ceil(len(microbatches) / len(self.process.rank_devices))
+        shares = self.process.call(
+            rank.run_microbatches, self.stage, microbatches, config, num_targets, num_passes=num_passes
+        )
+        self.compute_seconds += time.monotonic() - start
+        return [output for share in shares for output in share]
+
+    def sample(
+        self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+    ) -> tuple[Tensor, Tensor]:
+        start = time.monotonic()
+        [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index)
+        self.compute_seconds += time.monotonic() - start
+        return sampled
+
+    def accumulated_gradient(self) -> Tensor:
+        gradient, *_ = self.process.call(rank.accumulated_gradient, self.stage)
+        assert gradient is not None
+        return gradient
+
+
+class JobProcess:
+    """The child processes of one job, one for each device. Use it as a context manager, from one thread.
+
+    Creating it checks the job, downloads the missing weights of these stages, and builds them.
+
+    Args:
+        stages: The indices of the stages to build.
+        policy: What `JobPolicy.for_models` gives for the job's submitter, or None for the user's own model.
+        stopping: When this is set, a running call raises StoppedError.
+        stage_class: The type of `stages`.
+
+    Attributes:
+        compute_class: The class that the child found itself in when it started. It equals the job's.
+        memory_plan: Whether the child streams the layers, which it does if they do not fit in the free memory.
+        stopping: The argument of that name. With None, calls run to their end.
+
+    Raises:
+        ConfigError: This machine lacks the job's class, or cannot hold its model.
+        ProcessFailedError: The job has made the child fail.
+    """
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        stages: Iterable[int],
+        devices: Devices,
+        *,
+        role: rank.Role = "verifier",
+        policy: ModelPolicy | None = None,
+        stopping: threading.Event | None = None,
+        stage_class: type[RemoteStage] = RemoteStage,
+    ) -> None:
+        self.spec = spec
+        self.rank_devices = choose_rank_devices(spec, devices)
+        self._indices = tuple(stages)
+        self._role = role
+        self._policy = policy
+        self.stopping = stopping
+        self._children: list[ChildProcess] = []
+        self._files = ExitStack()
+        parameters = self._start()
+        self.stages = [stage_class(self, stage, specs) for stage, specs in zip(self._indices, parameters, strict=True)]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Kill the children, which frees all their memory."""
+        for child in self._children:
+            child.close()
+        self._children = []
+        self._files.close()
+
+    def call(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
+        """Call a function in each rank, and return the results. After a failure, the next call starts new children.
+
+        Raises:
+            ProcessFailedError: The call has failed, or has taken longer than `num_passes` times `max_pass_seconds`.
+            JobUnavailableError: Too little memory is free now to start new children.
+            StoppedError: The program is stopping.
+        """
+        try:
+            if not self._children:
+                self._start()
+            return self._call(self._children, function, *args, timeout=num_passes * max_pass_seconds(self.spec))
+        except JobUnavailableError:
+            raise
+        except ConfigError as error:  # An example is an operation that the portable class lacks.
+            raise ProcessFailedError(str(error)) from None
+
+    def describe_mismatch(self) -> str:
+        """Return what helps to find out why a worker's first step differs from a verifier's replay."""
+        fields = "; ".join(f"{name} {value}" for name, value in self._class_fields.items())
+        return (
+            "A first step that differs is not paid, and is not a violation. Either one machine is faulty, or the two "
+            f"differ in a way that the class {self.compute_class} does not capture. Compare the output of "
+            f"`sentinel doctor --device {self.rank_devices[0]}` on both. This machine has: {fields}."
+        )
+
+    def _start(self) -> list[tuple[ParameterSpec, ...]]:
+        """Start the children, and build the stages. Return the trained parameters of each stage."""
+        spec = self.spec
+        implementation = None
+        if spec.compute_class.kind == "portable":
+            implementation = require_implementation(self.rank_devices[0], self.stopping)
+        for device in self.rank_devices:
+            try:
+                child = ChildProcess(stopping=self.stopping)
+            except BaseException:
+                self.close()
+                raise
+            self._children.append(child)
+            [(self.compute_class, self._class_fields)] = self._call(
+                [child], rank.enter_class, spec.compute_class, device, implementation, timeout=COMPILE_SECONDS
+            )
+        first = self._children[:1]
+        [self.memory_plan] = self._call(first, rank.admit_job, spec, self._policy, self._role, len(self._children))
+        if (group := self.memory_plan.group) != RESIDENT:
+            log.info("The model does not fit in memory, so its layers are streamed from the disk.")
+        only_stage = self._indices[0] if len(self._indices) == 1 else None
+        timeout: float = _DOWNLOAD_SECONDS
+        if self._policy is not None and self._policy.max_bandwidth is not None:
+            timeout += 8 * sum(file.size for file in spec.model.files) / self._policy.max_bandwidth
+        self._call(first, rank.fetch_base_model, spec, only_stage, self._policy, timeout=timeout)
+        if len(self._children) > 1:
+            # NCCL connects at its first collective, so the file must live as long as the ranks.
+            folder = self._files.enter_context(tempfile.TemporaryDirectory())
+            pids = self._call(self._children, os.getpid)
+            self._call(self._children, rank.join_ranks, str(Path(folder, "rendezvous")), pids)
+        return [
+            self._call(self._children, rank.build_stage, spec, stage, group, self._role, timeout=_BUILD_SECONDS)[0]
+            for stage in self._indices
+        ]
+
+    def _call(
+        self, children: list[ChildProcess], function: Callable[..., T], *args: object, timeout: float = START_SECONDS
+    ) -> list[T]:
+        try:
+            return call_all(children, function, *args, timeout=timeout, stopping=self.stopping)
+        except BaseException:
+            self.close()
+            raise
+
+
+def max_pass_seconds(spec: JobSpec) -> float:
+    """Return the time limit of one microbatch: twice the delay after which the job drops a worker, within bounds.
+
+    The time of a few audits comes on top, because a verifier may be far slower than the workers.
+    """
+    allowed = spec.rounds.step_seconds + spec.rounds.timeout_seconds
+    return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS) + 4 * spec.rounds.audit_seconds
+
+
+def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
+    """Return the device of each rank. The class fixes the degree of tensor parallelism, and the owner that of FSDP2."""
+    count = spec.compute_class.tensor_parallel
+    can_shard = spec.compute_class.kind != "portable" and spec.model.method == "lora" and spec.training.sampling is None
+    if count == 1 and can_shard:
+        count = devices.count
+    return devices.rank_names(count)
+
+
+@cache
+def native_class(devices: Devices, threads: int | None = None) -> ComputeClass:
+    """Return the class of these devices' own kernels. A child process finds it, so the first call takes seconds.
+
+    Args:
+        threads: The threads of a CPU. By default they are torch's default, which follows OMP_NUM_THREADS.
+
+    Raises:
+        ConfigError: The device does not work.
+    """
+    return _probe_devices(devices, threads)
+
+
+def list_classes(devices: Devices, stopping: threading.Event | None = None) -> tuple[ComputeClass, ...]:
+    """Return the classes that these devices offer, with the native one first. Raises the errors of `run_self_test`."""
+    native = native_class(devices)
+    if devices.count > 1 or run_self_test(devices.name, stopping).implementation is None:
+        return (native,)
+    return native, portable_class()
+
+
+def require_working_devices(devices: Devices, listed: Sequence[ComputeClass] = ()) -> None:
+    """Test the devices after a job's process has failed, so that a broken one is not blamed on job after job.
+
+    Args:
+        listed: The classes that the program advertises, if it does.
+
+    Raises:
+        DeviceError: A device fails the probe, or is no longer in its listed class.
+    """
+    try:
+        current_class = _probe_devices(devices, None)
+    except (ConfigError, ProcessFailedError) as error:
+        raise DeviceError(
+            f"--device {devices.name} no longer works ({error}); run `sentinel doctor --device`"
+        ) from None
+    if listed and current_class not in listed:
+        raise DeviceError(
+            f"--device {devices.name} is now in the compute class {current_class}; start the program again"
+        )
+
+
+def _probe_devices(devices: Devices, threads: int | None) -> ComputeClass:
+    """Run the probe on each device. Raises ConfigError if one fails, or if their classes differ."""
+    degree = devices.count if devices.tensor_parallel else 1
+    first, *others = (
+        run_isolated(probe_native_class, name, threads or 0, degree, timeout=START_SECONDS, builds_models=False)
+        for name in devices.rank_names(devices.count)
+    )
+    if different := [other for other in others if other != first]:
+        raise ConfigError(f"the devices are {first} and {different[0]}; select equal ones with CUDA_VISIBLE_DEVICES")
+    return first

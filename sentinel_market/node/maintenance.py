@@ -1,0 +1,52 @@
+"""The periodic tasks of workers and verifiers: refill gas, withdraw pay and unbonded stake, and delete old files."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Collection
+
+from sentinel_market.network.chain.staking import gas_reserve
+from sentinel_market.network.chain.vault import Account
+from sentinel_market.node.participant import Participant
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import (
+    CoordinatorUnavailableError,
+    TransactionRejectedError,
+)
+
+log = logging.getLogger(__name__)
+
+
+def collect_money(participant: Participant) -> Account:
+    """Withdraw the balance and the unbonded stake. Return the account as it was. Raises ChainUnavailableError."""
+    _refill_gas(participant)
+    chain = participant.chain
+    block = chain.block_number()
+    account = chain.vault.get_account(participant.account, block=block)
+    if balance := account.withdrawable(chain.reader.block_time(block)):
+        try:
+            chain.vault.withdraw(participant.account)
+            log.info("Withdrew %s.", show_amount(balance))
+        except TransactionRejectedError as error:
+            log.warning("The balance of %s stays in the vault: %s", show_amount(balance), error)
+    return account
+
+
+def _refill_gas(participant: Participant) -> None:
+    """On a network with a faucet, ask it for gas when the hot key, which sends the transactions, runs low."""
+    chain = participant.chain
+    if chain.network.faucet and chain.gas_balance() < gas_reserve(chain):
+        try:
+            participant.coordinator.use_faucet(account=participant.account, hot_key=participant.key.address)
+        except CoordinatorUnavailableError as error:
+            log.warning("The hot key is low on gas, and %s.", error)
+
+
+def remove_old_files(participant: Participant, keep: Collection[str] = ()) -> None:
+    """Delete the folders of refunded jobs, except those with an id in `keep`. Raises ChainUnavailableError."""
+    folders = [folder for folder in participant.directory.glob("*") if folder.is_dir() and folder.name not in keep]
+    current_jobs = set(participant.chain.market.list_jobs()) if folders else set()
+    for folder in folders:
+        if folder.name not in current_jobs:
+            shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,212 @@
+"""The queue through which a participant uploads the blobs and messages of one job to the coordinator.
+
+Uploads leave in order, except for *urgent* ones: the tensors for which another pipeline stage waits. Those are sent
+concurrently, and any other upload yields the uplink to them.
+
+A coordinator that loses its storage starts a new feed with a new id. Each upload remembers the id of the feed that
+received it, so all are sent again after a loss.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.protocol.messages import Envelope
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import CoordinatorUnavailableError
+
+log = logging.getLogger(__name__)
+
+# For a blob above this size, or one without a message, the outbox first asks whether the coordinator already has it.
+_LARGE_BLOB_BYTES: Final = 32 << 20
+# An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
+# An exceeded storage limit is not permanent, because the coordinator's operator can raise the limit.
+_PERMANENT_REFUSALS: Final = (400, 410, 422)
+_NO_ROOM: Final = 413
+# An upload yields for at most this long before each chunk, so that it keeps the coordinator's minimum speed.
+_MAX_YIELD_SECONDS: Final = 4.0
+
+
+def read_blob(directory: Path, digest: str) -> bytes | None:
+    """Return a blob from an outbox's directory, or None. A damaged one is deleted, so that it can be replaced."""
+    try:
+        data = (directory / digest).read_bytes()
+    except FileNotFoundError:
+        return None
+    if digest_blob(data) != digest:
+        (directory / digest).unlink(missing_ok=True)
+        return None
+    return data
+
+
+@dataclass(kw_only=True)
+class _Upload:
+    blobs: tuple[str, ...]
+    envelope: Envelope | None
+    job_file: bytes | None
+    label: object
+    is_urgent: bool
+    is_active: bool = False
+    sent_to: str | None
+    """The id of the feed that has received this upload, or None if it has not been sent."""
+
+
+class Outbox:
+    """The blobs (on disk) and messages (in memory) that a participant has published. It is thread-safe.
+
+    An upload is kept after it has been sent, until the caller passes its label to `release`. The blobs stay on disk
+    when the process ends. So a restarted program finds the data, even if the coordinator has lost it.
+
+    Attributes:
+        refusal: Why the coordinator has no room for the next upload, or None.
+    """
+
+    def __init__(self, coordinator: CoordinatorClient, job_id: str, directory: Path) -> None:
+        self.refusal: str | None = None
+        self._coordinator = coordinator
+        self._job_id = job_id
+        self._directory = directory
+        self._lock = threading.Condition()
+        self._uploads: list[_Upload] = []
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+
+    def add(
+        self,
+        label: object,
+        *,
+        blobs: Sequence[bytes] = (),
+        envelope: Envelope | None = None,
+        job_file: bytes | None = None,
+        sent_to: str | None = None,
+        is_urgent: bool = False,
+    ) -> None:
+        """Queue one upload. Its blobs are sent first, then the job file, and then the message.
+
+        Args:
+            label: Any hashable value. Pass it to `release` when the upload is no longer needed.
+            blobs: The contents of the blobs.
+            envelope: A signed message.
+            job_file: The contents of the job file.
+            sent_to: The id of a feed that already has this upload. It is then sent only if that feed is lost.
+            is_urgent: Whether it goes before the uploads that are not.
+        """
+        digests = tuple(self._store(blob) for blob in blobs)
+        if job_file is not None:
+            self._store(job_file)
+        with self._lock:
+            self._uploads.append(
+                _Upload(
+                    blobs=digests,
+                    envelope=envelope,
+                    job_file=job_file,
+                    label=label,
+                    is_urgent=is_urgent,
+                    sent_to=sent_to,
+                )
+            )
+            self._lock.notify_all()
+
+    def labels(self) -> set[object]:
+        """Return the labels of all uploads that are kept."""
+        with self._lock:
+            return {upload.label for upload in self._uploads}
+
+    def release(self, labels: Collection[object]) -> None:
+        """Forget the uploads with these labels, sent or not, and delete the files that no other upload needs."""
+        with self._lock:
+            self._uploads = [upload for upload in self._uploads if upload.label not in labels]
+            needed = {digest for upload in self._uploads for digest in upload.blobs}
+            needed |= {digest_blob(upload.job_file) for upload in self._uploads if upload.job_file}
+        for path in self._directory.iterdir():
+            if path.name not in needed and path.is_file():
+                path.unlink()
+
+    def is_empty(self, feed_id: str | None) -> bool:
+        """Return whether this feed has received all uploads."""
+        with self._lock:
+            return all(upload.sent_to == feed_id for upload in self._uploads)
+
+    def is_sent(self, label: object) -> bool:
+        """Return whether no upload with this label still waits to be sent."""
+        with self._lock:
+            return all(upload.sent_to is not None for upload in self._uploads if upload.label == label)
+
+    def upload_next(self, feed_id: str | None, *, is_urgent: bool = False, wait: float = 0.0) -> None:
+        """Send the next upload that this feed lacks, if one is due within `wait` seconds.
+
+        Args:
+            is_urgent: Which kind of upload to send. Any number of threads may send urgent ones.
+
+        Raises:
+            CoordinatorUnavailableError: The upload has failed, and should be tried again.
+        """
+        with self._lock:
+            upload = self._lock.wait_for(lambda: self._find_due(feed_id, is_urgent=is_urgent), wait)
+            if upload is None:
+                if self.is_empty(feed_id):
+                    self.refusal = None
+                return
+            upload.is_active = True
+        try:
+            self._send(upload)
+            upload.sent_to = feed_id
+        finally:
+            with self._lock:
+                upload.is_active = False
+                self._lock.notify_all()
+
+    def _find_due(self, feed_id: str | None, *, is_urgent: bool) -> _Upload | None:
+        """Return the upload to start. One that is not urgent waits until all before it have been sent."""
+        unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
+        candidates = unsent if is_urgent else unsent[:1]
+        return next((upload for upload in candidates if upload.is_urgent == is_urgent and not upload.is_active), None)
+
+    def _yield_uplink(self) -> None:
+        with self._lock:
+            self._lock.wait_for(
+                lambda: not any(upload.is_urgent and upload.is_active for upload in self._uploads), _MAX_YIELD_SECONDS
+            )
+
+    def _send(self, upload: _Upload) -> None:
+        try:
+            for digest in upload.blobs:
+                self._upload_blob(digest, upload)
+            if upload.job_file is not None:
+                self._coordinator.put_job_file(self._job_id, upload.job_file)
+            if upload.envelope is not None:
+                self._coordinator.post_message(self._job_id, upload.envelope)
+        except RequestRefusedError as error:
+            if error.status == _NO_ROOM:
+                self.refusal = str(error)
+            if error.status not in _PERMANENT_REFUSALS:
+                raise
+            log.error("Upload abandoned: %s", error)
+        self.refusal = None
+
+    def _upload_blob(self, digest: str, upload: _Upload) -> None:
+        try:
+            is_large = (self._directory / digest).stat().st_size > _LARGE_BLOB_BYTES
+        except FileNotFoundError:
+            return  # It was released a moment ago.
+        if (upload.envelope is None or is_large) and self._coordinator.has_blob(self._job_id, digest):
+            return
+        if (data := read_blob(self._directory, digest)) is None:
+            raise CoordinatorUnavailableError(
+                f"the blob {digest[:16]} in {self._directory} cannot be uploaded: it is damaged"
+            )
+        self._coordinator.put_blob(self._job_id, data, pause=None if upload.is_urgent else self._yield_uplink)
+
+    def _store(self, blob: bytes) -> str:
+        """Write a blob without waiting for the disk. `read_blob` notices a file that a power cut has damaged."""
+        digest = digest_blob(blob)
+        if read_blob(self._directory, digest) is None:
+            partial = self._directory / f"{digest}.part"
+            partial.write_bytes(blob)
+            partial.replace(self._directory / digest)
+        return digest

@@ -1,0 +1,116 @@
+"""The hot key and the connections of a worker or a verifier.
+
+`open_participant` connects to the chain and the coordinator, and yields the `Participant` that `serve` takes.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.keys import Keystore
+from sentinel_market.network.manifest import network_in_use
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.pause import PauseSwitch
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.utils.errors import (
+    ConfigError,
+)
+from sentinel_market.utils.settings import Settings
+
+_BLOCKS_PER_MAINTENANCE: Final = 450
+_BLOCKS_PER_IDLE_POLL: Final = 4
+
+
+@dataclass(frozen=True, kw_only=True)
+class Participant:
+    """A running worker or verifier, with its connections.
+
+    Attributes:
+        key: The hot key. It signs messages and sends transactions for `account`.
+        account: The address that holds the stake and receives the pay.
+        directory: The working directory, with one folder for each job.
+        devices: Where the child processes of its jobs compute.
+        stopping: The program shuts down cleanly when this is set.
+        pause_switch: Through this its owner can pause it.
+    """
+
+    chain: ChainClient
+    coordinator: CoordinatorClient
+    key: SigningKey
+    account: str
+    directory: Path
+    devices: Devices = field(default_factory=Devices)
+    stopping: threading.Event = field(default_factory=threading.Event)
+    pause_switch: PauseSwitch | None = None
+
+    @property
+    def idle_seconds(self) -> float:
+        """The time between two polls of a program that has no work."""
+        return _BLOCKS_PER_IDLE_POLL * self.chain.network.poll_seconds
+
+    @property
+    def maintenance_seconds(self) -> float:
+        """The time after which an idle program collects its money again."""
+        return _BLOCKS_PER_MAINTENANCE * self.chain.network.poll_seconds
+
+    def reservable_stake(self) -> int:
+        """Return the stake that the hot key can reserve now, in base units. Raises ChainUnavailableError."""
+        return self.chain.vault.get_account(self.account).reservable_stake
+
+
+@contextmanager
+def open_participant(settings: Settings, name: str, password: str, *, devices: Devices) -> Iterator[Participant]:
+    """Open the hot key of the identity `name` for this process alone, and connect.
+
+    Within the block, the first Ctrl-C or SIGTERM sets `stopping`, and a second one raises KeyboardInterrupt.
+
+    Raises:
+        UserError: The key, the password or the network is wrong, or the key is not registered on the chain.
+    """
+    keystore = Keystore(settings.keys_dir)
+    account = keystore.get(name).account
+    network = network_in_use(settings)
+    with ExitStack() as stack:
+        key = stack.enter_context(keystore.use_hot(name, password))
+        chain = stack.enter_context(closing(ChainClient.connect(network, key=key, journal_dir=settings.journal_dir)))
+        registered_key = chain.vault.get_account(account).hot_key
+        if registered_key != key.address:
+            command = f"stake deposit {name} 0" if registered_key is None else f"key rotate {name}"
+            raise ConfigError(f"the hot key of {name} is not registered; run `sentinel {command}`")
+        coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
+        directory = settings.home / "jobs" / chain.label / name
+        participant = Participant(
+            chain=chain,
+            coordinator=coordinator,
+            key=key,
+            account=account,
+            directory=directory,
+            devices=devices,
+            pause_switch=PauseSwitch.of(settings, name),
+        )
+        stack.enter_context(_stop_on_signals(participant.stopping))
+        yield participant
+
+
+@contextmanager
+def _stop_on_signals(stopping: threading.Event) -> Iterator[None]:
+    def request_stop(*_: object) -> None:
+        if stopping.is_set():
+            raise KeyboardInterrupt
+        stopping.set()
+
+    previous = {number: signal.signal(number, request_stop) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)

@@ -1,0 +1,52 @@
+"""The file through which `sentinel pause` reaches a worker or a verifier, whether that runs now or starts later."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.utils.settings import Settings
+
+_IDLE: Final = b"idle\n"
+
+
+@dataclass(frozen=True)
+class PauseSwitch:
+    """A program is paused while this file exists. It writes `idle` into the file once it has no work left."""
+
+    path: Path
+
+    @classmethod
+    def of(cls, settings: Settings, name: str) -> PauseSwitch:
+        """Return the switch of an identity."""
+        return cls(settings.roles_dir / f"{name}.paused")
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the owner has asked for a pause."""
+        return self.path.exists()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the program has confirmed the pause."""
+        with suppress(FileNotFoundError):
+            return self.path.read_bytes() == _IDLE
+        return False
+
+    def pause(self) -> None:
+        """Ask for a pause."""
+        self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self.path.touch(mode=0o600)
+
+    def resume(self) -> None:
+        """End the pause, if there is one."""
+        self.path.unlink(missing_ok=True)
+
+    def report(self, *, is_idle: bool) -> None:
+        """Say whether the program has finished its work. This never creates the file, so it cannot undo `resume`."""
+        with suppress(OSError):
+            if is_idle != self.is_idle:
+                with self.path.open("r+b") as file:
+                    file.truncate(file.write(_IDLE if is_idle else b""))

@@ -1,0 +1,157 @@
+"""The rules by which the owner of a worker or a verifier accepts jobs: minimum pay, limits, and access to models.
+
+Any job may use a public model, which is one whose weights this machine has downloaded without a token. Every other
+model serves only the submitters that the owner names, because a job's checkpoints and gradients reveal its weights.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+from sentinel_market.node.hours import WorkingHours
+from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
+from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.base_model import with_config
+from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
+from sentinel_market.train.models.store import is_public_model
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:  # A job's child process imports this module, and needs no web3.
+    from sentinel_market.network.manifest import Network
+
+DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelPolicy:
+    """What a job's child process enforces: whether the model must be public, and the limits of downloads."""
+
+    public_only: bool
+    max_disk_bytes: int
+    max_bandwidth: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobPolicy:
+    """The price and the limits that the owner has set. Amounts are in base units.
+
+    Attributes:
+        machine: This machine's measured speed and memory. Without it, the program takes any pay, and does not
+            advertise itself at the coordinator.
+        hourly_price: The minimum pay for an hour of work.
+        max_stake: The most that a worker reserves for a slot. None means all that it has.
+        private_submitters: The accounts whose jobs may use added folders, and gated or private models.
+        max_disk_bytes: The most that downloaded base models may take on disk.
+        max_bandwidth: The limit on blobs and model downloads in each direction, in bits a second.
+        hours: When a worker takes jobs.
+        name: The name in the listing.
+    """
+
+    machine: Machine | None = None
+    hourly_price: int = 0
+    max_stake: int | None = None
+    private_submitters: tuple[str, ...] = ()
+    max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES
+    max_bandwidth: int | None = None
+    hours: WorkingHours = field(default_factory=WorkingHours)
+    name: str = ""
+
+    def __post_init__(self) -> None:
+        # The listing and all estimates read `machine`, so none of them can count on more than the limit.
+        if self.machine is not None and (limit := self.max_bandwidth) is not None:
+            speeds = {"uplink": min(self.machine.uplink, limit), "max_downlink": limit}
+            object.__setattr__(self, "machine", self.machine.model_copy(update=speeds))
+
+    def for_network(self, network: Network) -> JobPolicy:
+        """Return the policy that applies on a network.
+
+        All accounts of a local network belong to this machine's user. So there every submitter may use private models,
+        unless the owner has named some.
+        """
+        if network.local and not self.private_submitters:
+            return replace(self, private_submitters=(ANY_SUBMITTER,))
+        return self
+
+    def for_models(self, submitter: str) -> ModelPolicy:
+        """Return what the child process of this submitter's job enforces."""
+        public_only = not is_private_submitter(self.private_submitters, submitter)
+        return ModelPolicy(
+            public_only=public_only, max_disk_bytes=self.max_disk_bytes, max_bandwidth=self.max_bandwidth
+        )
+
+    def require_model_access(self, model: ModelSection, submitter: str) -> None:
+        """Check that this submitter's job may use a model here. It asks the Hub, and downloads nothing.
+
+        A job can still lie about the digest. The job's process finds that out when it downloads the weights.
+
+        Raises:
+            ConfigError: The model is not public, and the submitter is not among `private_submitters`.
+            HubUnreachableError: The Hub does not answer.
+        """
+        if self.for_models(submitter).public_only and not _may_be_public(model):
+            raise ConfigError(
+                "its model is a folder, or is gated or private on the Hub; to serve it, the machine's owner must add "
+                f"--private-for {submitter}"
+            )
+
+    def require_named_workers(self, model: ModelSection, allowed_workers: Sequence[str]) -> None:
+        """Check that no stranger can claim a slot, and so read a model that is not public from the checkpoints.
+
+        Raises:
+            ConfigError: Any worker may take the job, and the model is neither public nor served to everybody.
+            HubUnreachableError: The Hub does not answer.
+        """
+        if not allowed_workers and ANY_SUBMITTER not in self.private_submitters and not _may_be_public(model):
+            raise ConfigError(
+                "its model is not public, and any worker could read it from a checkpoint; "
+                "name the workers with --allow-workers"
+            )
+
+    @property
+    def listed_classes(self) -> tuple[ComputeClass, ...]:
+        """The compute classes that the program advertises. Without a measured machine there are none."""
+        return () if self.machine is None else self.machine.classes
+
+    def require_class(self, wanted: ComputeClass) -> None:
+        """Raise ConfigError if the program advertises classes, and this is none of them."""
+        if self.listed_classes and wanted not in self.listed_classes:
+            own = " and ".join(map(str, self.listed_classes))
+            raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")
+
+
+def require_public_model(model: ModelSection) -> None:
+    """Check that the Hub serves a job's base model without a token, and that the job has the Hub's configuration.
+
+    This parses an untrusted configuration, so call it only in a job's child process.
+
+    Raises:
+        ConfigError: The model is not public, or the configuration differs.
+        HubUnreachableError: The Hub does not answer.
+    """
+    if not _may_be_public(model):
+        raise ConfigError("its model is not public")
+    if not model.is_pretrained:
+        return
+    published = with_config(ModelSection(name=model.name, method="full"), download_small_files(model, ["config.json"]))
+    # Both sides pass through this machine's transformers, which may have other defaults than the submitter's.
+    if with_architecture(model, json.loads(model.architecture)).architecture != published.architecture:
+        raise ConfigError(f"it gives {model.name} other settings than its config.json on the Hub has")
+
+
+def _may_be_public(model: ModelSection) -> bool:
+    """Return whether a model has random weights, or is a commit that the Hub serves to everybody."""
+    if not model.is_pretrained:
+        return True
+    if not re.fullmatch("[0-9a-f]{40}", model.revision):
+        return False
+    try:
+        return is_served_without_token(model)
+    except HubUnreachableError:
+        if is_public_model(model.digest):
+            return True
+        raise

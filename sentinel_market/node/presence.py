@@ -1,0 +1,112 @@
+"""Keeps a participant's status in a job fresh at the coordinator, and follows the statuses of the others."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Sequence
+from typing import Final, Self
+
+from sentinel_market.node.participant import Participant
+from sentinel_market.protocol.listing import ListedRole
+from sentinel_market.protocol.messages import to_printable
+from sentinel_market.protocol.status import MAX_AWAITED, RENEWALS_PER_CONTACT_PERIOD, Awaited, SeenStatus, State, Status
+from sentinel_market.utils.errors import CoordinatorUnavailableError, ProtocolMismatchError
+
+log = logging.getLogger(__name__)
+
+_EXIT_SECONDS: Final = 5
+
+
+class Presence:
+    """A context manager whose thread renews a status, and gets the statuses that its role needs each time.
+
+    Nothing is sent before the first call of `set`. A change that is not sent yet is sent on exit.
+
+    Attributes:
+        statuses: The statuses of the last successful read. Their ages are those of that moment.
+    """
+
+    def __init__(self, participant: Participant, job_id: str, role: ListedRole) -> None:
+        self.statuses: tuple[SeenStatus, ...] = ()
+        self._participant = participant
+        self._job_id = job_id
+        self._role: ListedRole = role
+        self._contact_seconds = participant.chain.network.contact_seconds
+        self._status: Status | None = None
+        self._sent: Status | None = None
+        self._renewed_at = -math.inf
+        self._is_closing = False
+        self._wake = threading.Event()
+        self._thread = threading.Thread(target=self._renew_until_closed, name="presence", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_closing = True
+        self._wake.set()
+        self._thread.join(_EXIT_SECONDS)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the last renewal has succeeded, and began less than half of `contact_seconds` ago."""
+        return time.monotonic() - self._renewed_at < self._contact_seconds / 2
+
+    def set(self, state: State, reason: str = "", awaited: Sequence[Awaited] = ()) -> None:
+        """Change the status. A new state or reason is sent at once, and `awaited` with the next renewal."""
+        previous = self._status
+        status = _build_status(self._participant, self._role, state, reason=reason, awaited=awaited)
+        self._status = status
+        if previous is None or (previous.state, previous.reason) != (status.state, status.reason):
+            self._wake.set()
+
+    def _renew_until_closed(self) -> None:
+        while not self._is_closing:
+            next_renewal = time.monotonic() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
+            self._renew()
+            self._wake.wait(max(0, next_renewal - time.monotonic()))
+            self._wake.clear()
+        if self._status is not None and self._status != self._sent:
+            _put_status(self._participant, self._job_id, self._status)
+
+    def _renew(self) -> None:
+        started_at = time.monotonic()
+        if (status := self._status) is None:
+            return
+        try:
+            self.statuses = self._participant.coordinator.put_status(self._job_id, status)
+            self._sent = status
+            self._renewed_at = started_at
+        except (CoordinatorUnavailableError, ProtocolMismatchError) as error:  # The job's session raises the latter.
+            self._renewed_at = -math.inf
+            log.debug("The status cannot be renewed: %s", error)
+
+
+def send_status(participant: Participant, job_id: str, role: ListedRole, state: State, reason: str = "") -> bool:
+    """Try once to publish a status, and return whether the coordinator has taken it."""
+    return _put_status(participant, job_id, _build_status(participant, role, state, reason=reason))
+
+
+def _build_status(
+    participant: Participant, role: ListedRole, state: State, *, reason: str, awaited: Sequence[Awaited] = ()
+) -> Status:
+    return Status(
+        role=role,
+        account=participant.account,
+        state=state,
+        reason=to_printable(reason),
+        awaited=tuple(awaited[:MAX_AWAITED]),
+    )
+
+
+def _put_status(participant: Participant, job_id: str, status: Status) -> bool:
+    try:
+        participant.coordinator.put_status(job_id, status)
+    except (CoordinatorUnavailableError, ProtocolMismatchError) as error:
+        log.debug("The status cannot be sent: %s", error)
+        return False
+    return True

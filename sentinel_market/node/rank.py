@@ -1,0 +1,284 @@
+"""The functions that run in a job's child processes. `job_process.JobProcess` calls them, in the order below.
+
+There is one child, or *rank*, for each device. Everything that a job's model can influence happens here: parsing its
+configuration, building it, and computing with it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import torch.distributed as dist
+from torch import Tensor
+
+from sentinel_market.node.policy import ModelPolicy, require_public_model
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute.classes import (
+    apply_settings,
+    class_fields,
+    identify_class,
+    portable_class,
+    portable_fields,
+)
+from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
+from sentinel_market.train.compute.fusion import Implementation
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.self_test import enter_implementation
+from sentinel_market.train.engine.streaming import StreamedStage
+from sentinel_market.train.models.architecture import require_valid_architecture
+from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.isolation import limit_memory
+from sentinel_market.utils.logs import start_logging
+from sentinel_market.utils.memory import free_memory, reuse_freed_memory
+
+Role = Literal["worker", "verifier"]
+"""Whose memory estimate applies. A worker trains one stage, and a verifier audits all, one at a time."""
+
+# The state of this child.
+_device = "cpu"
+_stages: dict[int, StageModel] = {}
+
+
+def enter_class(
+    wanted: ComputeClass, device: str, implementation: Implementation | None
+) -> tuple[ComputeClass, dict[str, str]]:
+    """Apply the settings of a class, and return the class that this process is in then, with its fields.
+
+    Args:
+        implementation: For the portable class, the one that has passed the self-test. Its kernels are compiled here.
+
+    Raises:
+        ConfigError: The process is in another class.
+        ProcessFailedError: The device does not work.
+    """
+    global _device  # noqa: PLW0603
+    _device = device
+    start_logging()
+    reuse_freed_memory()
+    apply_settings(wanted.threads)
+    try:
+        require_device(device)
+    except ConfigError as error:
+        raise ProcessFailedError(str(error)) from None  # The program then tests its device.
+    find_backend(device).select(device)
+    if implementation is None:
+        own, fields = identify_class(device, tensor_parallel=wanted.tensor_parallel), class_fields(device)
+    else:
+        own, fields = portable_class(), portable_fields()
+    if own != wanted:
+        raise ConfigError(
+            f"it needs the compute class {wanted}, and --device {device} is {own}; use a machine of that class, "
+            "with the same release of this program"
+        )
+    if implementation is not None:
+        enter_implementation(device, implementation)
+    if is_cpu(device):
+        limit_memory()  # This comes last, because a compiler would inherit the limit.
+    return own, fields
+
+
+def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: int) -> MemoryPlan:
+    """Check that this machine may and can hold the job's model, and return how it will.
+
+    Raises:
+        ConfigError: The model is not public, or cannot be trained. The subclass JobUnavailableError means that too
+            little memory is free now.
+    """
+    require_valid_architecture(spec.model)
+    if policy is not None and policy.public_only:
+        require_public_model(spec.model)
+    plan = require_memory(spec, _device, role=role, num_ranks=num_ranks)
+    require_trainable_job(spec)
+    return plan
+
+
+def fetch_base_model(spec: JobSpec, stage: int | None, policy: ModelPolicy | None) -> None:
+    """Put the weights of one stage, or with None of all, into the store. See `require_base_model`."""
+    require_base_model(
+        spec.model,
+        stage,
+        spec.parallelism.stages,
+        public_only=policy is not None and policy.public_only,
+        max_disk_bytes=None if policy is None else policy.max_disk_bytes,
+        max_bandwidth=None if policy is None else policy.max_bandwidth,
+    )
+
+
+class MemoryPlan(NamedTuple):
+    """How a machine holds a job's stages.
+
+    Attributes:
+        group: The microbatches with which it streams the layers, or `memory.RESIDENT`.
+        host_bytes: The main memory that this takes.
+        device_bytes: The memory that this takes on each rank's GPU. It is 0 on a CPU.
+    """
+
+    group: int
+    host_bytes: int
+    device_bytes: int
+
+
+def plan_memory(
+    spec: JobSpec, device: str, *, role: Role, host_bytes: int, device_bytes: int, num_ranks: int = 1
+) -> MemoryPlan:
+    """Return the fastest plan that fits this much memory, or else the smallest. Only a single rank streams.
+
+    Raises:
+        ConfigError: The ranks cannot share the job's model.
+    """
+    groups = memory.group_sizes(spec) if num_ranks == 1 else [memory.RESIDENT]
+    plans = [_make_plan(spec, device, role, group=group, num_ranks=num_ranks) for group in groups]
+    fitting = (plan for plan in plans if plan.host_bytes <= host_bytes and plan.device_bytes <= device_bytes)
+    return next(fitting, min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes)))
+
+
+def _make_plan(spec: JobSpec, device: str, role: Role, *, group: int, num_ranks: int) -> MemoryPlan:
+    on_cpu = is_cpu(device)
+    if role == "worker":
+        host_bytes = memory.worker_bytes(spec, group) if on_cpu else memory.worker_host_bytes(spec, group)
+        device_bytes = memory.worker_device_bytes(spec, group)
+    else:
+        host_bytes = memory.verifier_bytes(spec, group) if on_cpu else memory.verifier_host_bytes(spec, group)
+        device_bytes = memory.verifier_device_bytes(spec, group)
+    if num_ranks > 1:
+        from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
+
+        require_shardable(spec.model, num_ranks, tensor_parallel=spec.compute_class.tensor_parallel > 1)
+        device_bytes = rank_device_bytes(spec, num_ranks) * (1 if role == "worker" else spec.parallelism.stages)
+        host_bytes += (num_ranks - 1) * (device_bytes if on_cpu else memory.PROGRAM_BYTES)
+    return MemoryPlan(group, host_bytes, 0 if on_cpu else device_bytes)
+
+
+def require_memory(
+    spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1, max_device_bytes: int = sys.maxsize
+) -> MemoryPlan:
+    """Return the plan for a role in a job, within the memory that is free now, and within `max_device_bytes`.
+
+    Raises:
+        JobUnavailableError: Too little is free.
+        ConfigError: The ranks cannot share the job's model.
+    """
+    free, free_on_gpu = free_memory(), free_device_memory(device) or 0
+    # The estimates include the libraries and the CUDA context, which this process has loaded already.
+    host_bytes, device_bytes = (
+        free + memory.PROGRAM_BYTES,
+        min(free_on_gpu + memory.GPU_RUNTIME_BYTES, max_device_bytes),
+    )
+    plan = plan_memory(spec, device, role=role, host_bytes=host_bytes, device_bytes=device_bytes, num_ranks=num_ranks)
+    if (needed := plan.host_bytes - memory.PROGRAM_BYTES) > free:
+        raise JobUnavailableError(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")
+    if plan.device_bytes > device_bytes:
+        raise JobUnavailableError(
+            f"it needs {plan.device_bytes / 1e9:.1f} GB on {device}, and {free_on_gpu / 1e9:.1f} GB are free"
+        )
+    return plan
+
+
+def join_ranks(rendezvous_file: str, pids: Sequence[int]) -> None:
+    """Connect the ranks, which have these process ids."""
+    # The ranks trust what they receive, so no other machine may reach them.
+    loopback = "lo0" if sys.platform == "darwin" else "lo"
+    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=loopback)
+    backend = find_backend(_device).collectives
+    dist.init_process_group(backend, f"file://{rendezvous_file}", rank=pids.index(os.getpid()), world_size=len(pids))
+
+
+def build_stage(
+    spec: JobSpec, stage: int, group: int = memory.RESIDENT, role: Role = "verifier"
+) -> tuple[ParameterSpec, ...]:
+    """Put this rank's part of a stage on its device, and return the stage's trained parameters.
+
+    Args:
+        group: That of the `MemoryPlan`.
+    """
+    if dist.is_initialized():
+        from sentinel_market.train.engine.sharding import ShardedStage
+
+        _stages[stage] = ShardedStage(spec, stage, _device)
+    else:
+        keeps_passes = role == "worker" and group == memory.RESIDENT and stage < spec.parallelism.stages - 1
+        max_kept = _count_kept_passes(spec, stage) if keeps_passes else 0
+        _stages[stage] = make_stage(spec, stage, _device, group=group, max_kept=max_kept)
+    return _stages[stage].specs
+
+
+def make_stage(spec: JobSpec, stage: int, device: str, *, group: int, max_kept: int = 0) -> StageModel:
+    """Return a stage on one device. `group` is that of the `MemoryPlan`, and `max_kept` that of `StageModel`."""
+    if group != memory.RESIDENT:
+        return StreamedStage(
+            spec.model,
+            stage,
+            spec.parallelism.stages,
+            group_size=group,
+            device=device,
+            precision=spec.training.precision,
+            portable=spec.compute_class.kind == "portable",
+        )
+    return StageModel(
+        spec.model,
+        stage,
+        spec.parallelism.stages,
+        device=device,
+        checkpoint_activations=memory.needs_activation_checkpointing(spec, stage),
+        max_kept=max_kept,
+        precision=spec.training.precision,
+        portable=spec.compute_class.kind == "portable",
+    )
+
+
+def _count_kept_passes(spec: JobSpec, stage: int) -> int:
+    """Return how many forward passes may wait for their backward passes, in an eighth of the memory that is spare."""
+    _, host_bytes, device_bytes = _make_plan(spec, _device, "worker", group=memory.RESIDENT, num_ranks=1)
+    free_on_gpu = free_device_memory(_device)
+    if free_on_gpu is None or memory.needs_activation_checkpointing(spec, stage):
+        spare = free_memory() - host_bytes
+    else:
+        spare = free_on_gpu - device_bytes
+    return max(0, spare) // (8 * memory.kept_pass_bytes(spec, stage))
+
+
+# The remaining functions are the methods of `train.engine.stage.Stage`. Only the first rank returns a flat vector.
+
+
+def initial_weights(stage: int, seed: int) -> Tensor | None:
+    return _stages[stage].initial_weights(seed) if _is_first_rank() else None
+
+
+def load_weights(stage: int, weights: Tensor) -> None:
+    _stages[stage].load_weights(weights)
+
+
+def sample(
+    stage: int, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+) -> tuple[Tensor, Tensor]:
+    return _stages[stage].sample(prompts, config, index)
+
+
+def load_reference(stage: int, weights: Tensor) -> None:
+    _stages[stage].load_reference(weights)
+
+
+def run_microbatches(
+    stage: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+) -> list[MicrobatchOutput]:
+    return _stages[stage].run_microbatches(microbatches, config, num_targets)
+
+
+def accumulated_gradient(stage: int) -> Tensor | None:
+    gradient = _stages[stage].accumulated_gradient()  # All ranks take part.
+    return gradient if _is_first_rank() else None
+
+
+def _is_first_rank() -> bool:
+    return not dist.is_initialized() or dist.get_rank() == 0

@@ -1,0 +1,228 @@
+"""A participant's connection to one job. Background threads poll the chain, poll the feed and upload.
+
+The program's loop reads `snapshot` and `feed`, calls `publish` for its results, and calls `wait` when it is idle.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final, Self
+
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.network.transport.api import MAX_WAIT_SECONDS
+from sentinel_market.network.transport.client import parse_job_file
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.outbox import Outbox, read_blob
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.protocol.job import JobSpec, require_current_version
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.messages import Message, Signed, TensorMessage, sign_message
+from sentinel_market.utils.errors import (
+    CoordinatorUnavailableError,
+    RecoverableError,
+    TransactionRejectedError,
+)
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS: Final = 1.0
+_QUIET_POLLS: Final = 10
+"""While the coordinator reports no change of the job, the chain is read only once in this many polls."""
+FLUSH_SECONDS: Final = 60.0
+# This many tensors are uploaded at a time, so that one uses the link while another waits for a round trip.
+_TENSOR_UPLOADS: Final = 2
+
+
+def require_job_file(participant: Participant, job: Job) -> JobSpec:
+    """Return a job's file from this machine or from the coordinator.
+
+    Raises:
+        CoordinatorUnavailableError: The coordinator does not answer, or lacks the file.
+        JobSpecError: The file is not valid, or is of another protocol version.
+    """
+    local_copy = read_blob(participant.directory / job.id, job.terms.job_file)
+    spec = parse_job_file(local_copy, job.terms) if local_copy else participant.coordinator.get_job_file(job)
+    if spec is None:
+        raise CoordinatorUnavailableError(f"the coordinator lacks the file of job {job.number}")
+    require_current_version(spec.version)
+    return spec
+
+
+class JobSession:
+    """The current state of a job, and the way to publish in it. Use it as a context manager, from one thread.
+
+    Args:
+        topic: The topic of the messages to follow, until `follow` changes it. A verifier follows all.
+
+    Attributes:
+        snapshot: The job on the chain. A thread replaces it, so read it once for each decision.
+        feed: The messages that it follows.
+        outbox: The upload queue, with what this participant has published.
+
+    Raises:
+        RecoverableError: The chain or the coordinator does not answer at the start.
+    """
+
+    def __init__(self, participant: Participant, job_id: str, spec: JobSpec, *, topic: str | None = None) -> None:
+        self.participant = participant
+        self.job_id = job_id
+        self.spec = spec
+        self.snapshot = poll_job(participant.chain, job_id, spec, previous=None)
+        self.feed = self._open_feed(topic)
+        self.outbox = Outbox(participant.coordinator, job_id, participant.directory / job_id)
+        self._has_changed = threading.Event()
+        self._closed = threading.Event()
+        self._chain_is_current = True
+        self._changed_block: int | None = None  # The coordinator's hint at the time of the last read of the job.
+        self._quiet_polls = 0
+        self._failure: Exception | None = None
+
+    def __enter__(self) -> Self:
+        tasks: list[Callable[[], None]] = [self._poll_chain, self._upload]
+        if self.spec.parallelism.stages > 1:
+            tasks += [partial(self._upload, is_urgent=True)] * _TENSOR_UPLOADS
+        for task in tasks:
+            threading.Thread(target=self._repeat, args=(task,), daemon=True).start()
+        self._start_polling(self.feed)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closed.set()
+        if self.snapshot.job.has_ended:
+            shutil.rmtree(self.participant.directory / self.job_id, ignore_errors=True)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the last polls of the chain and of the feed have succeeded."""
+        return self._chain_is_current and self.feed.is_current
+
+    def follow(self, topic: str) -> None:
+        """Read the messages of a topic so far, and from now on only those. Raises CoordinatorUnavailableError."""
+        if topic == self.feed.topic:
+            self.feed.poll()
+        else:
+            self.feed = self._open_feed(topic)
+            self._start_polling(self.feed)
+
+    def wait(self) -> float:
+        """Wait at most a second for a change on the chain or in the feed. Return the seconds that passed.
+
+        Raises:
+            Exception: The error that has ended a background thread, such as MalformedError for a round record that
+                does not fit the job.
+        """
+        start = time.monotonic()
+        self._has_changed.wait(RETRY_SECONDS)
+        self._has_changed.clear()
+        if self._failure is not None:
+            raise self._failure
+        return min(time.monotonic() - start, RETRY_SECONDS)
+
+    def wake(self) -> None:
+        """End the current or the next `wait`. Any thread may call this."""
+        self._has_changed.set()
+
+    def publish(self, message: Message, *, label: object, blobs: Sequence[bytes] = ()) -> Signed[Message]:
+        """Sign a message, and queue it for upload with its blobs. This does not wait for the upload.
+
+        Args:
+            label: Any hashable value. The outbox keeps the upload until that value is passed to `Outbox.release`.
+        """
+        signed = sign_message(self.participant.key, message)
+        self.outbox.add(label, blobs=blobs, envelope=signed.envelope, is_urgent=isinstance(message, TensorMessage))
+        return signed
+
+    def flush(self, seconds: float = FLUSH_SECONDS) -> None:
+        """Wait until the outbox is empty, but at most this many seconds."""
+        deadline = time.monotonic() + seconds
+        while not self.outbox.is_empty(self.feed.id):
+            if time.monotonic() > deadline or self._failure is not None:
+                log.warning("Job %d: the last uploads did not reach the coordinator.", self.snapshot.job.number)
+                return
+            time.sleep(0.05)
+
+    def fetch_blob(self, digest: str, *, max_bytes: int) -> bytes | None:
+        """Return a blob from this machine or from the coordinator, or None if neither has it.
+
+        Raises:
+            CoordinatorUnavailableError: The coordinator does not answer.
+            MalformedError: The blob is larger than `max_bytes`.
+        """
+        local_copy = read_blob(self.participant.directory / self.job_id, digest)
+        return local_copy or self.participant.coordinator.get_blob(self.job_id, digest, max_bytes=max_bytes)
+
+    def require_blob(self, digest: str, description: str, *, max_bytes: int) -> bytes:
+        """Like `fetch_blob`, but an absent blob raises CoordinatorUnavailableError, with `description` in it."""
+        if (data := self.fetch_blob(digest, max_bytes=max_bytes)) is None:
+            raise CoordinatorUnavailableError(f"the coordinator lacks {description} of job {self.snapshot.job.number}")
+        return data
+
+    def _open_feed(self, topic: str | None) -> Feed:
+        feed = Feed(self.participant.coordinator, self.job_id, topic)
+        feed.forget_recorded(self.snapshot.plan.cursors)
+        feed.poll()
+        return feed
+
+    def _start_polling(self, feed: Feed) -> None:
+        arguments = (partial(self._poll_feed, feed), lambda: self.feed is feed)
+        threading.Thread(target=self._repeat, args=arguments, daemon=True).start()
+
+    def _repeat(self, task: Callable[[], None], is_needed: Callable[[], bool] = lambda: True) -> None:
+        """Run a task in a loop until the session is closed, pausing after a transient error."""
+        warnings = WarningLog(log)
+        while is_needed() and not self._closed.is_set():
+            try:
+                task()
+            except (RecoverableError, TransactionRejectedError) as error:
+                if not self._closed.wait(RETRY_SECONDS):
+                    warnings.warn(error)
+            except Exception as error:  # noqa: BLE001 (`wait` raises it in the program's own thread)
+                self._failure = error
+                return
+
+    def _poll_chain(self) -> None:
+        """Wait one poll interval, and replace `snapshot`. Wake `wait` if the round or the workers have changed."""
+        if self._closed.wait(self.participant.chain.network.poll_seconds):
+            return
+        previous = self.snapshot
+        try:
+            snapshot = self._read_snapshot(previous)
+        except (RecoverableError, TransactionRejectedError):
+            self._chain_is_current = False
+            raise
+        self._chain_is_current = True
+        self.snapshot = snapshot
+        if snapshot.plan is not previous.plan:
+            self.feed.forget_recorded(snapshot.plan.cursors)
+        if snapshot.plan is not previous.plan or snapshot.job.holders.keys() != previous.job.holders.keys():
+            self._has_changed.set()
+
+    def _read_snapshot(self, previous: JobSnapshot) -> JobSnapshot:
+        """Read the job if the coordinator reports a change or does not answer, and now and then in any case."""
+        chain, job, changed_block = self.participant.chain, previous.job, self.feed.changed_block
+        is_quiet = self.is_connected and self._changed_block == changed_block <= job.block
+        self._quiet_polls += 1
+        # A worker mostly reads only the time. It reads a job with many slots even less often, since that is larger.
+        max_quiet_polls = _QUIET_POLLS if self.feed.topic is None else max(3 * _QUIET_POLLS, len(job.slots))
+        if is_quiet and self._quiet_polls < max_quiet_polls:
+            if self._quiet_polls % _QUIET_POLLS:
+                return previous
+            return replace(previous, job=replace(job, time=chain.reader.block_time(chain.confirmed_block())))
+        snapshot = poll_job(chain, self.job_id, self.spec, previous=previous)
+        self._changed_block = changed_block
+        self._quiet_polls = 0
+        return snapshot
+
+    def _poll_feed(self, feed: Feed) -> None:
+        feed.poll(MAX_WAIT_SECONDS)
+        self._has_changed.set()
+
+    def _upload(self, *, is_urgent: bool = False) -> None:
+        self.outbox.upload_next(self.feed.id, is_urgent=is_urgent, wait=RETRY_SECONDS)

@@ -1,0 +1,117 @@
+"""A job's state at the latest confirmed block, which is the only trusted source for payments, slots and the round plan.
+
+A thread of `JobSession` refreshes it with `poll_job`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job, Lease, LeaseId
+from sentinel_market.protocol.rounds import RoundPlan, plan_round
+from sentinel_market.protocol.signing import SigningKeys
+from sentinel_market.utils.errors import MalformedError
+
+_KEY_REFRESH_SECONDS: Final = 60
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobSnapshot:
+    """A job, and the plan of its current round.
+
+    Attributes:
+        leases: The newest lease of each slot, and all that work in the plan.
+        paid_steps: The steps that records have paid to each lease since this program began to follow the job.
+        verifier_keys: For each verifier, in the order of `job.terms.verifiers`, the keys that may sign for it.
+            A removed verifier has none.
+        keys_time: When those keys were read, in seconds of the chain's clock.
+    """
+
+    job: Job
+    plan: RoundPlan
+    leases: Mapping[LeaseId, Lease]
+    paid_steps: Mapping[LeaseId, int]
+    verifier_keys: SigningKeys
+    keys_time: int
+
+    def is_verifier(self, key: str) -> bool:
+        """Return whether a key may sign for one of the job's verifiers."""
+        return any(key in keys for keys in self.verifier_keys)
+
+
+def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None) -> JobSnapshot:
+    """Read a job at the newest confirmed block. What cannot have changed is taken from the previous snapshot.
+
+    Raises:
+        ChainUnavailableError: The chain does not answer.
+        TransactionRejectedError: The job is not in that block.
+        MalformedError: The newest record does not fit the job.
+    """
+    block = chain.confirmed_block()
+    if previous is not None and previous.job.block == block:
+        return previous
+    job = chain.market.get_job(job_id, block=block)
+
+    paid_steps = Counter(previous.paid_steps if previous else {})
+    if previous is None:
+        plan = plan_round(job_id, spec, chain.market.newest_record(job), job.newest_record)
+    elif previous.plan.parent == job.newest_record:  # There is no new record.
+        plan = previous.plan
+    else:
+        records = chain.market.list_records(job, after=previous.plan.parent)
+        plan = plan_round(job_id, spec, records[-1] if records else None, job.newest_record)
+        if not records or records[0].parent != previous.plan.parent:
+            paid_steps.clear()  # A reorganization has undone a record, so `records` begins with the job's first.
+        for record in records:
+            for work in record.work:
+                paid_steps[work.worker] += work.steps
+
+    leases = _read_leases(chain, job, plan, known=previous.leases if previous else {})
+    if previous is not None and job.time - previous.keys_time < _KEY_REFRESH_SECONDS:
+        verifier_keys, keys_time = previous.verifier_keys, previous.keys_time
+    else:
+        verifier_keys, keys_time = read_signing_keys(chain, job.terms.verifiers), job.time
+    admitted = chain.registry.list_verifiers(block=block)
+    verifier_keys = tuple(
+        keys if account in admitted else set() for account, keys in zip(job.terms.verifiers, verifier_keys, strict=True)
+    )
+    return JobSnapshot(
+        job=job,
+        plan=plan,
+        leases=leases,
+        paid_steps=paid_steps,
+        verifier_keys=verifier_keys,
+        keys_time=keys_time,
+    )
+
+
+def _read_leases(
+    chain: ChainClient, job: Job, plan: RoundPlan, *, known: Mapping[LeaseId, Lease]
+) -> dict[LeaseId, Lease]:
+    """Return the newest lease of each slot, and the older ones that are still members of the plan."""
+    leases = {slot.newest.id: slot.newest for slot in job.slots if slot.newest is not None}
+    for replica in plan.replicas:
+        for member in replica.members:
+            if member in leases:
+                continue
+            if not job.has_lease(member):
+                raise MalformedError(f"the roster of the newest record names {member}, which nobody has claimed")
+            lease = known.get(member)
+            # A copy from an earlier poll is reused only if it already shows that the lease has ended.
+            if lease is None or lease.ends_at > job.time:
+                lease = chain.market.get_lease(job.id, member, block=job.block)
+            leases[member] = lease
+    return leases
+
+
+def read_signing_keys(chain: ChainClient, accounts: Sequence[str]) -> SigningKeys:
+    """Return for each account the addresses that may sign for it.
+
+    These are its own and that of its hot key, the key on its online machine. Several accounts may share a hot key.
+    """
+    return tuple({account, chain.vault.get_account(account).hot_key or account} for account in accounts)

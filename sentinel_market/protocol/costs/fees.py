@@ -1,0 +1,108 @@
+"""The fees and the deposit that a job's terms need. The quote offers them, and the other parties check them.
+
+Amounts are in base units. `gas_price` is the worth of a million gas, and `storage_price` that of a gigabyte for a day,
+as in the network's manifest. All functions are pure, and need no torch.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from sentinel_market.protocol.costs.rates import planned_step_seconds, step_price
+from sentinel_market.protocol.costs.storage import (
+    KEEP_DATA_SECONDS,
+    KEEP_RESULT_SECONDS,
+    KEEP_STEPS_SECONDS,
+    checkpoint_bytes,
+    count_records,
+    plan_storage,
+)
+from sentinel_market.protocol.costs.workload import download_bytes, stored_base_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.rounds import max_unrecorded_steps
+
+# The gas of `Market.closeRound`, rounded up: once, for each paid slot, and for each verifier.
+_RECORD_GAS: Final = 130_000
+_SLOT_GAS: Final = 40_000
+_VERIFIER_GAS: Final = 30_000
+_UNPAID_RECORDS: Final = 3
+"""The acceptance, the first roster and the last record may pay for no step."""
+_SETUP_SECONDS: Final = 10
+_SETUP_BYTES_PER_SECOND: Final = 50_000_000
+_KEPT_CHECKPOINTS: Final = 3
+_GIGABYTE_DAY: Final = 10**9 * 86_400
+_DEPOSITS_PER_STALL: Final = 10
+_MIN_DEPOSITS_IN_STAKE: Final = 4
+
+
+def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int) -> int:
+    """Return what the gas of one round record costs the verifier that sends it."""
+    num_slots = spec.parallelism.stages * spec.parallelism.replicas
+    gas = _RECORD_GAS + _SLOT_GAS * num_slots + _VERIFIER_GAS * num_verifiers
+    return _divide_up(gas * gas_price, 1_000_000)
+
+
+def setup_seconds(spec: JobSpec) -> float:
+    """Return about how long a verifier downloads and loads the base model and the data."""
+    num_bytes = max(download_bytes(spec.model), stored_base_bytes(spec.model)) + spec.data.size
+    return _SETUP_SECONDS + num_bytes / _SETUP_BYTES_PER_SECOND
+
+
+def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int) -> int:
+    """Return the lowest start fee for a verifier: the gas of the records that pay no steps, and its set-up."""
+    return _UNPAID_RECORDS * record_cost(spec, num_verifiers, gas_price) + step_price(hourly_price, setup_seconds(spec))
+
+
+def min_verifier_price(
+    spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, busy_seconds: float
+) -> int:
+    """Return the lowest price of a step for a verifier: its time, and the step's share of the gas of all records.
+
+    Args:
+        busy_seconds: How long a step keeps the verifier busy. See `estimates.verifier_seconds`.
+    """
+    # Each record is priced as if only one replica worked, because a submitter can leave the others vacant.
+    num_records = count_records(spec, step_seconds=planned_step_seconds(spec), num_replicas=1)
+    record_gas = _RECORD_GAS + _SLOT_GAS * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
+    gas_share = _divide_up(num_records * record_gas * gas_price, 1_000_000 * spec.training.steps)
+    return step_price(hourly_price, busy_seconds) + gas_share
+
+
+def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:
+    """Return the most that the parties of a job may store at the coordinator together."""
+    return plan_storage(spec).total(num_verifiers).size
+
+
+def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: int) -> int:
+    """Return the lowest storage fee. It also pays for what is kept after the job's end.
+
+    Args:
+        seconds: The time from the posting of the job to its deadline.
+    """
+    byte_seconds = (
+        planned_storage_bytes(spec, num_verifiers) * (seconds + KEEP_STEPS_SECONDS)
+        + spec.data.size * KEEP_DATA_SECONDS
+        + _KEPT_CHECKPOINTS * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
+    )
+    return _divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)
+
+
+def claim_deposit(
+    spec: JobSpec, num_verifiers: int, *, highest_price: int, verifier_price: int, min_deposit: int, stake: int
+) -> int:
+    """Return a claim's deposit: a tenth of what a stall costs the replica's other stages and the verifiers.
+
+    A stall wastes one round, or the time until the worker is dropped if that is longer.
+    The deposit is at most a quarter of the slot's `stake`, as the contract requires, and at least `min_deposit`.
+    Verifiers refuse less and workers refuse more, so a change here is a change of the protocol.
+    """
+    round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
+    waited_steps = math.ceil((spec.rounds.step_seconds + spec.rounds.timeout_seconds) / planned_step_seconds(spec))
+    step_pay = (spec.parallelism.stages - 1) * highest_price + num_verifiers * verifier_price
+    deposit = _divide_up(max(round_steps, waited_steps) * step_pay, _DEPOSITS_PER_STALL)
+    return max(min_deposit, min(deposit, stake // _MIN_DEPOSITS_IN_STAKE))
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)

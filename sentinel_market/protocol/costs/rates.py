@@ -1,0 +1,32 @@
+"""Converts between the price of a step, which is on the chain, and the price of an hour, which people set.
+
+Amounts are in base units. This module needs no torch, so the coordinator can use it.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from sentinel_market.protocol.job import JobSpec
+
+STEP_TIMEOUT_FACTOR: Final = 10
+"""The timeout of a step is this many times its planned duration."""
+_HOUR_MS: Final = 3_600_000
+
+
+def planned_step_seconds(spec: JobSpec) -> float:
+    """Return the time of a worker's step that the job's timeout implies."""
+    return spec.rounds.step_seconds / STEP_TIMEOUT_FACTOR
+
+
+def step_price(hourly: int, step_seconds: float) -> int:
+    """Return the lowest price of a step that pays at least `hourly` for an hour."""
+    milliseconds = math.ceil(1000 * step_seconds)
+    # This integer division rounds up.
+    return (hourly * milliseconds + _HOUR_MS - 1) // _HOUR_MS
+
+
+def hourly_price(price: int, step_seconds: float) -> int:
+    """Return what the price of a step comes to in an hour."""
+    return price * _HOUR_MS // math.ceil(1000 * step_seconds)

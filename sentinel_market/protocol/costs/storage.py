@@ -1,0 +1,192 @@
+"""Plans what a job stores at the coordinator. The storage fee pays for this plan, and the quotas enforce it.
+
+The plan has room for the slowest workers that accept the job, for a single staffed replica, and for several drops.
+Without `keep_history`, only its messages grow with the steps, because a later checkpoint replaces the earlier blobs.
+Sizes are in bytes. All functions are pure, and need no torch.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.protocol.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.rounds import max_unrecorded_steps
+from sentinel_market.train.config.boundaries import boundary_bytes
+from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.spec import layers_per_stage, max_text_bytes
+
+MIN_BLOB_BYTES: Final = 4096
+"""A smaller blob counts as this much, which bounds the number of files."""
+MESSAGE_BYTES: Final = 2048
+"""The size limit of most kinds of message, including those of workers."""
+KEEP_STEPS_SECONDS: Final = 86_400
+"""Updates, evidence and intermediate checkpoints stay this long after a job's end, and while they can slash."""
+KEEP_DATA_SECONDS: Final = 7 * 86_400
+"""The training data stays this long after a job's end."""
+KEEP_RESULT_SECONDS: Final = 30 * 86_400
+"""A job's feed, its file, and its last and best checkpoint stay this long after its end."""
+PLANNED_DROPS: Final = 4
+"""The plan covers this many drops or restarts of each stage that throw all unrecorded work away."""
+_MESSAGES_PER_ROUND: Final = 16
+"""A verifier's votes, findings, reports and held-out losses in one round."""
+_VERIFIER_MESSAGE_BYTES: Final = 8192
+
+
+@dataclass(frozen=True)
+class Usage:
+    """An amount of storage: the bytes of blobs and messages, and the number of messages."""
+
+    size: int
+    messages: int
+
+    def __add__(self, other: Usage) -> Usage:
+        return Usage(self.size + other.size, self.messages + other.messages)
+
+    def __mul__(self, factor: int) -> Usage:
+        return Usage(self.size * factor, self.messages * factor)
+
+    def fits(self, limit: Usage) -> bool:
+        """Return whether neither number is above that of the limit."""
+        return self.size <= limit.size and self.messages <= limit.messages
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoragePlan:
+    """What the parties of a job may store.
+
+    Attributes:
+        worker: The limit for one slot. Its worker may do all steps of the job.
+        workers: What all honest workers need together. The fee pays for it.
+        verifier: The limit for each verifier.
+    """
+
+    submitter: Usage
+    worker: Usage
+    workers: Usage
+    verifier: Usage
+
+    def total(self, num_verifiers: int) -> Usage:
+        """Return the sum over all parties."""
+        return self.submitter + self.workers + self.verifier * num_verifiers
+
+
+def plan_storage(spec: JobSpec) -> StoragePlan:
+    """Return the storage that an honest job needs at most."""
+    num_stages, num_replicas = spec.parallelism.stages, spec.parallelism.replicas
+    steps = spec.training.steps
+    window = max_unrecorded_steps(spec) + 1
+    # After the coordinator has lost its storage, any party may be the one that uploads these again.
+    restored = Usage(spec.data.size + 2 * checkpoint_bytes(spec), messages=0)
+
+    lost_steps = PLANNED_DROPS * window
+    # Activations are deleted once their step is recorded and confirmed, so two windows of them are stored at most.
+    kept_steps = count_kept_steps(spec)
+    worker = _step_usage(spec, steps + lost_steps, updates=kept_steps + lost_steps, live_steps=2 * window) + restored
+    # With several replicas, each may have run ahead by a whole round when a round ends early.
+    ahead = (num_replicas - 1) * min(window, spec.rounds.steps)
+    attempts = 2 if num_replicas > 1 else 1
+    stage = _step_usage(
+        spec,
+        attempts * steps + lost_steps + ahead,
+        updates=attempts * kept_steps + lost_steps + ahead,
+        live_steps=2 * (window + ahead),
+    )
+    workers = stage * num_stages + restored
+
+    drops = PLANNED_DROPS * num_stages + num_stages * num_replicas
+    # A worker may take `step_seconds` for each step. Each drop ends two rounds early.
+    rounds = count_records(spec, step_seconds=spec.rounds.step_seconds, num_replicas=1) + 2 * drops + 3
+    # With several replicas each checkpoint is uploaded, and otherwise one in `checkpoint_steps`, the best and the last.
+    steps_per_upload = _steps_per_record(spec, spec.rounds.step_seconds)
+    if num_replicas == 1:
+        steps_per_upload = max(steps_per_upload, spec.rounds.checkpoint_steps)
+    unplanned = 2 * drops + 3 if num_replicas > 1 else PLANNED_DROPS + 3
+    checkpoints = min(math.ceil(kept_steps / steps_per_upload) + unplanned, steps + PLANNED_DROPS)
+    messages = _MESSAGES_PER_ROUND * rounds
+    verifier_bytes = (
+        checkpoints * checkpoint_bytes(spec)
+        + (PLANNED_DROPS + num_replicas - 1) * _evidence_bytes(spec)
+        + messages * _VERIFIER_MESSAGE_BYTES  # This also covers the manifests.
+    )
+    return StoragePlan(
+        submitter=restored,
+        worker=worker,
+        workers=workers,
+        verifier=Usage(verifier_bytes, messages) + restored,
+    )
+
+
+def count_kept_steps(spec: JobSpec) -> int:
+    """Return the most steps whose updates the coordinator holds at a time, if none is thrown away."""
+    if spec.rounds.keep_history:
+        return spec.training.steps
+    # Verifiers stop voting when their uploads are two intervals behind. By then one more round may be recorded, and
+    # the coordinator deletes only when the next record is confirmed. The workers are a window ahead of that.
+    window = max_unrecorded_steps(spec)
+    round_steps = min(spec.rounds.steps, window) * spec.parallelism.replicas
+    return min(spec.training.steps, 2 * spec.rounds.checkpoint_steps + 3 * round_steps + window)
+
+
+def count_records(spec: JobSpec, *, step_seconds: float, num_replicas: int) -> int:
+    """Return how many records pay for all steps, if this many replicas work at this pace."""
+    return math.ceil(spec.training.steps / (_steps_per_record(spec, step_seconds) * num_replicas))
+
+
+def _steps_per_record(spec: JobSpec, step_seconds: float) -> int:
+    steps_in_time = max(1, int(spec.rounds.seconds / step_seconds))
+    return min(spec.rounds.steps, max_unrecorded_steps(spec), steps_in_time)
+
+
+def checkpoint_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the size of a checkpoint, with all its stages and its manifest."""
+    stage_bytes = CHECKPOINT_BYTES_PER_PARAMETER * _max_stage_parameters(spec) + MIN_BLOB_BYTES
+    return spec.parallelism.stages * stage_bytes + MIN_BLOB_BYTES
+
+
+def max_worker_blob_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the largest blob of a worker's steps: an update, or the activation of a microbatch."""
+    sequences = 0 if spec.parallelism.stages == 1 else min(spec.training.microbatch_size, spec.training.batch_size)
+    return max(_update_bytes(spec), sequences * _sequence_bytes(spec))
+
+
+def _step_usage(spec: JobSpec, steps: int, *, updates: int, live_steps: int) -> Usage:
+    """Return what one stage stores in `steps` steps, if only some `updates` and `live_steps` activations stay."""
+    # A middle stage may need two messages for each sequence: its activation forward, and its gradient backward.
+    tensor_messages = min(2, spec.parallelism.stages - 1) * spec.training.batch_size
+    messages = steps * (1 + tensor_messages)
+    tensor_bytes = live_steps * tensor_messages * _sequence_bytes(spec)
+    return Usage(updates * _update_bytes(spec) + tensor_bytes + messages * MESSAGE_BYTES, messages)
+
+
+def _evidence_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the evidence of one report, which holds the qualifying step and the false one."""
+    # A step has the weights and the gradient in fp32, and the input, output and both gradients of each sequence.
+    num_vectors = 2 + OBJECTIVES[spec.training.objective].uses_reference_model  # The reference may have an adapter.
+    step_bytes = 4 * num_vectors * _max_stage_parameters(spec) + 4 * spec.training.batch_size * _sequence_bytes(spec)
+    return 2 * (step_bytes + max_text_bytes(spec.model, spec.training)) + 4 * MIN_BLOB_BYTES
+
+
+def _max_stage_parameters(spec: JobSpec) -> int:
+    """Return an upper bound on a stage's trained parameters, with norms, biases and the padding of each tensor."""
+    stages, model = spec.parallelism.stages, spec.model
+    max_layers = layers_per_stage(model.num_layers, stages)[0]  # The first stage has the most layers.
+    return model.trained_in_stage(stages) + (max_layers + 1) * (8192 + model.dim)
+
+
+def _update_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the blob of one step: the quantized gradient, and the losses or the completions."""
+    gradient_bytes = _max_stage_parameters(spec) * (spec.training.bits + 1) // 8  # The extra bit covers the scales.
+    return (
+        gradient_bytes
+        + spec.training.batch_size * (spec.training.published_bytes(spec.model.seq_len) + 256)
+        + MIN_BLOB_BYTES
+    )
+
+
+def _sequence_bytes(spec: JobSpec) -> int:
+    """Return the size of the activation of one sequence, or of its gradient, as a blob of its own."""
+    length = spec.model.seq_len
+    return boundary_bytes(spec.training, (1, length, spec.model.dim), "forward") + 4 * length + MIN_BLOB_BYTES

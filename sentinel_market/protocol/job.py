@@ -1,0 +1,157 @@
+"""The job file, which describes a training run on a network: its `TrainSpec`, its rounds and its audits.
+
+The submitter writes a `JobSpec` and puts its digest on the chain. Workers and verifiers read it with
+`JobSpec.from_bytes`, so all of them have the same bytes.
+
+The file is public JSON. It holds no examples, no local paths and no money. Prices and verifiers are terms on the chain.
+"""
+
+from __future__ import annotations
+
+import operator
+from dataclasses import dataclass, field, fields
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import Field, TypeAdapter, ValidationError, with_config
+
+from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS
+from sentinel_market.train.config.spec import (
+    STRICT,
+    TrainSpec,
+    describe_errors,
+)
+from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.version import PROTOCOL_VERSION
+
+MAX_JOB_FILE_BYTES: Final = 128 * 1024
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class VerificationSection:
+    """How many steps are audited. In an audit, a verifier replays a worker's step and compares the digests.
+
+    Attributes:
+        audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
+        num_audits: With `sample`, the random audits of each slot by each verifier, on average. At most a quarter of
+            a slot's steps are drawn, and at least one in each round. See `verification.draw`.
+    """
+
+    audit: Literal["all", "sample"] = "sample"
+    num_audits: Annotated[int, Field(ge=0, le=1_000_000)] = 20
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RoundsSection:
+    """When a round ends, and when a worker is dropped for being silent or slow.
+
+    A round is the steps between two records. It ends with a transaction that pays for them.
+
+    Attributes:
+        steps: The steps of one replica in a whole round.
+        seconds: After this time a round ends early, with the steps that have arrived.
+        step_seconds: A worker may keep its verifiers waiting this long for each step.
+        timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
+        audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
+        checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
+        keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
+    """
+
+    steps: Annotated[int, Field(ge=1, le=100_000)]
+    seconds: Annotated[int, Field(ge=1, le=MAX_ROUND_SECONDS)] = 300
+    step_seconds: Annotated[int, Field(ge=1, le=86_400)] = 300
+    timeout_seconds: Annotated[int, Field(ge=1, le=86_400)] = 120
+    audit_seconds: Annotated[int, Field(ge=0, le=MAX_AUDIT_SECONDS, exclude_if=operator.not_)] = 0
+    checkpoint_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 100
+    keep_history: bool = False
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class JobSpec(TrainSpec):
+    """The content of a job file. Its `digest` is stored on the chain with the job's terms."""
+
+    version: int = PROTOCOL_VERSION
+    rounds: RoundsSection
+    verification: VerificationSection = field(default_factory=VerificationSection)
+
+    @classmethod
+    def from_train_spec(cls, spec: TrainSpec, *, rounds: RoundsSection, verification: VerificationSection) -> JobSpec:
+        """Return the job that trains `spec` with these rounds and audits."""
+        return cls(**_train_fields(spec), rounds=rounds, verification=verification)
+
+    @property
+    def train_spec(self) -> TrainSpec:
+        """The job without its rounds and audits."""
+        return TrainSpec(**_train_fields(self))
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> JobSpec:
+        """Read an untrusted job file. It must have exactly the bytes that `to_bytes` gives.
+
+        A file of an earlier protocol version is read too, so that a job's history and result outlive an upgrade.
+
+        Raises:
+            JobSpecError: The job file is invalid. The message lists all problems.
+        """
+        if len(data) > MAX_JOB_FILE_BYTES:
+            raise JobSpecError([f"the job file has {len(data):,} bytes, and the limit is {MAX_JOB_FILE_BYTES:,}"])
+        version = PROTOCOL_VERSION
+        try:
+            version = _VERSION.validate_json(data).version
+            spec = _JOB_FILE.validate_json(data)
+            problems = spec.find_contradictions()
+            if not problems and spec.to_bytes() != data:
+                problems = ["the job file is not in the form that this program writes"]
+        except ValidationError as error:
+            problems = describe_errors(error)
+        if problems or version > PROTOCOL_VERSION:
+            require_current_version(version)
+            raise JobSpecError(problems)
+        return spec
+
+    @classmethod
+    def from_archive(cls, data: bytes) -> JobSpec | None:
+        """Read a stored job file of any protocol version, for display only. Return None if it cannot be understood."""
+        try:
+            return _JOB_FILE.validate_json(data, extra="ignore")
+        except ValidationError:
+            return None
+
+    def checked(self) -> JobSpec:
+        """Validate the spec by writing and reading it, and return it as workers and verifiers will read it.
+
+        Raises:
+            JobSpecError: The job file is invalid. The message lists all problems.
+        """
+        return self.from_bytes(self.to_bytes())
+
+    @property
+    def audits_every_step(self) -> bool:
+        """Whether the verifiers replay every step."""
+        return self.verification.audit == "all"
+
+
+@dataclass(frozen=True)
+class _Versioned:
+    """Only the version of a job file. It is read first, because another version may have other fields."""
+
+    version: Annotated[int, Field(ge=0, le=2**31)]
+
+
+_JOB_FILE = TypeAdapter(JobSpec)
+
+
+_VERSION = TypeAdapter(_Versioned)
+
+
+def _train_fields(spec: TrainSpec) -> dict[str, Any]:
+    return {item.name: getattr(spec, item.name) for item in fields(TrainSpec)}
+
+
+def require_current_version(version: int) -> None:
+    """Raise JobSpecError unless a job has this program's protocol version. No other job is trained or judged."""
+    if version != PROTOCOL_VERSION:
+        advice = "update this program" if version > PROTOCOL_VERSION else "close the job, and post it again"
+        raise JobSpecError([f"the job has protocol version {version}, not {PROTOCOL_VERSION}; {advice}"])

@@ -1,0 +1,21 @@
+"""Limits that the coordinator (the storage server) and the workers enforce.
+
+They are shared here, so that `submitter.quoting.planner` can check a job against them before the user pays.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+DEFAULT_MAX_BLOB_BYTES: Final = 8 * 10**9
+"""The largest file, such as a checkpoint, that a coordinator accepts, unless its operator sets another limit."""
+STALL_TIMEOUT_SECONDS: Final = 3600
+"""A worker leaves a job in which it has neither finished a step nor been paid for this long, plus a few audits."""
+MAX_AUDIT_SECONDS: Final = 3600
+"""The longest time that a job may plan for the replay of one step of one stage."""
+MAX_ROUND_SECONDS: Final = 1800
+"""A worker that leaves must finish its round, and one that stays is paid only afterwards. So a round is bounded."""
+STOP_SECONDS: Final = MAX_ROUND_SECONDS + 600
+"""A worker that is stopped spends at most this long on finishing its round, after the network's minimum hold."""
+REPLAY_SHARE: Final = 1 / 8
+"""The replay of a report's two steps, with its downloads, may take this share of the slashable period."""

@@ -1,0 +1,762 @@
+"""`Client`, the entry point of the Python API, and `LocalClient`, which trains a job in this process.
+
+The user is a job's submitter. The client talks to the chain, which holds the budget in escrow, and to the coordinator,
+which stores the job file, the data and the checkpoints. Amounts are in base units.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from getpass import getpass
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final, Self
+
+from sentinel_market.network.chain import submitter
+from sentinel_market.network.chain.abis import ZERO_ADDRESS
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.funds import has_open_job, require_funds
+from sentinel_market.network.identity import choose_submitter
+from sentinel_market.network.keys.keystore import Identity, Keystore
+from sentinel_market.network.manifest import network_in_use
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.submitter import transfers
+from sentinel_market.submitter.books import describe_refund, spent
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.progress import (
+    JobProgress,
+    PaceEstimator,
+    add_rewards,
+    awaits_last_loss,
+    describe_changes,
+    describe_refusals,
+    find_absent_verifiers,
+    is_refused,
+    read_progress,
+)
+from sentinel_market.submitter.pull import pull_result
+from sentinel_market.submitter.quoting.bids import OnlineListings
+from sentinel_market.submitter.quoting.pricing import terms_to_post
+from sentinel_market.submitter.quoting.quote import (
+    EarlierJob,
+    Quote,
+    make_quote,
+    quote_continuation,
+    with_base_digest,
+)
+from sentinel_market.submitter.quoting.request import LOCAL_RUN_RULES, NetworkRules
+from sentinel_market.submitter.quoting.verifiers import order_by_load
+from sentinel_market.submitter.receipt import JobSources, ResultReceipt, read_receipt
+from sentinel_market.train import loop as local_run
+from sentinel_market.train.config.options import Options
+from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.evaluation.rewards import SampleReader
+from sentinel_market.train.evaluation.trackers import CurvePoint, read_curves
+from sentinel_market.train.output.blobs import read_start
+from sentinel_market.train.output.store import JobStore
+from sentinel_market.train.planning.data import rebuild_data
+from sentinel_market.utils.amounts import TEST_CURRENCY, show_amount, use_currency
+from sentinel_market.utils.errors import (
+    ChainUnavailableError,
+    ConfigError,
+    CoordinatorUnavailableError,
+    FatalError,
+    RecoverableError,
+    UserError,
+)
+from sentinel_market.utils.settings import PasswordSource, Settings, load_settings
+from sentinel_market.utils.text import escape_controls, short_address
+
+log = logging.getLogger(__name__)
+
+_CHECK_FILES_SECONDS: Final = 10
+_JOBS_FOR_LOAD: Final = 50
+"""The load of a verifier is counted in this many of the newest jobs."""
+
+
+class DivergedError(FatalError):
+    """Training gave NaN or Inf. With the same settings it would do so again."""
+
+
+class JobRefusedError(ConfigError):
+    """The verifiers have refused a job, or did not answer in time. The message gives their reasons."""
+
+
+class Client:
+    """Quotes, posts, follows and collects training jobs on a network. Close it, or use it as a context manager.
+
+    Example:
+        ```python
+        with Client() as client:  # Or Client.local(), which needs no network.
+            quote = client.quote("HuggingFaceTB/SmolLM2-135M-Instruct", "chat.jsonl", Options(budget="5"))
+            print(quote)
+            number = client.tune(quote)
+            for line in client.watch(number):
+                print(line)
+            client.result(number, "my-model")
+        ```
+
+    Errors come from `sentinel_market.utils.errors`. A `UserError`, such as `ConfigError`, says what to change. After a
+    `RecoverableError`, which any method that uses the network can raise, another try may succeed.
+
+    Args:
+        key: The name of the identity (an account with its keys) that pays. It may be left out if there is only one.
+        settings: The home folder, the network and the password. The default is that of the command `sentinel`.
+    """
+
+    def __init__(self, key: str = "", settings: Settings | None = None) -> None:
+        self._key_name = key
+        self._settings = settings or load_settings()
+        self._store = JobStore(self._settings.home / "jobs")
+        self._histories: dict[int, JobHistory] = {}
+        self._start_blobs: dict[str, tuple[bytes, ...]] = {}
+        self._awaiting_refund: set[str] = set()
+        self._cleanup = ExitStack()
+
+    @staticmethod
+    def local(settings: Settings | None = None) -> LocalClient:
+        """Return a client that trains each job in this process. It needs no network, no key and no money.
+
+        Args:
+            settings: The home folder, which keeps the checkpoints. The default is that of the command `sentinel`.
+        """
+        return LocalClient(settings=settings)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. Jobs on a network keep running."""
+        self._cleanup.close()
+        self._histories.clear()
+        for name in ("chain", "coordinator", "identity", "_key", "_sender"):
+            vars(self).pop(name, None)
+
+    @cached_property
+    def chain(self) -> ChainClient:
+        """A read-only client of the chain."""
+        return self._cleanup.enter_context(closing(ChainClient.connect(network_in_use(self._settings))))
+
+    @cached_property
+    def coordinator(self) -> CoordinatorClient:
+        """A client of the coordinator. It signs its requests, so its first use unlocks the key."""
+        return self._cleanup.enter_context(connect_coordinator(self.chain, self._key))
+
+    @cached_property
+    def identity(self) -> Identity:
+        """The identity that pays. Raises UserError if there is none, or if there are several."""
+        keystore = Keystore(self._settings.keys_dir)
+        name = self._key_name or choose_submitter(keystore)
+        if not self._key_name and not keystore.has(name):
+            raise ConfigError("there is no key to pay with; create one with `sentinel key new NAME`, or use --local")
+        return keystore.get(name)
+
+    def use_password(self, password: str) -> None:
+        """Set the password of the key. If neither this nor the settings give one, it is asked for on the terminal.
+
+        Args:
+            password: The password of the identity that pays.
+        """
+        self._settings = replace(self._settings, password=PasswordSource(value=password))
+
+    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:
+        """Tokenize the data, and plan a job with its price and time. No weights are downloaded, and nothing is paid.
+
+        Args:
+            model: The name of a model on the Hugging Face hub, or a folder.
+            data: A path, the name of a data set on the hub, a list of dicts, a `datasets.Dataset` or a `DatasetDict`.
+            options: The settings that should differ from the defaults.
+
+        Returns:
+            The quote. Print it to see the data, the machines, the time and the price.
+
+        Raises:
+            UserError: The model or the data cannot be used, or the job cannot run. The message says what would help.
+        """
+        options, adapter = options or Options(), None
+        if options.adapter and options.adapter.isdecimal():
+            history = self.history(int(options.adapter))
+            adapter = transfers.fetch_adapter(history)
+            if source := self._store.read_source(history.spec.digest()):
+                adapter = replace(adapter, chat_template=source.chat_template)
+            elif not options.chat_template:
+                warning = "Its job was posted from another machine. If it used --chat-template, pass that again."
+                adapter = replace(adapter, warnings=(*adapter.warnings, warning))
+            # What the earlier job has learned never gets more readers unasked.
+            options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
+        return make_quote(str(model), data, options, rules=self._rules(), adapter=adapter, own_jobs=self._store)
+
+    def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
+        """Plan a job that continues from a checkpoint, with the same optimizer state and order of the data.
+
+        Args:
+            earlier: The checkpoint, from `read_checkpoint` or `fetch_checkpoint`.
+            options: The settings that should differ from the earlier job. By default its remaining steps are done.
+
+        Returns:
+            The quote of the new job.
+
+        Raises:
+            UserError: No steps remain, an option changes the model or the data, or the job cannot run.
+        """
+        return quote_continuation(earlier, options or Options(), rules=self._rules())
+
+    def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
+        """Read the checkpoint of a result folder. This needs no network.
+
+        Args:
+            folder: A folder that `result` wrote.
+            best: Take the checkpoint with the lowest held-out loss instead of the last one.
+
+        Returns:
+            The input of `quote_continuation`.
+
+        Raises:
+            ConfigError: The folder is damaged, or the job's data is missing or has changed.
+        """
+        receipt = read_receipt(Path(folder))
+        spec = receipt.spec
+        start, blobs = read_start(Path(folder), best=best)
+        source = self._store.read_source(spec.digest()) or receipt.source
+        data = self._store.read(spec.data.digest) or rebuild_data(spec, source)
+        return EarlierJob(spec=spec, source=source, data=data, start=start, blobs=tuple(blobs))
+
+    def fetch_checkpoint(self, number: int) -> EarlierJob:
+        """Download the newest checkpoint of a job on the network.
+
+        The job that continues from it avoids verifiers that are gone. `tune` closes the earlier job, if it is yours.
+
+        Args:
+            number: The number of the job.
+
+        Returns:
+            The input of `quote_continuation`.
+
+        Raises:
+            ConfigError: The coordinator has deleted the job's data.
+        """
+        history = self.history(number)
+        spec = history.spec
+        start, blobs = transfers.fetch_start(history)
+        data = self._store.read(spec.data.digest)
+        data = data or self.coordinator.get_blob(history.job.id, spec.data.digest, max_bytes=spec.data.size)
+        if data is None:
+            raise ConfigError(
+                f"the coordinator no longer has the data of job {number}; continue from its result folder"
+            )
+        job, source = history.job, self._read_source(spec)
+        statuses = self.coordinator.get_statuses(job.id)
+        absent = find_absent_verifiers(job, statuses, contact_seconds=self.chain.network.contact_seconds)
+        return EarlierJob(spec=spec, source=source, data=data, start=start, blobs=blobs, job=job, absent=absent)
+
+    def request_funds(self, quote: Quote) -> None:
+        """Make sure that the identity has the budget and gas. On a test network, the faucet gives what is missing.
+
+        Args:
+            quote: The job to pay for.
+
+        Raises:
+            ConfigError: Money or gas is missing. The message says what to send to which address.
+            CoordinatorUnavailableError: The faucet refuses.
+        """
+        try:
+            require_funds(self.chain, self.identity, money=quote.budget, needs_hot_key=False)
+        except (ConfigError, CoordinatorUnavailableError):
+            if not self._may_have_paid(quote):
+                raise
+
+    def require_startable(self, quote: Quote) -> None:
+        """Check that the job can be posted, before the user is asked to confirm it. This needs no password.
+
+        Args:
+            quote: The job to start.
+
+        Raises:
+            ConfigError: The identity has paid for the same job already, or cannot pay.
+        """
+        account = self.identity.account
+        if self._store.find_specs(quote.fingerprint):
+            self._find_unfinished_upload(quote, with_base_digest(quote))  # This raises if the job is paid and uploaded.
+        if self.chain.token.balance_of(account) < quote.budget and not self._may_have_paid(quote):
+            self._require_balance(quote)
+
+    def tune(self, quote: Quote, *, wait: bool = True) -> int:
+        """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
+
+        It is safe to repeat after a crash. If the job is paid and only its upload is missing, that is finished. If the
+        quote continues a job of this identity that is still open, that job is closed first.
+
+        Args:
+            quote: The job to post.
+            wait: With False, return after the upload. `follow` then reports the acceptance, or raises the refusal.
+
+        Returns:
+            The number of the job, for `follow` and `result`.
+
+        Raises:
+            ConfigError: The quote is a local one, the identity cannot pay, or it has paid for the same request already.
+            JobRefusedError: The verifiers did not accept the job. It is closed, and the whole budget is refunded.
+            CoordinatorUnavailableError: The job is paid, but its upload failed. Call `tune` again, or `close_job`.
+        """
+        if ZERO_ADDRESS in quote.terms.verifiers:
+            raise ConfigError("this quote is for a local run; call `quote` of this client for a new one")
+        spec = with_base_digest(quote)
+        if self._sender.market.is_posting_job():  # Posting again could pay twice.
+            raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
+        if unfinished := self._find_unfinished_upload(quote, spec):
+            job, spec = unfinished
+        else:
+            self._close_earlier_job(quote)
+            self._store.save(spec, quote.source, quote.data, fingerprint=quote.fingerprint)
+            job = self._post(quote, spec)
+        self._start_blobs[job.id] = quote.start_blobs
+        self._upload(job, [quote.data, *quote.start_blobs], spec)
+        if wait:
+            self._await_acceptance(job.number)
+        return job.number
+
+    def follow(self, number: int, interval: float = 2.0) -> Iterator[JobProgress]:
+        """Report a job's progress until it has ended, and then collect the refund of what it did not spend.
+
+        While the job stands still or the network is down, `JobProgress.wait` says why. Leaving the loop does not stop
+        the job. If its verifiers refuse it, it is closed.
+
+        Args:
+            number: The number of the job.
+            interval: The seconds between two reports.
+
+        Yields:
+            The progress, whether or not it has changed.
+
+        Raises:
+            ConfigError: There is no such job, or the identity is not one of its parties.
+            JobRefusedError: The verifiers did not accept the job.
+            DivergedError: Training gave NaN or Inf.
+            FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifiers.
+        """
+        job = submitter.get_job(self.chain, number)
+        progress = JobProgress(steps=job.terms.steps)
+        statuses: tuple[SeenStatus, ...] = ()
+        pace = PaceEstimator()
+        samples = SampleReader(self._store.read)
+        next_file_check = time.monotonic()
+        while True:
+            try:
+                if time.monotonic() >= next_file_check:
+                    job = self.chain.market.get_job(job.id)
+                    self._restore_files(job)
+                    self._collect_due_refunds()
+                    next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
+                # The statuses are read first, so the chain already shows what they have led to.
+                statuses = self.coordinator.get_statuses(job.id)
+                history = self.history(number)
+                job = history.job
+                progress = read_progress(history, statuses)
+                progress = add_rewards(progress, history.spec, history.losses, samples.read(history))
+                if is_refused(job, statuses) and job.submitter == self.identity.account:
+                    job = self.close_job(number)
+                    progress = replace(progress, wait=None)
+                is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
+            except RecoverableError as error:
+                is_forbidden = isinstance(error, RequestRefusedError) and error.status == HTTPStatus.FORBIDDEN
+                if is_forbidden and job.submitter != self.identity.account:
+                    way_out = f"name one with --key, or see `sentinel job show {number}`"
+                    raise ConfigError(f"only the parties of job {number} can follow it; {way_out}") from None
+                progress = replace(progress, wait=f"Progress is unavailable: {error}")
+                is_loss_pending = False
+            progress = pace.add_time_left(progress)
+            yield progress
+            if submitter.is_over(job) and not is_loss_pending:
+                break
+            time.sleep(interval)
+        self._finish(job, statuses)
+
+    def watch(self, number: int, interval: float = 2.0) -> Iterator[str]:
+        """Follow a job as `follow` does, and yield one line for each event: a step, a held-out loss, a note or a wait.
+
+        Args:
+            number: The number of the job.
+            interval: The seconds between two looks at the job. Of the steps in between, the newest gets a line.
+        """
+        previous = JobProgress(steps=0)
+        for progress in self.follow(number, interval):
+            has_advanced = progress.loss is not None and progress.step > previous.step
+            yield from describe_changes(previous, progress, with_step=has_advanced)
+            previous = progress
+
+    def describe_pending_refunds(self) -> list[str]:
+        """Return a sentence for each job that `tune` has closed, and whose remaining budget is still in escrow."""
+        return [describe_refund(self.chain.market.get_job(job_id)) for job_id in sorted(self._awaiting_refund)]
+
+    def history(self, number: int) -> JobHistory:
+        """Read everything that has happened in a job: its records, losses, refused steps and slashes.
+
+        Args:
+            number: The number of the job.
+
+        Returns:
+            The job's history. Later calls refresh and return the same object.
+
+        Raises:
+            ConfigError: There is no such job.
+        """
+        if number not in self._histories:
+            job = submitter.get_job(self.chain, number)
+            job_file = self._store.read(job.terms.job_file)
+            spec = None if job_file is None else JobSpec.from_bytes(job_file)
+            self._histories[number] = JobHistory(self.chain, self.coordinator, job.id, spec)
+        self._histories[number].refresh()
+        return self._histories[number]
+
+    def read_curves(self, number: int) -> dict[CurvePoint, float]:
+        """Return a job's losses and accuracies so far, by the name of the curve and the step.
+
+        Args:
+            number: The number of the job.
+        """
+        history = self.history(number)
+        return read_curves(history.spec, history.losses, history.held_out)
+
+    def cost(self, number: int) -> int:
+        """Return what a job has cost so far, in base units and with all fees.
+
+        Args:
+            number: The number of the job.
+        """
+        return spent(submitter.get_job(self.chain, number), self.chain.deployment.coordinator_fee_bps)
+
+    def result(
+        self,
+        number: int,
+        folder: str | Path,
+        *,
+        merge: bool = False,
+        with_updates: bool = False,
+        record: int | None = None,
+        base: Path | None = None,
+        chat: bool = False,
+        chat_template: str = "",
+    ) -> ResultReceipt:
+        """Write a job's newest checkpoint to a folder that `transformers` and `peft` load.
+
+        Args:
+            number: The number of the job. It does not have to be finished.
+            folder: A new or empty folder.
+            merge: Write the full model instead of an adapter.
+            with_updates: Keep all updates, so that `sentinel model verify --replay` can rebuild the weights.
+            record: Take the checkpoint of the round record with this number, counted from 1.
+            base: A copy of the base model, if that is a folder which has moved or is on another machine.
+            chat: Whether the data were chats. The machine that posted the job knows that already.
+            chat_template: The option that the job was posted with. That machine knows it too.
+
+        Returns:
+            The folder's receipt, with the losses and any warnings.
+
+        Raises:
+            ConfigError: There is no such checkpoint, the base model is missing, or the folder cannot be written.
+            CoordinatorUnavailableError: The coordinator does not answer, or lacks the checkpoint.
+        """
+        history = self.history(number)
+        source = self._read_source(history.spec)
+        model = str(base.resolve()) if base else source.model
+        source = replace(source, model=model, chat=chat or bool(chat_template) or source.chat)
+        return pull_result(
+            history,
+            Path(folder),
+            source=source,
+            merge=merge,
+            with_updates=with_updates,
+            record=record,
+            chat_template=chat_template,
+        )
+
+    def close_job(self, number: int) -> Job:
+        """Stop a job, and collect the refund. Finished work is still paid.
+
+        Args:
+            number: The number of a job that this identity has posted.
+
+        Returns:
+            The job as the chain shows it. If it is not `refunded`, it awaits a last record: call this again later.
+
+        Raises:
+            ConfigError: There is no such job, or another account has posted it.
+        """
+        job = submitter.get_job(self.chain, number)
+        submitter.require_submitter(job, self.identity)
+        return submitter.close_and_refund(self._sender, job)
+
+    @cached_property
+    def _key(self) -> SigningKey:
+        """The decrypted key of the paying account. The first use may ask for the password."""
+        name = self.identity.name
+        password = self._settings.password.read()
+        if password is None:
+            password = getpass(f"Password of {name}: ")
+        return Keystore(self._settings.keys_dir).open_cold(name, password)
+
+    @cached_property
+    def _sender(self) -> ChainClient:
+        """A client of the chain that signs and sends transactions with the account's key."""
+        sender = ChainClient.connect(self.chain.network, key=self._key, journal_dir=self._settings.journal_dir)
+        return self._cleanup.enter_context(closing(sender))
+
+    def _rules(self) -> NetworkRules:
+        """Return the network's limits and prices, its verifiers, and who is online."""
+        network = self.chain.network
+        account = ""
+        with suppress(UserError):  # A quote needs no key.
+            account = self.identity.account
+        with connect_coordinator(self.chain) as coordinator:
+            online = OnlineListings.from_listings(coordinator.get_listings(), submitter=account)
+        recent_jobs = submitter.list_newest_jobs(self.chain, _JOBS_FOR_LOAD)
+        admitted = order_by_load(self.chain.registry.list_verifiers(), recent_jobs)
+        if network.local:  # All parties share this machine, so their listings say only who is running.
+            admitted = tuple(sorted(admitted, key=lambda verifier: online.find_verifier(verifier) is None))
+        rules = NetworkRules.from_network(network, self.chain.deployment)
+        return replace(rules, submitter=account, admitted=admitted, online=online)
+
+    def _may_have_paid(self, quote: Quote) -> bool:
+        """Return whether a small balance may do: the quote was paid before a crash, or a refund may come first."""
+        return quote.earlier_job is not None or has_open_job(self.chain, self.identity.account)
+
+    def _find_unfinished_upload(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
+        """Return the paid job of the same request with its job file, if its upload is missing.
+
+        The job file may differ from `spec`, because the defaults depend on who is online.
+
+        Raises:
+            ConfigError: The request is paid for, and its upload is complete.
+        """
+        saved = [
+            known for known in self._store.find_specs(quote.fingerprint) if known.model.digest == spec.model.digest
+        ]
+        specs = {known.digest(): known for known in (spec, *saved)}
+        earlier_id = quote.earlier_job.id if quote.earlier_job else None
+        paid_jobs = submitter.find_funded_jobs(self.chain, self.identity.account)
+        job = next((job for job in paid_jobs if job.terms.job_file in specs and job.id != earlier_id), None)
+        if job is None:
+            return None
+        with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.
+            is_uploaded = job.is_closed or coordinator.get_job_file(job) is not None
+        if is_uploaded or specs[job.terms.job_file].start != spec.start:
+            raise ConfigError(
+                f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
+                f"job pull {job.number} FOLDER`. To run it again, set a different `name` in --config"
+            )
+        return job, specs[job.terms.job_file]
+
+    def _close_earlier_job(self, quote: Quote) -> None:
+        """Close the job that a quote continues, if it is this identity's. Its refund is collected when it is due."""
+        earlier = quote.earlier_job
+        if earlier is None or earlier.submitter != self.identity.account:
+            return
+        if not self.close_job(earlier.number).refunded:
+            self._awaiting_refund.add(earlier.id)
+
+    def _collect_due_refunds(self) -> None:
+        for job_id in list(self._awaiting_refund):
+            if submitter.is_over(job := self.chain.market.get_job(job_id)):
+                submitter.collect_refund(self._sender, job)
+                self._awaiting_refund.remove(job_id)
+
+    def _await_acceptance(self, number: int) -> None:
+        for _ in self.follow(number, interval=self.chain.network.poll_seconds):
+            if number in self._histories and self._histories[number].job.is_accepted:
+                return
+
+    def _require_balance(self, quote: Quote) -> None:
+        name, account = self.identity.name, self.identity.account
+        if (balance := self.chain.token.balance_of(account)) < quote.budget:
+            way_out = f"run `sentinel network faucet {name}`" if self.chain.network.local else f"send more to {account}"
+            problem = f"the budget is {show_amount(quote.budget)}, and {name} has {show_amount(balance)}; {way_out}"
+            raise ConfigError(". ".join([problem, *self.describe_pending_refunds()]).rstrip("."))
+
+    def _post(self, quote: Quote, spec: JobSpec) -> Job:
+        """Pay the budget and create the job on the chain. A random salt tells jobs with equal terms apart."""
+        self._require_balance(quote)
+        terms = terms_to_post(quote.terms, job_file=spec.digest(), now=self.chain.head_time())
+        return self.chain.market.get_job(self._sender.market.post_job(terms, secrets.token_bytes(32)))
+
+    def _upload(self, job: Job, blobs: list[bytes], spec: JobSpec) -> None:
+        """Upload a paid job's files. If the coordinator refuses them permanently, close the job for a refund."""
+        try:
+            transfers.upload_with_retries(self.coordinator, job.id, blobs, job_file=spec.to_bytes())
+        except CoordinatorUnavailableError as error:
+            if transfers.is_final_refusal(error):
+                closed = self.close_job(job.number)
+                outcome = "refunded" if closed.refunded else "will be refunded by `sentinel job close`"
+                raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}; train on less data") from None
+            raise CoordinatorUnavailableError(
+                f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
+                f"the upload, or get a refund with `sentinel job close {job.number}`"
+            ) from None
+
+    def _restore_files(self, job: Job) -> None:
+        """Upload the job's files again if the coordinator has lost them."""
+        if job.has_ended or (job_file := self._store.read(job.terms.job_file)) is None:
+            return
+        spec = JobSpec.from_bytes(job_file)
+        if self.coordinator.has_blob(job.id, spec.data.digest) and self.coordinator.get_job_file(job) is not None:
+            return
+        blobs = list(self._start_blobs.get(job.id, ()))
+        needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds <= 1  # The acceptance has none.
+        if needs_start_checkpoint and not blobs and not self.coordinator.has_blob(job.id, spec.start.checkpoint):
+            # Only the process that posted the job has that checkpoint. The job file would mark the upload as complete.
+            raise CoordinatorUnavailableError(
+                f"the upload of job {job.number} is not complete; run the command that posted it again"
+            )
+        if data := self._store.read(spec.data.digest):
+            blobs.insert(0, data)
+        transfers.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
+
+    def _finish(self, job: Job, statuses: Sequence[SeenStatus]) -> None:
+        """Take back the rest of the budget, and raise an error with the cause if steps are missing."""
+        is_refunded = job.submitter == self.identity.account
+        if is_refunded:
+            try:
+                submitter.collect_refund(self._sender, job)
+                self._collect_due_refunds()
+            except (RecoverableError, UserError) as error:  # The model matters more than the refund, which can wait.
+                log.warning("The refund failed (%s). To get it, run `sentinel job close %d`.", error, job.number)
+                is_refunded = False
+        if job.recorded_steps == job.terms.steps:
+            return
+        ended = f"job {job.number} ended after {job.recorded_steps} of {job.terms.steps} steps"
+        if job.lacks_verifiers:
+            admitted = self.chain.registry.list_verifiers()
+            removed = " and ".join(short_address(account) for account in job.terms.verifiers if account not in admitted)
+            raise FatalError(
+                f"{ended}, because the network's owner removed its verifier {removed}; to resume with another, run "
+                f"`sentinel job continue {job.number}`"
+            )
+        if not job.is_accepted:
+            refund = ". The whole budget is refunded" if is_refunded else ""
+            raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusals(job, statuses)}{refund}")
+        history = self._histories.get(job.number)
+        if history is not None and history.diverged:
+            raise DivergedError(
+                f"{ended}, because training diverged to NaN or Inf; start again with a lower --learning-rate"
+            )
+        if history is not None and history.failure:
+            raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
+        cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
+        raise FatalError(f"{ended}, because it {cause}")
+
+    def _read_source(self, spec: JobSpec) -> JobSources:
+        return self._store.read_source(spec.digest()) or JobSources()
+
+
+class LocalClient(Client):
+    """Trains one job at a time in this process, without a chain, a verifier or a price. `Client.local` returns it.
+
+    `tune` loads the model, and `follow` trains it. Checkpoints are saved in the home folder, so after a crash the same
+    calls resume the job. Methods that need a network, such as `history` and `cost`, raise ConfigError.
+    """
+
+    def __init__(self, settings: Settings | None = None) -> None:
+        super().__init__(settings=settings)
+        self._runs_folder = self._settings.home / "runs"
+        self._run: local_run.LocalRun | None = None
+
+    @cached_property
+    def chain(self) -> ChainClient:
+        """A local run has none, so this raises ConfigError."""
+        raise ConfigError("a local run has no chain and no coordinator; use `Client()` for a job on a network")
+
+    def close(self) -> None:
+        """Free the model. The last checkpoint that was saved stays."""
+        super().close()
+        if self._run is not None:
+            self._run.free_model()
+        self._run = None
+
+    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:
+        """Plan a job for this machine. The quote says if it resumes an interrupted run. See `Client.quote`."""
+        return self._quote_locally(partial(make_quote, str(model), data, own_jobs=self._store), options or Options())
+
+    def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
+        """Plan a continuation for this machine. See `Client.quote_continuation`."""
+        if (
+            not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir()
+        ):  # The result needs the folder's tokenizer.
+            folder = escape_controls(earlier.source.model)
+            raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
+        return self._quote_locally(partial(quote_continuation, earlier), options or Options())
+
+    def require_startable(self, quote: Quote) -> None:
+        """Raise ConfigError if the quote is for a network."""
+        if not quote.is_local_run:
+            raise ConfigError("this quote is for a network; call `quote` of this client for a new one")
+
+    def tune(self, quote: Quote, *, wait: bool = True) -> int:
+        """Drop any earlier job, and load the model. The job's number is always 1. See `Client.tune`."""
+        del wait
+        self.close()
+        self.require_startable(quote)
+        self._run = local_run.LocalRun(quote, self._runs_folder, self._cleanup)
+        self._store.save(self._run.spec, quote.source, quote.data, fingerprint=quote.fingerprint)
+        return 1
+
+    def follow(self, number: int, interval: float = 2.0) -> Iterator[JobProgress]:
+        """Train, and report the progress. Leaving the loop pauses the job.
+
+        Args:
+            number: What `tune` has returned.
+            interval: The least seconds between two reports. A held-out loss and the last step are reported at once.
+
+        Raises:
+            DivergedError: Training gave NaN or Inf. `result` still writes the steps before that.
+        """
+        run = self._require_run(number)
+        pace = PaceEstimator()
+        next_report, num_held_out = time.monotonic(), 0
+        try:
+            for _ in run.train():
+                progress = pace.add_time_left(run.read_progress())
+                if time.monotonic() >= next_report or len(run.held_out) > num_held_out or run.is_finished:
+                    next_report, num_held_out = time.monotonic() + interval, len(run.held_out)
+                    yield progress
+        except NonFiniteError:
+            raise DivergedError(
+                f"training diverged to NaN or Inf in step {run.spec.start.steps + run.steps + 1}; start again with a "
+                "lower --learning-rate"
+            ) from None
+
+    def read_curves(self, number: int) -> dict[CurvePoint, float]:
+        """Return the losses and accuracies so far. See `Client.read_curves`."""
+        run = self._require_run(number)
+        return read_curves(run.spec, run.losses, run.held_out)
+
+    def result(self, number: int, folder: str | Path, *, merge: bool = False, **options: Any) -> ResultReceipt:
+        """Write the model after the steps so far. Only `merge` applies to a local run. See `Client.result`."""
+        if given := [name for name, value in options.items() if value]:
+            raise ConfigError(f"{given[0]} only applies to a job on a network; remove it")
+        return self._require_run(number).write_result(Path(folder), merge=merge)
+
+    def _quote_locally(self, make: Callable[..., Quote], options: Options) -> Quote:
+        """Call `make(options, rules=...)` with the options and rules of a local run."""
+        options, notes = local_run.make_local_options(options)
+        use_currency(TEST_CURRENCY)
+        quote = make(options, rules=LOCAL_RUN_RULES)
+        return local_run.resume_if_interrupted(replace(quote, notes=(*quote.notes, *notes)), self._runs_folder)
+
+    def _require_run(self, number: int) -> local_run.LocalRun:
+        if self._run is None or number != 1:
+            raise ConfigError(f"this client has no job {number}; start one with `tune`")
+        return self._run

@@ -1,0 +1,452 @@
+"""A job's history, from the chain and its feed. `Client` reads progress and results from a `JobHistory`.
+
+Any party of a job can spam its feed, so a message is kept only if the right key signed it, it is consistent with the
+records on chain, and it is the first of its kind. That bounds the history's size. The open round is the one that has no
+record yet.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from statistics import median
+from typing import Final, NamedTuple
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
+from sentinel_market.protocol.messages import (
+    DIVERGED_REASON,
+    MICRONATS,
+    FindingMessage,
+    HeldOutLossMessage,
+    Message,
+    ReportMessage,
+    RulingMessage,
+    Signed,
+    UpdateMessage,
+    VoteMessage,
+)
+from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
+from sentinel_market.submitter.books import burnt_deposits
+from sentinel_market.submitter.records import (
+    HeldOutPoint,
+    RecordedRound,
+    StepId,
+    UnauditedSteps,
+    find_unaudited,
+    losses_by_position,
+)
+from sentinel_market.train.config.spec import PPM
+from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError
+from sentinel_market.verification.cases import Case, collect_cases
+
+_MAX_READING_SECONDS: Final = 600
+# A verifier votes again when it has accepted more steps, so several of its votes can wait for a record.
+_MAX_WAITING_VOTES: Final = 16
+_VERIFIER_MESSAGES: Final = (VoteMessage, FindingMessage, HeldOutLossMessage, ReportMessage)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordedVote:
+    """A verifier's vote for a record that is on the chain.
+
+    Attributes:
+        verifier: The verifier's account.
+        record: The number of the record, counted from 1.
+        audited: The steps of that round that the verifier has replayed.
+        reasons: A sentence for each dropped worker, and then one more if the job cannot go on.
+    """
+
+    verifier: str
+    record: int
+    audited: frozenset[StepId]
+    reasons: tuple[str, ...]
+
+
+class _RecordedRun(NamedTuple):
+    """The worker of a run's last stage, who states the losses, and the cursors of the run's recorded steps."""
+
+    loss_reporter: LeaseId
+    cursors: range
+
+
+class JobHistory:
+    """The history of one job. Call `refresh` before reading it. One thread at a time may use it.
+
+    If the coordinator has lost messages, no error is raised. Some losses are unknown, and steps count as not audited.
+
+    Args:
+        spec: The job file, if the caller has it. Otherwise it is read from the coordinator.
+
+    Attributes:
+        job: The job as the chain last showed it.
+        rounds: The rounds that have a record, oldest first.
+        leases: Every lease so far, with the worker's account and signing key.
+        cases: The reports against the job's workers, with their rulings and slashes.
+        losses: The training loss that the workers state, by the step's position in the learning rate schedule. The
+            newest steps may not be recorded yet.
+        newest_update: The last message that has added a loss.
+    """
+
+    def __init__(
+        self, chain: ChainClient, coordinator: CoordinatorClient, job_id: str, spec: JobSpec | None = None
+    ) -> None:
+        self.chain = chain
+        self.coordinator = coordinator
+        self.job = chain.market.get_job(job_id)
+        self._spec = spec
+        self._reset()
+
+    def _reset(self) -> None:
+        """Start with nothing read from the chain or the feed."""
+        self.rounds: list[RecordedRound] = []
+        self.leases: dict[LeaseId, Lease] = {}
+        self.losses: dict[int, float] = {}
+        self.newest_update: UpdateMessage | None = None
+        self.cases: list[Case] = []
+        self._slashes: list[Slash] = []
+        self._reports: dict[tuple[str, LeaseId], Signed[Message]] = {}  # by (reporter, accused)
+        self._case_ids: set[str] = set()
+        self._rulings: dict[tuple[str, str], Signed[Message]] = {}  # by (case, verifier)
+        # A verifier signs with its account's key, or with a hot key that acts for it. Replaced hot keys stay here.
+        self._verifier_keys = {account: {account} for account in self.job.terms.verifiers}
+        self._feed_id = ""
+        self._feed_position = 0
+        self._round_of_parent: dict[str, RecordedRound] = {}
+        self._checkpoints: set[tuple[int, str]] = set()  # (steps, digest) of each recorded checkpoint
+        self._runs: dict[str, _RecordedRun] = {}
+        self._open_plan: RoundPlan | None = None
+        self._step_losses: dict[tuple[str, int], float] = {}  # by (run, cursor)
+        # by (steps, checkpoint), and then by verifier
+        self._held_out: dict[tuple[int, str], dict[str, HeldOutLossMessage]] = defaultdict(dict)
+        self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
+        self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
+        self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
+
+    def refresh(self) -> None:
+        """Read what is new. The chain is read even if the coordinator is away.
+
+        Raises:
+            ChainUnavailableError, CoordinatorUnavailableError: Nothing is lost, and a later call goes on from there.
+        """
+        try:
+            for page in _read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
+                # The chain is read after the page, so it knows every lease and record that the page speaks of.
+                self._read_chain()
+                self._read_page(page)
+                self._feed_id, self._feed_position = page.feed_id, page.position
+        except CoordinatorUnavailableError:
+            self._read_chain()
+            raise
+        self.losses = losses_by_position(
+            [*self._recorded_steps(len(self.rounds)), *self._open_steps()], self._step_losses
+        )
+
+    def read_messages(self) -> Iterator[Signed[Message]]:
+        """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
+        for page in _read_pages(self.coordinator, self.job, "", position=0):
+            yield from page.messages
+
+    @property
+    def spec(self) -> JobSpec:
+        """The job file. Raises CoordinatorUnavailableError while the coordinator does not have it."""
+        self._spec = self._spec or self.coordinator.get_job_file(self.job)
+        if self._spec is None:
+            raise CoordinatorUnavailableError(
+                f"the coordinator does not have the job file of job {self.job.number}; try again when it is uploaded"
+            )
+        return self._spec
+
+    @property
+    def records(self) -> list[RoundRecord]:
+        """The records, oldest first. Record number K has the index K - 1."""
+        return [round_.record for round_ in self.rounds]
+
+    @property
+    def steps_seen(self) -> int:
+        """The recorded steps, and those that workers have published since."""
+        recorded = sum(self.rounds[-1].record.cursors) if self.rounds else 0
+        return min(self.job.terms.steps, recorded + sum(len(cursors) for _, _, cursors in self._open_steps()))
+
+    @property
+    def held_out(self) -> list[HeldOutPoint]:
+        """The held-out losses of recorded checkpoints, oldest first."""
+        return [_median_held_out(list(self._held_out[key].values())) for key in sorted(self._held_out)]
+
+    @property
+    def findings(self) -> list[FindingMessage]:
+        """The first finding of each verifier against each lease, in the order of the feed."""
+        return list(self._findings.values())
+
+    @property
+    def checkpoint_records(self) -> list[int]:
+        """The numbers of the records that name a checkpoint. The acceptance has none."""
+        return [round_.number for round_ in self.rounds if round_.record.checkpoint != NO_CHECKPOINT]
+
+    @property
+    def burnt_deposits(self) -> dict[LeaseId, int]:
+        """The deposit that each dropped lease has forfeited, in base units."""
+        return burnt_deposits(self.job.terms, self.leases.values())
+
+    @property
+    def votes(self) -> list[RecordedVote]:
+        """The votes for records that are on the chain."""
+        return [self._votes[key] for key in sorted(self._votes)]
+
+    @property
+    def unaudited(self) -> list[UnauditedSteps]:
+        """The recorded steps that nobody audited, of workers that failed an audit."""
+        return self.unaudited_until(len(self.rounds))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the job goes on and some replica has a worker for each stage in the open round."""
+        return self._open_plan is not None and bool(self._open_plan.replicas) and not self.job.has_ended
+
+    @property
+    def diverged(self) -> bool:
+        """Whether the verifiers ended the job because training gave NaN or Inf."""
+        return self.failure == DIVERGED_REASON
+
+    @property
+    def failure(self) -> str:
+        """Why the verifiers ended the job early, or "". In a vote, this follows the reasons for dropping workers."""
+        if not self.rounds:
+            return ""
+        record = self.rounds[-1].record
+        ended_early = record.last and sum(record.cursors) < self.job.terms.steps
+        return self._vote_reason(self.rounds[-1], len(record.dropped)) if ended_early else ""
+
+    def losses_until(self, record: int) -> dict[int, float]:
+        """Return the training losses of the steps in the first `record` records."""
+        return losses_by_position(self._recorded_steps(record), self._step_losses)
+
+    def unaudited_until(self, record: int) -> list[UnauditedSteps]:
+        """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
+        accused = {finding.accused for finding in self.findings}
+        failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
+        if not failed:
+            return []
+        audited: dict[int, set[StepId]] = defaultdict(set)
+        for vote in self._votes.values():
+            audited[vote.record] |= vote.audited
+        return find_unaudited(self.rounds[:record], audited, failed)
+
+    def drop_reason(self, worker: LeaseId) -> str | None:
+        """Return why a record dropped a lease: "" if no vote says so, and None if it was not dropped."""
+        for round_ in self.rounds:
+            if worker in round_.record.dropped:
+                return self._vote_reason(round_, round_.record.dropped.index(worker))
+        return None
+
+    def _vote_reason(self, round_: RecordedRound, index: int) -> str:
+        """Return the reason with this index from the first vote for a record that has one, or the empty string."""
+        for verifier in self.job.terms.verifiers:
+            vote = self._votes.get((round_.number, verifier))
+            if vote is not None and index < len(vote.reasons):
+                return vote.reasons[index].rstrip(".")
+        return ""
+
+    def _recorded_steps(self, record: int) -> Iterator[tuple[RoundPlan, ReplicaPlan, range]]:
+        """Yield the cursors that each replica has done in each of the first `record` rounds, with their plans."""
+        for round_ in self.rounds[:record]:
+            for replica in round_.plan.replicas:
+                yield round_.plan, replica, round_.cursors(replica)
+
+    def _open_steps(self) -> Iterator[tuple[RoundPlan, ReplicaPlan, range]]:
+        """Yield the cursors that each replica has published in the open round, up to the first gap."""
+        if self._open_plan is None or self.job.has_ended:
+            return
+        for replica in self._open_plan.replicas:
+            cursor = replica.cursor
+            while (replica.run, cursor) in self._step_losses:
+                cursor += 1
+            yield self._open_plan, replica, range(replica.cursor, cursor)
+
+    def _read_chain(self) -> None:
+        job = self.chain.market.get_job(self.job.id)
+        if job.rounds < len(self.rounds):
+            self._handle_reorg()
+        self.job = job
+        self._read_leases()
+        self._read_records()
+        self._read_slashes()
+
+    def _handle_reorg(self) -> None:
+        """Forget everything, because the chain has reorganized and lost a record."""
+        self._reset()
+        raise ChainUnavailableError(f"the chain has lost a record of job {self.job.number}, so it is read again")
+
+    def _read_leases(self) -> None:
+        """Read the leases of each slot. An earlier one is read again while it may end or be slashed."""
+        suspects = {accused for _, accused in (*self._findings, *self._reports)}
+        for slot in self.job.slots:
+            if slot.newest is None:
+                continue
+            for number in range(1, slot.newest.id.lease):
+                worker = LeaseId(slot.newest.id.slot, number)
+                known = self.leases.get(worker)
+                if known is None or known.ends_at > self.job.time or (worker in suspects and not known.slashed):
+                    self._read_lease(worker)
+            self.leases[slot.newest.id] = slot.newest
+
+    def _read_lease(self, worker: LeaseId) -> None:
+        self.leases[worker] = self.chain.market.get_lease(self.job.id, worker)
+
+    def _read_records(self) -> None:
+        """Read the new records, and forget the losses of steps that can no longer be recorded."""
+        parent = self._open_plan.parent if self._open_plan else self.job.id
+        if parent == self.job.newest_record:
+            return
+        for record in self.chain.market.list_records(self.job, after=parent if self.rounds else ""):
+            plan = self._open_plan or plan_round(self.job.id, self.spec, None, self.job.id)
+            if record.parent != plan.parent:
+                self._handle_reorg()
+            for worker in record.dropped:  # A record can also name a lease that has left.
+                self._read_lease(worker)
+            self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
+            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
+        self._step_losses = {key: loss for key, loss in self._step_losses.items() if self._find_loss_reporter(*key)}
+
+    def _add_round(self, round_: RecordedRound) -> None:
+        """Add a round that has its record, and the votes that arrived before that record."""
+        self.rounds.append(round_)
+        self._round_of_parent[round_.record.parent] = round_
+        if round_.record.checkpoint != NO_CHECKPOINT:
+            self._checkpoints.add((sum(round_.record.cursors), round_.record.checkpoint))
+        for replica in round_.plan.replicas:
+            first = self._runs[replica.run].cursors.start if replica.run in self._runs else replica.cursor
+            self._runs[replica.run] = _RecordedRun(replica.members[-1], range(first, round_.cursors(replica).stop))
+        for verifier in list(self._waiting_votes):
+            for vote in self._waiting_votes.pop(verifier):
+                self._add_vote(verifier, vote)
+
+    def _read_slashes(self) -> None:
+        if sum(lease.slashed for lease in self.leases.values()) != len(self._slashes):
+            self._slashes = self.chain.court.list_slashes(self.job)
+            self._collect_cases()
+
+    def _collect_cases(self) -> None:
+        messages = [*self._reports.values(), *self._rulings.values()]
+        self.cases = collect_cases(messages, self._slashes, self.chain.domain)
+
+    def _read_page(self, page: FeedPage) -> None:
+        """Keep the valid messages of one page of the feed."""
+        messages = [signed for signed in page.messages if signed.message.job == self.job.id]
+        signers = {signed.signer for signed in messages if isinstance(signed.message, _VERIFIER_MESSAGES)}
+        # An unknown signer may be a verifier's new hot key, so the keys are read from the chain again.
+        if not all(map(self._find_verifiers, signers)):
+            for account, keys in self._verifier_keys.items():
+                keys.update(self._read_keys(account))
+        for signed in messages:
+            if isinstance(signed.message, UpdateMessage):
+                self._add_update(signed.signer, signed.message)
+                continue
+            for verifier in self._find_verifiers(signed.signer):
+                self._add_verifier_message(verifier, signed)
+        if any(isinstance(signed.message, ReportMessage | RulingMessage) for signed in messages):
+            self._add_rulings(messages)
+            self._collect_cases()
+
+    def _read_keys(self, account: str) -> set[str]:
+        """Return the keys that sign for an account. A removed verifier keeps them, because its votes were valid."""
+        return {account, self.chain.vault.get_account(account).hot_key or account}
+
+    def _add_rulings(self, messages: Collection[Signed[Message]]) -> None:
+        """Keep the first ruling of each admitted verifier on each known report."""
+        admitted = self.chain.registry.list_verifiers()
+        keys: dict[str, set[str]] = {}
+        for signed in messages:
+            ruling = signed.message
+            if not isinstance(ruling, RulingMessage) or ruling.case not in self._case_ids:
+                continue
+            if ruling.verifier in admitted and ruling.verifier not in keys:
+                keys[ruling.verifier] = self._read_keys(ruling.verifier)
+            if signed.signer in keys.get(ruling.verifier, ()):
+                self._rulings.setdefault((ruling.case, ruling.verifier), signed)
+
+    def _find_verifiers(self, key: str) -> list[str]:
+        """Return the verifiers for which a key signs. Several accounts can name the same hot key."""
+        return [account for account, keys in self._verifier_keys.items() if key in keys]
+
+    def _add_update(self, signer: str, update: UpdateMessage) -> None:
+        """Keep the loss from a worker's message about a step, if that worker is the one who states it."""
+        lease = self.leases.get(update.worker)
+        if lease is None or lease.key != signer or update.loss is None:
+            return
+        step = (update.run, update.cursor)
+        if self._find_loss_reporter(*step) == update.worker and step not in self._step_losses:
+            self._step_losses[step] = update.loss / MICRONATS
+            self.newest_update = update
+
+    def _find_loss_reporter(self, run: str, cursor: int) -> LeaseId | None:
+        """Return the worker that states a step's loss: that of the last pipeline stage.
+
+        It is None for a step that is not recorded and cannot be recorded soon.
+        """
+        if run in self._runs and cursor in self._runs[run].cursors:
+            return self._runs[run].loss_reporter
+        for replica in self._open_plan.replicas if self._open_plan else ():
+            # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. That record may be one that
+            # this history has not read yet, so twice as many steps are allowed.
+            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.replicas == 1 else replica.steps
+            if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
+                return replica.members[-1]
+        return None
+
+    def _add_verifier_message(self, verifier: str, signed: Signed[Message]) -> None:
+        message = signed.message
+        if isinstance(message, VoteMessage):
+            self._add_vote(verifier, message)
+        elif isinstance(message, FindingMessage) and message.accused in self.leases:
+            self._findings.setdefault((verifier, message.accused), message)
+        elif isinstance(message, HeldOutLossMessage) and (message.steps, message.checkpoint) in self._checkpoints:
+            self._held_out[message.steps, message.checkpoint].setdefault(verifier, message)
+        elif isinstance(message, ReportMessage):
+            report = message.report
+            is_valid = report.reporter == verifier and report.accused in self.leases
+            if is_valid and (verifier, report.accused) not in self._reports:
+                self._reports[verifier, report.accused] = signed
+                self._case_ids.add(self.chain.domain.report_digest(report))
+
+    def _add_vote(self, verifier: str, vote: VoteMessage) -> None:
+        """Keep a vote if it is for the record on the chain. If its round has no record yet, the vote waits."""
+        round_ = self._round_of_parent.get(vote.record.parent)
+        if round_ is None:
+            self._waiting_votes[verifier].append(vote)
+        elif round_.record == vote.record:
+            audited = frozenset(round_.steps().intersection(vote.audited))
+            # A vote has a reason for each dropped worker, and then one more if the job cannot go on.
+            reasons = vote.reasons[: len(vote.record.dropped) + 1]
+            self._votes.setdefault(
+                (round_.number, verifier),
+                RecordedVote(verifier=verifier, record=round_.number, audited=audited, reasons=reasons),
+            )
+
+
+def _read_pages(coordinator: CoordinatorClient, job: Job, feed_id: str, *, position: int) -> Iterator[FeedPage]:
+    """Read a feed from a position to its end. If the coordinator has another feed by now, read that from its start."""
+    deadline = time.monotonic() + _MAX_READING_SECONDS
+    while time.monotonic() < deadline:
+        page = coordinator.read_feed(job.id, after=position)
+        if page.feed_id != feed_id and position > 0:
+            position = 0
+            continue
+        yield page
+        if not page.more or page.position <= position:
+            return
+        feed_id, position = page.feed_id, page.position
+    raise CoordinatorUnavailableError(f"the feed of job {job.number} does not end; try again later")
+
+
+def _median_held_out(messages: list[HeldOutLossMessage]) -> HeldOutPoint:
+    """Combine what several verifiers say of one checkpoint."""
+    loss = median(message.loss / MICRONATS for message in messages)
+    accuracies = [message.accuracy_ppm / PPM for message in messages if message.accuracy_ppm is not None]
+    return HeldOutPoint(
+        messages[0].steps, messages[0].checkpoint, loss, accuracy=median(accuracies) if accuracies else None
+    )

@@ -1,0 +1,79 @@
+"""Describes a job's incidents to the submitter, as the notes of `JobProgress`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.records import describe_steps
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.text import short_address
+from sentinel_market.verification.cases import Case
+
+# These say why the verifier checked the step. The keys are those of `protocol.messages.Cause`.
+_CAUSES: Final = {
+    "first step": "{worker} was audited in its first step",
+    "screen": "the EMA check flagged {worker}",
+    "rule": "{worker} broke a rule",
+    "random audit": "{worker} was drawn for a random audit",
+    "suspect": "{worker} was audited as a suspect",
+}
+
+
+def describe_incidents(history: JobHistory) -> list[str]:
+    """Return one line for each event so far. Their wording is stable, so a caller can skip old ones."""
+    replicas = history.job.terms.replicas
+    notes = []
+    for finding in history.findings:
+        name = _name_worker(history, finding.accused)
+        step = describe_steps([(finding.replica, finding.cursor)], replicas).capitalize()
+        details = f" ({finding.details})" if finding.details else ""
+        notes.append(f"{step}: {_CAUSES[finding.cause].format(worker=name)}{details}.")
+        notes.append(f"{step}: a verifier refused the result of {name} ({finding.reason}).")
+    for number, record in enumerate(history.records, start=1):
+        for worker in record.dropped:
+            reason = history.drop_reason(worker)
+            details = f" ({reason})" if reason else ""
+            notes.append(f"Record {number}: {_name_worker(history, worker)} was dropped{details}.")
+            if deposit := history.burnt_deposits.get(worker):
+                name = _name_worker(history, worker)
+                notes.append(f"Record {number}: {name} forfeited its deposit of {show_amount(deposit)}.")
+            if num_voided := _count_voided_steps(history, record, worker):
+                steps = "1 earlier step is" if num_voided == 1 else f"{num_voided} earlier steps are"
+                notes.append(f"Record {number}: {steps} discarded with the refused one, and not paid.")
+    for case in history.cases:
+        lines = _describe_case(case, _name_worker(history, case.report.accused))
+        notes += [f"Case {case.id[:8]}: {line}." for line in lines]
+    if history.diverged:
+        notes.append(f"Training diverged after {history.steps_seen} steps: the next one gives NaN or Inf.")
+    elif history.failure:
+        notes.append(f"The verifiers ended the job: {history.failure}.")
+    if not history.is_training:
+        notes += [steps.describe(history.job.number, replicas) for steps in history.unaudited]
+    return list(dict.fromkeys(notes))
+
+
+def _describe_case(case: Case, worker: str) -> list[str]:
+    lines = [f"verifier {short_address(case.report.reporter)} reported {worker}"]
+    for ruling in case.rulings:
+        if ruling.outcome != "upheld":
+            verdict = "refused the report" if ruling.outcome == "refused" else "could not decide"
+            lines.append(f"verifier {short_address(ruling.verifier)} {verdict} ({ruling.reason.rstrip('.')})")
+    if case.slash is not None:
+        signers = " and ".join(f"verifier {short_address(account)}" for account in case.slash.countersigners)
+        lines.append(f"{signers} countersigned, so {worker} is slashed and banned ({show_amount(case.slash.amount)})")
+    return lines
+
+
+def _count_voided_steps(history: JobHistory, record: RoundRecord, worker: LeaseId) -> int:
+    """Return the steps before a worker's refused one that the record which drops it leaves out."""
+    for finding in history.findings:
+        if finding.accused == worker and finding.replica < len(record.cursors):
+            return max(0, finding.cursor - record.cursors[finding.replica])
+    return 0
+
+
+def _name_worker(history: JobHistory, worker: LeaseId) -> str:
+    lease = history.leases.get(worker)
+    return f"worker {short_address(lease.worker)}" if lease else f"the worker of {worker}"

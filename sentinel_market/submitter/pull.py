@@ -1,0 +1,261 @@
+"""Downloads a job's checkpoint, and writes a result directory with the model, its loss curve and a receipt."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from shutil import rmtree
+
+from torch import Tensor
+
+from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, ResultReceipt, UpdateSigner, read_receipt
+from sentinel_market.submitter.records import paid_steps
+from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, recorded_updates
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.data.tokenization.template_option import read_template_option
+from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.payloads import decode_completions, max_update_bytes
+from sentinel_market.train.engine.stage import StageLayout
+from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.models.architecture import require_valid_architecture
+from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.models.layout import get_parameter_specs, has_frozen_embedding
+from sentinel_market.train.output.blobs import read_checkpoints, write_blob
+from sentinel_market.train.output.curve import curve_csv, curve_svg
+from sentinel_market.train.output.folder import (
+    find_base,
+    require_empty_folder,
+    staging_folder,
+    write_model,
+    write_tokenizer,
+)
+from sentinel_market.train.output.weights import trained_tensors
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, MalformedError
+
+
+def pull_result(
+    history: JobHistory,
+    folder: Path,
+    *,
+    source: JobSources,
+    merge: bool = False,
+    with_updates: bool = False,
+    record: int | None = None,
+    chat_template: str = "",
+) -> ResultReceipt:
+    """Write a checkpoint of a job as a result. No file appears before all are written.
+
+    Args:
+        history: The job's history. The caller must have refreshed it.
+        folder: A new or empty folder.
+        source: The submitter's names for the model and the data.
+        merge: Write the full model in place of an adapter.
+        with_updates: Also keep the data and the signed gradient of every step, for `replay.replay_result`.
+        record: The number of the record whose checkpoint is written. The default is the newest.
+        chat_template: The job's `--chat-template`, if `source` lacks it.
+
+    Raises:
+        ConfigError: There is no such record, the base is not the job's, or the folder cannot be written.
+        CoordinatorUnavailableError: The coordinator is away, or lacks a blob.
+        MalformedError: A recorded checkpoint does not fit the job.
+    """
+    require_empty_folder(folder)
+    receipt = _draft_receipt(history, _record_number(history, record), source)
+    source, base_folder = prepare_base(receipt.spec, source, merge=merge)
+    if chat_template:
+        source = replace(source, chat_template=read_template_option(chat_template, load_tokenizer(base_folder)))
+
+    with staging_folder(folder) as staging:
+        _save_checkpoint(history, staging, len(receipt.records))
+        if with_updates:
+            _save_updates(history, staging, receipt)
+        best_record = _write_best(history, staging / BEST_FOLDER, receipt, source=source, base_folder=base_folder)
+        options = {"merged": merge and receipt.model.method == "lora", "with_updates": with_updates}
+        receipt = receipt.model_copy(update={"source": source, "best_record": best_record, **options})
+        write_files(staging, receipt, history.losses_until(len(receipt.records)), base_folder=base_folder)
+    return read_receipt(folder)
+
+
+def prepare_base(spec: JobSpec, source: JobSources, *, merge: bool) -> tuple[JobSources, Path]:
+    """Find the base model of a result, and download its weights if the result needs them. Raises UserError.
+
+    Returns:
+        The source with the name that the model has on this machine, and the folder of its tokenizer.
+    """
+    named = spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model or spec.model.name)
+    # A folder can also stand in for a model of the Hub.
+    base = Path(source.model) if source.model and Path(source.model).is_dir() else None
+    model, base_folder = find_base(named, base)
+    if (merge and model.method == "lora") or has_frozen_embedding(spec):
+        require_base_model(model)
+    return replace(source, model=model.name), base_folder
+
+
+def _record_number(history: JobHistory, record: int | None) -> int:
+    number, records = history.job.number, history.checkpoint_records
+    if not records:
+        raise ConfigError(f"job {number} has no checkpoint yet; `sentinel job watch {number}` shows how far it is")
+    if record is not None and record not in records:
+        raise ConfigError(
+            f"job {number} has no checkpoint in record {record}; name one from {records[0]} to {records[-1]}"
+        )
+    return record or records[-1]
+
+
+def _draft_receipt(history: JobHistory, record: int, source: JobSources) -> ResultReceipt:
+    """Return the receipt of a record's checkpoint, still without files."""
+    records = tuple(history.records[:record])
+    losses = history.losses_until(record)
+    steps = sum(records[-1].cursors)
+    # If the coordinator has lost messages, the known losses may begin late or end early. Replicas that work side by
+    # side share a position, so the last position is up to `replicas` below `steps`.
+    is_last_loss_known = bool(losses) and max(losses) + history.job.terms.replicas >= steps
+    leases = [history.leases[worker] for worker in paid_steps(records)]
+    return ResultReceipt(
+        job_id=history.job.id,
+        job_number=history.job.number,
+        domain=history.chain.domain,
+        spec=history.spec,
+        source=source,
+        verifiers=history.job.terms.verifiers,
+        records=records,
+        signers=tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases),
+        first_loss=losses.get(0),
+        last_loss=losses[max(losses)] if is_last_loss_known else None,
+        held_out=tuple(point for point in history.held_out if point.steps <= steps),
+        unaudited=tuple(history.unaudited_until(record)),
+    )
+
+
+def _write_best(
+    history: JobHistory, folder: Path, last: ResultReceipt, *, source: JobSources, base_folder: Path
+) -> int | None:
+    """Write the checkpoint with the lowest held-out loss, and return the number of its record.
+
+    Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it. Nor is
+    it written while the last checkpoint has no held-out loss to compare with.
+    """
+    best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
+    if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or last.held_out_loss is None:
+        return None
+    number = [record.checkpoint for record in last.records].index(best.checkpoint) + 1
+    with suppress(BlobMissingError):
+        _save_checkpoint(history, folder, number)
+        write_files(
+            folder, _draft_receipt(history, number, source), history.losses_until(number), base_folder=base_folder
+        )
+        return number
+    rmtree(folder, ignore_errors=True)
+    return None
+
+
+def write_files(folder: Path, receipt: ResultReceipt, losses: Mapping[int, float], *, base_folder: Path) -> None:
+    """Write the files of a result into a folder that has its blobs. `curve` describes `losses`."""
+    name, held_out = "loss", receipt.held_out
+    if receipt.has_rewards:
+        name, losses = "reward", {position: 1 - loss for position, loss in losses.items()}
+        held_out = tuple(replace(point, loss=1 - point.loss, accuracy=None) for point in held_out)
+    for suffix, format_curve in (("csv", curve_csv), ("svg", curve_svg)):
+        curve = format_curve(losses, held_out, steps_before=receipt.spec.start.steps, name=name)
+        (folder / f"{name}.{suffix}").write_text(curve, encoding="utf-8")
+    write_tokenizer(folder, base_folder, chat=receipt.source.chat, chat_template=receipt.source.chat_template)
+    weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, receipt.spec, receipt.checkpoint)]
+    write_model(folder, receipt, trained_tensors(receipt.spec.model, weights))
+
+
+def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
+    """Yield the blob of each stage of a record's checkpoint, and then its manifest.
+
+    A checkpoint that was not uploaded is rebuilt from an earlier one and the updates since.
+
+    Args:
+        record: The record's number. With 0, it is the checkpoint from which the job starts.
+
+    Raises:
+        CoordinatorUnavailableError: The coordinator is away, or lacks a blob.
+        MalformedError: The records do not fit the job.
+    """
+    spec, num_stages = history.spec, history.spec.parallelism.stages
+    require_valid_architecture(spec.model)
+    source = CheckpointSource(history.coordinator, history.job.id, spec)
+    digests = []
+    for stage in range(num_stages):
+        try:
+            blob = source.rebuild(_Layout(spec, stage), reversed(history.records[:record])).to_bytes()
+        except BlobMissingError:
+            raise _missing(history, f"the checkpoint of record {record}") from None
+        digests.append(digest_blob(blob))
+        yield blob
+    yield CheckpointManifest(stages=tuple(digests)).to_bytes()
+
+
+def download_completions(history: JobHistory, update: UpdateMessage) -> Completions | None:
+    """Return what a step has sampled, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
+    require_valid_architecture(history.spec.model)
+    layout, config = _Layout(history.spec, 0), training_config(history.spec)
+    blob = _download_blob(history, update.blob, max_bytes=max_update_bytes(layout, config), name="an update")
+    return decode_completions(blob, layout, config)
+
+
+class _Layout(StageLayout):
+    """A stage without its model. Its initial state needs the base model only if some of its weights train."""
+
+    def __init__(self, spec: JobSpec, stage: int) -> None:
+        num_stages = spec.parallelism.stages
+        super().__init__(spec.model, stage, num_stages, get_parameter_specs(spec.model, stage, num_stages))
+
+    def initial_weights(self, seed: int) -> Tensor:
+        if self.section.method == "full" or self.section.trainable_tokens:
+            require_base_model(self.section, self.stage, self.num_stages)
+        return super().initial_weights(seed)
+
+
+def _save_checkpoint(history: JobHistory, folder: Path, record: int) -> None:
+    for blob in download_checkpoint(history, record):
+        write_blob(folder, blob)
+
+
+def _save_updates(history: JobHistory, folder: Path, receipt: ResultReceipt) -> None:
+    """Save all that a replay needs: any starting checkpoint, the data, and the recorded steps' signed updates."""
+    spec, rounds = receipt.spec, history.rounds[: len(receipt.records)]
+    if spec.start.checkpoint:
+        _save_checkpoint(history, folder, 0)
+    write_blob(folder, _download_blob(history, spec.data.digest, max_bytes=spec.data.size, name="the data"))
+    updates = index_updates(history.read_messages(), rounds, {signer.worker: signer.key for signer in receipt.signers})
+    with (folder / UPDATES_FILE).open("wb") as file:
+        for stage in range(spec.parallelism.stages):
+            limit = max_update_bytes(_Layout(spec, stage), training_config(spec))
+            try:
+                recorded = [
+                    signed
+                    for round_ in rounds
+                    for replica in round_.plan.replicas
+                    for signed in recorded_updates(updates, round_, replica, stage=stage)
+                ]
+            except MalformedError as error:
+                raise ConfigError(f"the coordinator has lost updates ({error}); leave out --with-updates") from None
+            for signed in recorded:
+                write_blob(folder, _download_blob(history, signed.message.blob, max_bytes=limit, name="all updates"))
+                file.write(signed.envelope.to_bytes() + b"\n")
+
+
+def _download_blob(history: JobHistory, digest: str, *, max_bytes: int, name: str) -> bytes:
+    data = history.coordinator.get_blob(history.job.id, digest, max_bytes=max_bytes)
+    if data is None:
+        raise _missing(history, name)
+    return data
+
+
+def _missing(history: JobHistory, name: str) -> BlobMissingError:
+    way_out = "try again while the job's verifiers run, because they upload what they still have"
+    if not history.spec.rounds.keep_history:
+        way_out += ", but earlier checkpoints and updates are kept only in a job with --keep-history"
+    return BlobMissingError(f"the coordinator does not have {name} of job {history.job.number}; {way_out}")

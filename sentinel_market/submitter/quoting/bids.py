@@ -1,0 +1,239 @@
+"""Predicts which of the listed workers and verifiers would take a job, and at what price. All functions are pure.
+
+A *bid* is the lowest price of a step, in base units, for which a machine serves the job. It follows from the machine's
+listing, which nobody verifies.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+from sentinel_market.node import estimates
+from sentinel_market.node.memory import MemoryNeed, verifier_memory, worker_memory
+from sentinel_market.protocol.costs import fees, rates
+from sentinel_market.protocol.costs.hardware import JobMachines
+from sentinel_market.protocol.costs.workload import stored_base_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.listing import ListedRole, Listing, Machine
+from sentinel_market.train.config.options import NATIVE, PORTABLE, Options
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.utils.text import format_duration, format_gigabytes
+
+_MAX_CANDIDATES: Final = 3
+
+
+class Obstacle(NamedTuple):
+    """Why a machine cannot take a job, and what the submitter can do about it."""
+
+    reason: str
+    way_out: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class OnlineListings:
+    """The listings that a coordinator reports.
+
+    Attributes:
+        submitter: The account that would post the job.
+        is_model_private: Whether the job's model is a folder, or is gated or private on the hub.
+    """
+
+    workers: tuple[Listing, ...] = ()
+    verifiers: tuple[Listing, ...] = ()
+    submitter: str = ""
+    is_model_private: bool = False
+
+    @classmethod
+    def from_listings(cls, listings: Sequence[Listing], *, submitter: str = "") -> OnlineListings:
+        """Split the listings into those of workers and those of verifiers."""
+        return cls(
+            workers=tuple(listing for listing in listings if listing.role == "worker"),
+            verifiers=tuple(listing for listing in listings if listing.role == "verifier"),
+            submitter=submitter,
+        )
+
+    def serves_model(self, listing: Listing) -> bool:
+        """Return whether a machine would use the job's model for this submitter."""
+        return not self.is_model_private or listing.serves_private_model(self.submitter)
+
+    def find_verifier(self, account: str) -> Listing | None:
+        """Return a verifier's listing, or None if it is not online."""
+        return next((listing for listing in self.verifiers if listing.account.lower() == account.lower()), None)
+
+
+class Bid(NamedTuple):
+    """A machine that could take a job, and its price of a step."""
+
+    listing: Listing
+    price: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Bids:
+    """The workers or the verifiers that could take a job.
+
+    Attributes:
+        needed: How many of them the job needs.
+        bids: In the order in which they are expected to get the job.
+        rejections: The number of the other machines, by what keeps them out.
+    """
+
+    role: ListedRole
+    needed: int
+    bids: tuple[Bid, ...] = ()
+    rejections: Counter[Obstacle] = field(default_factory=Counter)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether there are enough."""
+        return len(self.bids) >= self.needed
+
+    @property
+    def expected(self) -> tuple[Bid, ...]:
+        """The machines that are expected to get the job."""
+        return self.bids[: self.needed]
+
+    @property
+    def price(self) -> int:
+        """The lowest price of a step that all expected machines accept."""
+        return max(bid.price for bid in self.expected)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the job has to wait for one of the expected machines."""
+        return any(bid.listing.is_busy for bid in self.expected)
+
+    def without(self, is_excluded: Callable[[Bid], bool], obstacle: Obstacle) -> Bids:
+        """Return the bids without the excluded ones, which count as rejected."""
+        remaining = tuple(bid for bid in self.bids if not is_excluded(bid))
+        rejections = self.rejections + Counter({obstacle: len(self.bids) - len(remaining)})
+        return replace(self, bids=remaining, rejections=rejections)
+
+    def describe_shortage(self) -> Obstacle:
+        """Return why there are too few, with the way out of the most common obstacle."""
+        needs = f"a {self.role}" if self.needed == 1 else f"{self.needed} {self.role}s"
+        problem = f"the job needs {needs}, and {len(self.bids) or 'none'} of those online could take it"
+        if not (common := self.rejections.most_common(3)):
+            return Obstacle(problem, "try again later, or ask for fewer")
+        reasons = ", ".join(f"{obstacle.reason}: {count}" for obstacle, count in common)
+        return Obstacle(f"{problem} ({reasons})", common[0][0].way_out)
+
+
+def is_requested(compute_class: ComputeClass, options: Options) -> bool:
+    """Return whether the option `compute_class` allows this class."""
+    request = options.compute_class
+    if request is None:
+        return True
+    if request in (NATIVE, PORTABLE):
+        return (compute_class.kind == "portable") == (request == PORTABLE)
+    return compute_class.id.startswith(request.lower()) or request in (compute_class.name, str(compute_class))
+
+
+def candidate_machines(compute_class: ComputeClass, options: Options, online: OnlineListings) -> list[Machine]:
+    """Return the workers' machines that are worth a plan: the cheapest for their speed, and the largest."""
+    willing = [listing for listing in online.workers if not _find_exclusion(listing, compute_class, options, online)]
+    by_value = sorted(
+        willing, key=lambda item: (item.is_busy, item.hourly_price / item.machine.class_flops(compute_class))
+    )
+    by_size = sorted(willing, key=lambda listing: (-listing.machine.gpu_bytes, -listing.machine.host_bytes))
+    return list(dict.fromkeys(listing.machine for listing in by_value[:_MAX_CANDIDATES] + by_size[:_MAX_CANDIDATES]))
+
+
+def candidate_verifiers(compute_class: ComputeClass, listings: Sequence[Listing]) -> list[Machine]:
+    """Return the verifiers' machines that are worth a plan: the first of each group of similar speed."""
+    candidates: list[Machine] = []
+    for listing in listings:
+        if compute_class not in listing.machine.classes:
+            continue
+        ratios = (listing.machine.class_flops(compute_class) / other.class_flops(compute_class) for other in candidates)
+        if all(max(ratio, 1 / ratio) > estimates.VERIFIER_TOLERANCE for ratio in ratios):
+            candidates.append(listing.machine)
+    return candidates
+
+
+def collect_bids(
+    spec: JobSpec, listings: Sequence[Listing], empty: Bids, *, options: Options, online: OnlineListings, gas_price: int
+) -> Bids:
+    """Return the bids of these machines in their order, for the role and the number that `empty` has."""
+    bids = []
+    rejections: Counter[Obstacle] = Counter()
+    for listing in listings:
+        if obstacle := _find_exclusion(listing, spec.compute_class, options, online) or _find_misfit(spec, listing):
+            rejections[obstacle] += 1
+        elif listing.role == "worker":
+            bids.append(Bid(listing, worker_price(spec, listing)))
+        else:
+            bids.append(Bid(listing, verifier_price(spec, listing, empty.needed, gas_price=gas_price)))
+    return replace(empty, bids=tuple(bids), rejections=rejections)
+
+
+def worker_price(spec: JobSpec, listing: Listing) -> int:
+    """Return the lowest price of a step at which a worker claims a slot."""
+    return rates.step_price(listing.hourly_price, estimates.worker_seconds(spec, listing.machine))
+
+
+def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_price: int) -> int:
+    """Return the lowest price of a step at which a verifier serves a job."""
+    seconds = estimates.verifier_seconds(spec, listing.machine)
+    return fees.min_verifier_price(
+        spec, num_verifiers, gas_price, hourly_price=listing.hourly_price, busy_seconds=seconds
+    )
+
+
+def find_memory_shortage(spec: JobSpec, need: MemoryNeed, machine: Machine) -> Obstacle | None:
+    """Return the kind of memory of which a machine has too little, or None if the need fits."""
+    smaller = "--lora-rank" if spec.model.method == "lora" else "--batch-size"
+    if spec.training.microbatch_size > 1:
+        smaller = "--microbatch-size"
+    lora = "--method lora, " if spec.model.method == "full" and spec.model.is_pretrained else ""
+    way_out = f"use {lora}a smaller --seq-len or {smaller}, or a smaller model"
+    if need.gpu_bytes > machine.gpu_bytes:
+        return Obstacle(f"less than {format_gigabytes(need.gpu_bytes)} of free GPU memory", way_out)
+    if need.host_bytes > machine.host_bytes:
+        return Obstacle(f"less than {format_gigabytes(need.host_bytes)} of free main memory", way_out)
+    return None
+
+
+def _find_exclusion(
+    listing: Listing, compute_class: ComputeClass, options: Options, online: OnlineListings
+) -> Obstacle | None:
+    """Return why the job excludes a machine or the machine excludes the model, or None if neither does."""
+    allowed = options.allowed_workers if listing.role == "worker" else ()
+    if allowed and listing.account.lower() not in map(str.lower, allowed):
+        return Obstacle("not among --allow-workers", "allow a worker that is online")
+    if not online.serves_model(listing):
+        return Obstacle(
+            "not serving you a model that is not public",
+            f"choose a public model, or ask the owners to add --private-for {online.submitter or 'YOUR_ADDRESS'}",
+        )
+    if compute_class not in listing.machine.classes:  # Whole values count, because a real id can have a false name.
+        precision = " with --precision fp32" if options.precision == "bf16" else ""
+        way_out = "try again later" if compute_class.kind == "portable" else f"use --compute-class portable{precision}"
+        return Obstacle(f"not of the compute class {compute_class}", way_out)
+    return None
+
+
+def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
+    """Return what a machine lacks for the job, or None."""
+    machine, is_worker = listing.machine, listing.role == "worker"
+    machines = JobMachines(local=False, worker=machine, verifier=machine)
+    need = worker_memory(spec, machines) if is_worker else verifier_memory(spec, machines)
+    if shortage := find_memory_shortage(spec, need, machine):
+        return shortage
+    model = spec.model
+    disk_bytes = stored_base_bytes(model, spec.parallelism.stages if is_worker else 1)
+    if model.is_on_hub and disk_bytes > machine.disk_bytes:  # A folder is there already, or not at all.
+        nf4 = "--quantization nf4, or " if model.method == "lora" and model.quantization == "none" else ""
+        return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", f"use {nf4}a smaller model")
+    if is_worker and not estimates.is_fast_enough(spec, machine):
+        return Obstacle("too slow", "set a longer step_seconds in --config")
+    if not is_worker and not estimates.can_audit_in_time(spec, machine):
+        audit_seconds = estimates.workload_on(spec, machine).audit_seconds(spec.training.batch_size)
+        return Obstacle(
+            f"too slow, with {format_duration(audit_seconds)} for an audit",
+            "use a smaller --batch-size or --seq-len, shorter rounds, fewer workers, or a smaller model",
+        )
+    return None

@@ -1,0 +1,295 @@
+"""Sets the terms of a job: its prices, fees, stake, verifiers and deadline. All functions are pure.
+
+Workers are paid per step. The price of a vacant slot rises from the opening price to the highest price, until a worker
+claims it. Amounts are in base units.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from sentinel_market.network.chain.abis import ZERO_ADDRESS
+from sentinel_market.node import estimates
+from sentinel_market.protocol.costs import fees, rates
+from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Terms, coordinator_fee
+from sentinel_market.protocol.rounds import audited_share
+from sentinel_market.protocol.signing import parse_address
+from sentinel_market.submitter.quoting.bids import Bids, Obstacle, verifier_price, worker_price
+from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
+from sentinel_market.train.config.options import Options, given_or
+from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
+from sentinel_market.utils.errors import ConfigError
+
+_LOCAL_FLOPS_PER_UNIT: Final = 10**14
+"""A local run pays one unit of test money for this many FLOPs. That is not a real price."""
+_MIN_LOCAL_STEP_FLOPS: Final = 10**11
+_PLAUSIBLE_FACTOR: Final = 10
+_MAX_VERIFIERS: Final = 7
+_BPS: Final = 10_000
+_HOUR: Final = 3600
+_AUCTION_SECONDS: Final = 600
+_POSTING_SECONDS: Final = 600
+"""The storage fee pays for this much more time, because the chain's clock is read before the job is posted."""
+
+
+class _AskedPrices(NamedTuple):
+    """What the expected workers and each verifier ask for a step, and each verifier for the start."""
+
+    worker: int
+    verifier: int
+    start_fee: int
+
+
+def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
+    """Return the terms for `terms_to_post`. Their deadline counts from the posting.
+
+    Without a network, the zero address stands for each verifier. The auction opens at the price of the expected
+    workers. It ends at twice that, or where half of the workers with a plausible price would claim.
+
+    Raises:
+        ConfigError: An option is malformed, or outside the bounds of the network.
+    """
+    spec = plan.spec
+    verifiers = plan.verifier_accounts or (ZERO_ADDRESS,) * count_verifiers(options)
+    price, asked_verifier_price, start_fee = _asked_prices(plan, options, rules)
+    ceiling = price
+    if plan.workers is not None and plan.verifiers is not None:
+        plausible = plausible_prices(spec, plan.verifiers)
+        prices = [bid.price for bid in plan.workers.bids if bid.price in plausible]
+        ceiling = max(2 * price, statistics.median_high(prices or [0]))
+    stake = given_or(plan.stake, _choose_stake(spec, options, rules, price=0))
+    opening_price, highest_price = _choose_auction(options, price, min(ceiling, rules.bounds.max_price))
+
+    max_duration = rules.bounds.max_duration
+    default_duration = min(max_duration, max(24 * _HOUR, 10 * plan.seconds))
+    duration = math.ceil(default_duration if options.deadline_hours is None else options.deadline_hours * _HOUR)
+    default_auction_seconds = 0 if rules.local else min(_AUCTION_SECONDS, max_duration)
+    terms = Terms(
+        job_file="",
+        stages=spec.parallelism.stages,
+        replicas=spec.parallelism.replicas,
+        steps=spec.training.steps,
+        threshold=given_or(options.threshold, len(verifiers) // 2 + 1),
+        deadline=duration,
+        auction_period=given_or(options.auction_seconds, default_auction_seconds),
+        verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
+        opening_price=opening_price,
+        highest_price=highest_price,
+        start_fee=start_fee,
+        storage_fee=fees.storage_fee(spec, len(verifiers), duration + _POSTING_SECONDS, rules.storage_price),
+        stake=stake,
+        deposit=rules.min_deposit,
+        verifiers=verifiers,
+        allowed_workers=parse_accounts("allowed_workers", options.allowed_workers),
+    )
+    terms = _fit_budget(terms, options, rules.fee_bps)
+    if options.stake is None:
+        terms = replace(terms, stake=min(stake, _max_stake(terms, rules)))
+    _require_within_bounds(terms, rules)
+    return with_deposit(terms, spec, rules)
+
+
+def with_deposit(terms: Terms, spec: JobSpec, rules: NetworkRules) -> Terms:
+    """Return the terms with the only deposit that both verifiers and workers accept."""
+    deposit = fees.claim_deposit(
+        spec,
+        len(terms.verifiers),
+        highest_price=terms.highest_price,
+        verifier_price=terms.verifier_price,
+        min_deposit=rules.min_deposit,
+        stake=terms.stake,
+    )
+    return replace(terms, deposit=deposit)
+
+
+def expected_cost(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
+    """Return what the workers and the verifiers ask for a whole job, with the coordinator's fee on that pay."""
+    asked = _asked_prices(plan, options, rules)
+    num_verifiers = count_verifiers(options)
+    step_pay = asked.worker * plan.spec.parallelism.stages + asked.verifier * num_verifiers
+    pay = step_pay * plan.spec.training.steps + asked.start_fee * num_verifiers
+    return pay + coordinator_fee(pay, rules.fee_bps)
+
+
+def audit_all_surcharge(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
+    """Return how much more the workers and the verifiers would ask for the job with `--audit all`, with the fee."""
+    spec = replace(plan.spec, verification=replace(plan.spec.verification, audit="all"))
+    return expected_cost(replace(plan, spec=spec), options, rules) - expected_cost(plan, options, rules)
+
+
+def count_verifiers(options: Options) -> int:
+    """Return how many verifiers the job has."""
+    return len(options.verifiers) or given_or(options.num_verifiers, 1)
+
+
+def _asked_prices(plan: JobPlan, options: Options, rules: NetworkRules) -> _AskedPrices:
+    """All workers are paid alike, and so are all verifiers. So the most expensive of each count."""
+    spec, num_verifiers = plan.spec, count_verifiers(options)
+    if plan.workers is None or plan.verifiers is None:
+        return _local_prices(plan, num_verifiers, rules.gas_price)
+    workers = [bid.listing for bid in plan.workers.expected]
+    verifiers = [bid.listing for bid in plan.verifiers.expected]
+    hourly_price = max(listing.hourly_price for listing in verifiers)
+    return _AskedPrices(
+        worker=max(worker_price(spec, listing) for listing in workers),
+        verifier=max(verifier_price(spec, listing, num_verifiers, gas_price=rules.gas_price) for listing in verifiers),
+        start_fee=fees.min_start_fee(spec, num_verifiers, rules.gas_price, hourly_price=hourly_price),
+    )
+
+
+def _local_prices(plan: JobPlan, num_verifiers: int, gas_price: int) -> _AskedPrices:
+    """Return prices by FLOPs, so that they do not depend on how busy this machine is."""
+    spec, workload = plan.spec, plan.workload
+    flops = max(_MIN_LOCAL_STEP_FLOPS, spec.training.batch_size * workload.num_passes * workload.forward_flops)
+    price = flops * parse_amount("1") // _LOCAL_FLOPS_PER_UNIT
+    verifier_percent = math.ceil(100 * (audited_share(spec) + estimates.VERIFIER_PRESENCE))
+    gas = fees.min_verifier_price(spec, num_verifiers, gas_price, hourly_price=0, busy_seconds=0)
+    return _AskedPrices(
+        worker=price // spec.parallelism.stages,
+        verifier=price * verifier_percent // 100 + gas,
+        start_fee=fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=usual_hourly_price(0)),
+    )
+
+
+def plausible_prices(spec: JobSpec, verifiers: Bids) -> range:
+    """Return the prices of a step near the usual one for a verifier's machine. No worker's listing changes them."""
+    machine = verifiers.bids[0].listing.machine
+    usual = rates.step_price(usual_hourly_price(machine.gpu_bytes), estimates.worker_seconds(spec, machine))
+    return range(usual // _PLAUSIBLE_FACTOR, usual * _PLAUSIBLE_FACTOR)
+
+
+def _choose_auction(options: Options, price: int, ceiling: int) -> tuple[int, int]:
+    """Return the opening and the highest price. If the options give only one, the other does not contradict it."""
+    opening_price = _parse_amount_option(options, "opening_price")
+    highest_price = _parse_amount_option(options, "highest_price")
+    if opening_price is None:
+        opening_price = price if highest_price is None else min(price, highest_price)
+    if highest_price is None:
+        highest_price = max(1, opening_price, ceiling)
+    return opening_price, highest_price
+
+
+def affordable_verifiers(verifiers: Bids, options: Options) -> Bids:
+    """Drop the verifiers that ask for more than the option `verifier_price`."""
+    if (highest := _parse_amount_option(options, "verifier_price")) is None:
+        return verifiers
+    obstacle = Obstacle("asking more than verifier_price", "remove that option")
+    return verifiers.without(lambda bid: bid.price > highest, obstacle)
+
+
+def affordable_workers(workers: Bids, spec: JobSpec, options: Options, *, rules: NetworkRules) -> tuple[Bids, int]:
+    """Return the workers that ask for at most `highest_price` and can reserve the stake, and that stake."""
+    if (highest := _parse_amount_option(options, "highest_price")) is not None:
+        obstacle = Obstacle("asking more than highest_price", "remove that option")
+        workers = workers.without(lambda bid: bid.price > highest, obstacle)
+    # The median keeps one false listing from setting the stake.
+    stake = _choose_stake(spec, options, rules, price=statistics.median_low([bid.price for bid in workers.bids] or [0]))
+    obstacle = Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "set a lower stake in --config")
+    return workers.without(lambda bid: bid.listing.max_stake < stake, obstacle), stake
+
+
+def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
+    """Return planned terms as the contract takes them."""
+    return replace(
+        terms,
+        job_file=job_file,
+        deadline=now + terms.deadline,
+        verifiers=tuple(sorted(terms.verifiers, key=str.lower)),
+        allowed_workers=tuple(sorted(terms.allowed_workers, key=str.lower)),
+    )
+
+
+def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
+    """Return what all steps cost at a price, with verifiers and fees. At the highest price this is the budget."""
+    verifier_pay = terms.verifier_price * terms.steps + terms.start_fee
+    pay = price * terms.stages * terms.steps + verifier_pay * len(terms.verifiers)
+    return pay + coordinator_fee(pay, fee_bps) + terms.storage_fee
+
+
+def _max_stake(terms: Terms, rules: NetworkRules) -> int:
+    """Return the most stake that the contract lets a slot reserve: what it can earn, above the network's minimum."""
+    slot_pay = terms.highest_price * math.ceil(terms.steps / terms.replicas)
+    return min(rules.bounds.max_stake, max(rules.min_stake, slot_pay))
+
+
+def _choose_stake(spec: JobSpec, options: Options, rules: NetworkRules, *, price: int) -> int:
+    """Return the stake of a slot. By default it is what the slot earns at `price`, within the network's bounds."""
+    earnings = price * spec.training.steps // spec.parallelism.replicas
+    return given_or(_parse_amount_option(options, "stake"), max(rules.min_stake, min(rules.bounds.max_stake, earnings)))
+
+
+def _fit_budget(terms: Terms, options: Options, fee_bps: int) -> Terms:
+    """Lower the highest price until the budget covers it. It never falls below the opening price."""
+    budget = _parse_amount_option(options, "budget")
+    if budget is None or total_cost(terms, terms.highest_price, fee_bps) <= budget:
+        return terms
+    lowest_price = max(1, terms.opening_price) if options.highest_price is None else terms.highest_price
+    # Solve `total_cost` for the worker's price: take out the fees, and then the verifiers' pay.
+    pay = (budget - terms.storage_fee) * _BPS // (_BPS + fee_bps)
+    step_pay = (pay - terms.start_fee * len(terms.verifiers)) // terms.steps
+    price = (step_pay - terms.verifier_price * len(terms.verifiers)) // terms.stages
+    if price >= lowest_price:
+        return replace(terms, highest_price=price)
+    needed = total_cost(terms, lowest_price, fee_bps)
+    # The advice is rounded up to two significant digits.
+    rounding = 10 ** max(0, len(str(needed)) - 2)
+    raise ConfigError(
+        f"a budget of {show_amount(budget)} is too small for the {terms.steps:,} steps of this job; "
+        f"use --budget {format_amount((needed // rounding + 1) * rounding)}, or fewer --steps"
+    )
+
+
+def _require_within_bounds(terms: Terms, rules: NetworkRules) -> None:
+    """Raise ConfigError for the first of the job's terms that is outside the range that the network accepts."""
+    bounds, num_verifiers = rules.bounds, len(terms.verifiers)
+    # Each entry holds a value, its minimum and its maximum.
+    numbers = {
+        "stages": (terms.stages, 1, bounds.max_stages),
+        "replicas": (terms.replicas, 1, bounds.max_slots // terms.stages),
+        "steps": (terms.steps, 1, bounds.max_steps),
+        "the number of verifiers": (num_verifiers, 1, _MAX_VERIFIERS),
+        "threshold": (terms.threshold, num_verifiers // 2 + 1, num_verifiers),
+        "the number of allowed workers": (len(terms.allowed_workers), 0, bounds.max_allowed_workers),
+        "the deadline in seconds": (terms.deadline, 60, bounds.max_duration),
+        "auction_seconds": (terms.auction_period, 0, bounds.max_duration),
+    }
+    amounts = {
+        "highest_price": (terms.highest_price, 1, bounds.max_price),
+        "opening_price": (terms.opening_price, 0, terms.highest_price),
+        "verifier_price": (terms.verifier_price, 0, bounds.max_price),
+        "stake": (terms.stake, rules.min_stake, _max_stake(terms, rules)),
+    }
+    limited_by = {
+        "threshold": "the number of verifiers allows",
+        "opening_price": "highest_price allows",
+        "stake": "this network and the slot's pay allow",
+    }
+    for name, (value, lowest, highest) in (numbers | amounts).items():
+        if not lowest <= value <= highest:
+            show = format_amount if name in amounts else str
+            source = limited_by.get(name, "this network takes")
+            raise ConfigError(f"{name} is {show(value)}; {source} {show(lowest)} to {show(highest)}")
+
+
+def _parse_amount_option(options: Options, name: str) -> int | None:
+    text = getattr(options, name)
+    try:
+        return None if text is None else parse_amount(text)
+    except ValueError as error:
+        raise ConfigError(f"{name}: {error}") from None
+
+
+def parse_accounts(name: str, texts: Sequence[str]) -> tuple[str, ...]:
+    """Return the accounts that an option names, with their checksums. Raises ConfigError."""
+    accounts = tuple(map(parse_address, texts))
+    if ZERO_ADDRESS in accounts:
+        raise ConfigError(f"{name} contains the zero address; use a real account")
+    if len(set(accounts)) < len(accounts):
+        raise ConfigError(f"{name} lists an account twice; remove the duplicate")
+    return accounts

@@ -1,0 +1,167 @@
+"""Rebuilds a job's weights from the signed updates, and audits some steps. This is `sentinel model verify --replay`.
+
+It needs a result that was written with `--with-updates`. The optimizer is replayed on each round's updates, and the
+checkpoint must have the digest that the round record names. An audit also recomputes the step, which needs a machine of
+the job's compute class.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from sentinel_market.node.job_process import JobProcess
+from sentinel_market.protocol.market import NO_CHECKPOINT
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.submitter.receipt import ResultReceipt, read_receipt
+from sentinel_market.submitter.records import RecordedRound, StepId, describe_steps
+from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, read_update_file, recorded_updates
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
+from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.payloads import decode_update, max_update_bytes
+from sentinel_market.train.engine.stage import Stage, StageLayout
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.train.output.blobs import read_blob, read_checkpoints
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.rules import require_signed_claim
+
+
+@dataclass(frozen=True)
+class ReplayResult:
+    """The steps that were computed again, and one sentence for each thing that is wrong."""
+
+    audited: tuple[StepId, ...]
+    problems: tuple[str, ...]
+
+
+def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> ReplayResult:
+    """Rebuild every recorded checkpoint of a result bit for bit.
+
+    The model's files are not read. `verify.find_changes` compares them with the last checkpoint.
+
+    Args:
+        num_audits: The number of random steps to audit. The rebuild alone works on any machine.
+
+    Raises:
+        ConfigError: The folder has no updates, a file or the base is missing, a pipeline is to be audited, or
+            this machine lacks the compute class for an audit.
+    """
+    receipt = read_receipt(folder)
+    if receipt.local:
+        raise ConfigError(f"{folder} is from a local run, which keeps no updates; leave out --replay and --audit")
+    if not receipt.with_updates:
+        raise ConfigError(
+            f"{folder} has no updates; get them with `sentinel job pull {receipt.job_number} FOLDER --with-updates`"
+        )
+    if num_audits and receipt.spec.parallelism.stages > 1:
+        raise ConfigError(
+            f"job {receipt.job_number} cannot be audited afterwards, because the activations between its "
+            f"{receipt.spec.parallelism.stages} stages were deleted after each round; use --replay without --audit"
+        )
+    require_base_model(receipt.model)
+    spec = receipt.spec
+    with ExitStack() as cleanup:
+        models: Sequence[StageLayout]
+        if num_audits:
+            try:
+                models = cleanup.enter_context(JobProcess(spec, [0], Devices(device), role="worker")).stages
+            except ConfigError as error:
+                raise ConfigError(f"job {receipt.job_number} cannot be audited here: {error}") from None
+        else:
+            stages = spec.parallelism.stages
+            models = [
+                StageLayout(spec.model, stage, stages, get_parameter_specs(spec.model, stage, stages))
+                for stage in range(stages)
+            ]
+        try:
+            replay = _Replay(folder, receipt, models)
+            drawn = _draw_steps(replay.rounds, num_audits)
+            replay.rebuild_checkpoints(drawn)
+        except (MalformedError, NonFiniteError) as error:
+            return ReplayResult(audited=(), problems=(str(error),))
+    return ReplayResult(audited=tuple(sorted(drawn)), problems=tuple(replay.failed_audits))
+
+
+def _draw_steps(rounds: Sequence[RecordedRound], count: int) -> set[StepId]:
+    """Return up to `count` recorded steps, drawn so that no worker can predict them."""
+    cursors = rounds[-1].record.cursors
+    steps = [(replica, cursor) for replica, end in enumerate(cursors) for cursor in range(end)]
+    return set(secrets.SystemRandom().sample(steps, min(count, len(steps))))
+
+
+class _Replay:
+    """The inputs of a replay. Its methods raise MalformedError if the weights do not follow from them."""
+
+    def __init__(self, folder: Path, receipt: ResultReceipt, models: Sequence[StageLayout]) -> None:
+        self.folder = folder
+        self.spec = spec = receipt.spec
+        self.config = training_config(spec)
+        self.rounds = receipt.rounds()
+        self.failed_audits: list[str] = []
+        self.corpus = read_corpus(spec, read_blob(folder, spec.data.digest, max_bytes=spec.data.size))
+        keys = {signer.worker: signer.key for signer in receipt.signers}
+        self.updates = index_updates(read_update_file(folder / UPDATES_FILE), self.rounds, keys)
+        self.models = models
+
+    def rebuild_checkpoints(self, drawn: Collection[StepId]) -> None:
+        """Go through all rounds, and compare the state after each with its record."""
+        if self.spec.start.checkpoint:
+            checkpoints = read_checkpoints(self.folder, self.spec, self.spec.start.checkpoint)
+        else:
+            checkpoints = [Checkpoint.initial(model, self.spec.seed) for model in self.models]
+        for round_ in self.rounds:
+            if round_.record.checkpoint == NO_CHECKPOINT and not round_.record.work:  # Training has not begun.
+                continue
+            for model, start in zip(self.models, list(checkpoints), strict=True):
+                replicas = [
+                    self._replay_replica(model, start, round_, replica=replica, drawn=drawn)
+                    for replica in round_.plan.replicas
+                ]
+                checkpoints[model.stage] = merge_replicas(start, replicas)
+            manifest = CheckpointManifest(
+                stages=tuple(digest_blob(checkpoint.to_bytes()) for checkpoint in checkpoints)
+            )
+            if digest_blob(manifest.to_bytes()) != round_.record.checkpoint:
+                raise MalformedError(f"the checkpoint of record {round_.number} does not follow from the updates")
+
+    def _replay_replica(
+        self,
+        model: StageLayout,
+        checkpoint: Checkpoint,
+        round_: RecordedRound,
+        *,
+        replica: ReplicaPlan,
+        drawn: Collection[StepId],
+    ) -> Checkpoint:
+        """Apply a replica's updates of one round to the checkpoint. Audit the steps that are in `drawn`."""
+        for signed in recorded_updates(self.updates, round_, replica, stage=model.stage):
+            message = signed.message
+            step = (replica.replica, message.cursor)
+            batch = job_batch(self.spec, self.corpus, *step)
+            blob = read_blob(self.folder, message.blob, max_bytes=max_update_bytes(model, self.config))
+            update = decode_update(blob, model, batch, config=self.config)
+            if step in drawn:
+                assert isinstance(model, Stage)
+                claim = StepClaim(checkpoint.weights, batch, update)
+                require_signed_claim(
+                    model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id
+                )
+                audit = audit_claim(model, claim, self.config)
+                if not audit.passed:
+                    name = describe_steps([step], self.spec.parallelism.replicas)
+                    self.failed_audits.append(f"{name} fails its audit: {audit.reason}")
+            assert update.gradient is not None
+            # The position is the step's place in the learning rate schedule.
+            position = round_.plan.position(replica, message.cursor)
+            checkpoint = apply_gradient(model, checkpoint, update.gradient, config=self.config, position=position)
+        return checkpoint

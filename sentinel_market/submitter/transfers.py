@@ -1,0 +1,80 @@
+"""Uploads a job's files to the coordinator, and downloads its checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_fixed
+
+from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.pull import download_checkpoint
+from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.output.adapter import Adapter
+from sentinel_market.train.output.blobs import decode_checkpoints, start_after
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+
+_UPLOAD_ATTEMPTS: Final = 20
+_RETRY_SECONDS: Final = 1.5
+# No upload is retried after these statuses: Payment Required, Gone, Content Too Large and Unprocessable Content.
+_FINAL_REFUSALS: Final = (402, 410, 413, 422)
+
+
+def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes) -> None:
+    """Upload what the coordinator lacks. The job file comes last, because verifiers begin when they see it."""
+    for blob in blobs:
+        if not coordinator.has_blob(job_id, digest_blob(blob)):
+            coordinator.put_blob(job_id, blob)
+    coordinator.put_job_file(job_id, job_file)
+
+
+def upload_with_retries(
+    coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes
+) -> None:
+    """Try `upload_files` for half a minute. The coordinator learns of a job a moment after it was posted."""
+    retrying = Retrying(
+        retry=retry_if_exception(
+            lambda error: isinstance(error, CoordinatorUnavailableError) and not is_final_refusal(error)
+        ),
+        stop=stop_after_attempt(_UPLOAD_ATTEMPTS),
+        wait=wait_fixed(_RETRY_SECONDS),
+        reraise=True,
+    )
+    retrying(upload_files, coordinator, job_id, blobs, job_file=job_file)
+
+
+def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:
+    """Download a job's newest checkpoint, so that another job can continue from it.
+
+    Returns:
+        The `start` section of the new job file, and the checkpoint's blobs with the manifest last. After a job without
+        a recorded step, the new one starts where that job did.
+    """
+    start, record = history.spec.start, 0
+    if history.job.recorded_steps and history.checkpoint_records:
+        record = history.checkpoint_records[-1]
+        start = start_after(history.spec, history.records[record - 1])
+    return start, tuple(download_checkpoint(history, record)) if start.checkpoint else ()
+
+
+def fetch_adapter(history: JobHistory) -> Adapter:
+    """Download the adapter of a job's newest checkpoint. Raises ConfigError if it has none."""
+    job, model = history.job, history.spec.model
+    if model.method != "lora":
+        raise ConfigError(f"job {job.number} trains all weights, and has no adapter; pass its result as the model")
+    if not job.recorded_steps or not history.checkpoint_records:
+        raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
+    *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1])
+    weights = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
+    warnings = [steps.describe(job.number, job.terms.replicas) for steps in history.unaudited]
+    if job.recorded_steps < job.terms.steps:
+        warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
+    return replace(Adapter.from_weights(f"job {job.number}", history.spec, weights), warnings=tuple(warnings))
+
+
+def is_final_refusal(error: CoordinatorUnavailableError) -> bool:
+    """Return whether the coordinator would refuse the same upload again."""
+    return isinstance(error, RequestRefusedError) and error.status in _FINAL_REFUSALS

@@ -1,0 +1,425 @@
+"""`TrainSpec`, the resolved description of a training run.
+
+`train.planning` resolves the user's options into a spec. With the tokenized data and the base model, the spec decides
+every bit of the result. It holds no examples and no local paths, so it can be published. Nothing here imports torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Annotated, Any, Final, Literal
+
+from blake3 import blake3
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
+
+from sentinel_market.train.config.boundaries import ActivationBits
+from sentinel_market.train.config.graders import MAX_GRADERS, MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES, Grader
+from sentinel_market.train.config.objectives import (
+    DEFAULT_OBJECTIVE,
+    OBJECTIVES,
+    ObjectiveName,
+    check_args,
+    with_default_args,
+)
+from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.text import escape_controls
+
+MAX_LAYERS: Final = 1024
+MAX_WEIGHT_FILES: Final = 256
+WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
+PPM: Final = 1_000_000
+"""Shares of the data are given in parts per million."""
+
+Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+"""32 bytes as lower-case hex digits, without a prefix."""
+OptionalDigest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
+ClassKind = Literal["cpu", "cuda", "rocm", "mps", "portable"]
+Precision = Literal["fp32", "bf16"]
+"""The type of matrix products and attention. Trained weights, their gradients and their moments are always fp32."""
+Quantization = Literal["none", "nf4", "mxfp4"]
+"""The 4-bit format of the frozen matrices in a model's layers. MXFP4 covers only the experts."""
+TensorPrefix = Literal["", "model.language_model.", "language_model.model."] | None
+ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
+MAX_TRAINABLE_TOKENS: Final = 64
+MAX_SAMPLED_TOKENS: Final = 1 << 20
+"""The most tokens that one step may sample. Verifiers grade all of them in every step."""
+GradientBits = Literal[2, 4, 8, 32]
+# This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
+STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class WeightFile:
+    """A safetensors file of a base model, as the Hugging Face hub lists it. `digest` is its SHA-256."""
+
+    name: Annotated[str, Field(pattern=WEIGHT_FILE_NAME)]
+    size: Annotated[int, Field(ge=1, le=2**40)]
+    digest: Digest
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ModelSection:
+    """The model and its trained part. The sizes are stated here so that a price can be computed without torch.
+
+    A size of 0 is not known yet. It must be filled in before the job file is valid.
+
+    Attributes:
+        name: The name on the Hugging Face hub. For a local folder, a posted job has only the last part of the path.
+        revision: The model's commit on the hub. It is empty for a local folder.
+        method: `lora` trains adapters on a frozen base model, and `full` trains the model's own weights.
+        target_modules: The modules that get adapters. Empty means all linear layers, or attention beside experts.
+        trainable_tokens: The ids of the tokens whose rows of the embedding and the head are trained with the adapters.
+        seq_len: Tokens in a sequence.
+        digest: The digest of the base model's files and their headers (`models.catalog`). It is empty for random
+            weights.
+        files: The files to download from the hub. It is empty for a local folder.
+        base_bits: The bits of each weight in those files that is not quantized.
+        quantization: The format in which the frozen matrices are held.
+        quantized_files: Whether the files have that format. Otherwise each machine quantizes them.
+        architecture: The config.json of the text model in one line.
+        tensor_prefix: What the files have before the names of the model's body, if not the usual such as `model.`.
+        fused_experts: Whether the files stack the experts of a layer. Otherwise each expert has its own tensors.
+        dim: The width of the activations (the hidden size).
+        layer_weights: The number of elements in the matrices of an average transformer block, with its adapters.
+        layer_active_weights: Those of them that one token uses. With experts they are fewer, and decide the compute.
+        layer_trained: The most trained parameters in one transformer block.
+    """
+
+    name: Annotated[str, Field(max_length=1024)]
+    revision: Annotated[str, Field(max_length=1024)] = ""
+    method: Literal["lora", "full"] = "lora"
+    lora_rank: Annotated[int, Field(ge=1, le=1024)] = 16
+    lora_alpha: Annotated[int, Field(ge=1, le=4096)] = 32
+    target_modules: Annotated[tuple[ModuleName, ...], Field(max_length=32)] = ()
+    trainable_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=MAX_TRAINABLE_TOKENS)] = ()
+    seq_len: Annotated[int, Field(ge=1, le=131_072)] = 0
+    digest: OptionalDigest = ""
+    files: Annotated[tuple[WeightFile, ...], Field(max_length=MAX_WEIGHT_FILES)] = ()
+    base_bits: Literal[16, 32] = 32
+    quantization: Quantization = "none"
+    quantized_files: bool = False
+    architecture: Annotated[str, Field(max_length=32_768)] = ""
+    tensor_prefix: TensorPrefix = None
+    fused_experts: bool = True
+    dim: Annotated[int, Field(ge=1, le=65_536)] = 0
+    num_layers: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = 0
+    vocab_size: Annotated[int, Field(ge=1, le=1_000_000)] = 0
+    layer_weights: Annotated[int, Field(ge=1, le=2**40)] = 0
+    layer_active_weights: Annotated[int, Field(ge=1, le=2**40)] = 0
+    layer_trained: Annotated[int, Field(ge=1, le=2**40)] = 0
+
+    @property
+    def is_on_hub(self) -> bool:
+        """Whether the model is on the Hugging Face hub. Otherwise it is a local folder."""
+        return bool(self.revision)
+
+    @property
+    def is_pretrained(self) -> bool:
+        """Whether the job has a base model. Otherwise training starts from random weights."""
+        return bool(self.digest)
+
+    def frozen_layer_bytes(self, precision: Precision = "fp32") -> int:
+        """Estimate the bytes of the base model's matrices in one block. With bf16, a GPU holds at most 16 bits."""
+        num_weights = self.layer_weights - (self.layer_trained if self.method == "lora" else 0)
+        if self.quantization != "none":
+            return num_weights * 9 // 16  # NF4 has 36 bytes for 64 weights. gpt-oss in MXFP4 is within 4 % of that.
+        return num_weights * (self.base_bits if precision == "fp32" else 16) // 8
+
+    def trained_in_stage(self, stages: int) -> int:
+        """Estimate the trained parameters of the largest of `stages` pipeline stages. `models.layout` is exact."""
+        in_layers = max(layers_per_stage(self.num_layers, stages)) * self.layer_trained
+        if self.method == "lora":
+            return in_layers + 2 * len(self.trainable_tokens) * self.dim
+        num_tables = 2 if stages == 1 else 1  # These are the embedding and the head.
+        if '"tie_word_embeddings": true' in self.architecture:
+            num_tables -= 1  # A single stage has one table for both, and a pipeline freezes it.
+        return in_layers + num_tables * self.vocab_size * self.dim
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DataSection:
+    """The file with the tokenized data (a `data.corpus.Corpus`). Only the job's participants can download it.
+
+    Attributes:
+        digest: The BLAKE3 digest of the file.
+        size: The size of the file in bytes.
+        mean_length: The mean tokens of a training sequence without its padding. With 0, every sequence counts as full.
+    """
+
+    digest: Digest
+    size: Annotated[int, Field(ge=1, le=2**36)]
+    mean_length: Annotated[int, Field(ge=0, le=131_072)] = 0
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SamplingSection:
+    """How a step of GRPO samples and grades its completions.
+
+    Attributes:
+        group_size: The completions of each prompt.
+        max_tokens: The most tokens of a completion, with its stop token.
+        stop_tokens: The ids of the tokens that end a completion.
+        graders: The reward of a completion is the weighted mean of their scores.
+    """
+
+    group_size: Annotated[int, Field(ge=2, le=256)] = 8
+    temperature: Annotated[float, Field(ge=0.05, le=5)] = 1.0
+    max_tokens: Annotated[int, Field(ge=1, le=8192)]
+    stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
+    graders: Annotated[tuple[Grader, ...], Field(min_length=1, max_length=MAX_GRADERS)]
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainingSection:
+    """How long and how the model is trained.
+
+    Attributes:
+        steps: The optimizer steps of all replicas together.
+        batch_size: Sequences in one step of one replica. With `sampling` they are completions, in whole groups.
+        microbatch_size: The most sequences in one forward pass.
+        bits: Bits for each element of the quantized gradient that a worker publishes. With 32 it is not quantized.
+        activation_bits: Bits for each element of the activations and their gradients between pipeline stages. With
+            None they are sent in `precision`.
+        objective: A key of `objectives.OBJECTIVES`.
+        objective_args: The hyperparameters of the objective. Those that are left out get their defaults.
+        sampling: It is set exactly if the objective has `uses_sampling`.
+        min_learning_rate: The cosine schedule ends here.
+        max_grad_norm: The bound on the norm of the whole model's gradient.
+        eval_steps: The held-out loss is measured at the first checkpoint after each multiple of this many steps.
+        eval_sequences: The most held-out sequences on which it is measured. With 0 it is never measured.
+    """
+
+    steps: Annotated[int, Field(ge=1, le=1_000_000)]
+    batch_size: Annotated[int, Field(ge=1, le=4096)] = 8
+    microbatch_size: Annotated[int, Field(ge=1, le=4096)] = 8
+    bits: GradientBits = 8
+    activation_bits: ActivationBits | None = None
+    objective: ObjectiveName = DEFAULT_OBJECTIVE
+    objective_args: Annotated[dict[str, float], Field(max_length=16)] = field(default_factory=dict, hash=False)
+    sampling: SamplingSection | None = None
+    precision: Precision = "fp32"
+    learning_rate: Annotated[float, Field(ge=1e-9, le=10)]
+    min_learning_rate: Annotated[float, Field(ge=0, le=10)] = 0.0
+    warmup_steps: Annotated[int, Field(ge=0, le=1_000_000)] = 0
+    beta1: Annotated[float, Field(ge=0, le=0.999999)] = 0.9
+    beta2: Annotated[float, Field(ge=0, le=0.9999999)] = 0.95
+    eps: Annotated[float, Field(ge=1e-10, le=0.1)] = 1e-8
+    weight_decay: Annotated[float, Field(ge=0, le=10)] = 0.1
+    max_grad_norm: Annotated[float, Field(gt=0, le=1e9)] = 1.0
+    eval_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 10
+    eval_sequences: Annotated[int, Field(ge=0, le=4096)] = 64
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "objective_args", with_default_args(self.objective, self.objective_args))
+
+    @property
+    def rows_per_step(self) -> int:
+        """The rows of the data that one step of one replica reads: sequences, or prompts."""
+        return self.batch_size // (1 if self.sampling is None else self.sampling.group_size)
+
+    def published_bytes(self, seq_len: int) -> int:
+        """Return the most bytes that an update has for one sequence: its losses, or a completion with its reward."""
+        return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4
+
+    def describe_objective(self) -> str:
+        """Return the objective with its hyperparameters, such as "DPO with beta 0.1"."""
+        return OBJECTIVES[self.objective].label.format(**self.objective_args)
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ParallelismSection:
+    """How many workers train: one for each stage of each replica.
+
+    Attributes:
+        stages: The number of pipeline stages, which are ranges of consecutive layers.
+        replicas: The number of copies of the model. Each trains on its own batches.
+    """
+
+    stages: Annotated[int, Field(ge=1, le=128)] = 1
+    replicas: Annotated[int, Field(ge=1, le=256)] = 1
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ComputeClass:
+    """A set of machines that compute a training step with the same bits. `compute.classes` defines the members.
+
+    A machine belongs to the class if `identify_class`, run with the settings below, returns an equal value.
+
+    Attributes:
+        id: The digest of the device model, the library versions, the settings, and the result of a short probe.
+        name: A label for people, such as "NVIDIA GeForce RTX 4090".
+        kind: The kind of device whose own kernels it uses, or `portable`, which gives the same bits on every device.
+        threads: The intra-op threads of a `cpu` class. It is 0 for the other kinds, where they change no bit.
+        tensor_parallel: The number of devices that share each matrix product.
+    """
+
+    id: Digest
+    name: Annotated[str, Field(pattern=r"^[ -~]{1,100}$")]
+    kind: ClassKind
+    threads: Annotated[int, Field(ge=0, le=512)] = 0
+    tensor_parallel: Annotated[int, Field(ge=1, le=16)] = 1
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.id[:8]})"
+
+    @property
+    def is_gpu(self) -> bool:
+        """Whether this is the native class of a GPU."""
+        return self.kind not in ("cpu", "portable")
+
+    @property
+    def default_precision(self) -> Precision:
+        """The precision of a job in this class, unless its submitter chooses one."""
+        return "bf16" if self.is_gpu else "fp32"
+
+    def is_slashable(self, named_ids: Collection[str], *, test_token: bool) -> bool:
+        """Return whether a false step costs stake on a network. Otherwise its worker is only dropped.
+
+        A class that GPUs can join must be among `named_ids`. With a test token, the portable class need not be.
+        """
+        return self.kind == "cpu" or (self.kind == "portable" and test_token) or self.id in named_ids
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StartSection:
+    """The checkpoint from which a job starts: that of an earlier job, or an adapter. Each job counts its steps from 0.
+
+    Attributes:
+        checkpoint: The digest of the checkpoint's manifest, which lists its files. It is empty for a job that starts
+            from the base model.
+        steps: The steps of all earlier jobs. They count in the learning rate schedule. An adapter has none.
+        sequences: The training sequences that those jobs have read.
+    """
+
+    checkpoint: OptionalDigest = ""
+    steps: Annotated[int, Field(ge=0, le=2**40)] = 0
+    sequences: Annotated[int, Field(ge=0, le=2**50)] = 0
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainSpec:
+    """One training run. `seed` decides the initial weights and the order of the data."""
+
+    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._ -]{0,63}$")]
+    seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
+    model: ModelSection
+    data: DataSection
+    training: TrainingSection
+    compute_class: ComputeClass
+    parallelism: ParallelismSection = field(default_factory=ParallelismSection)
+    start: StartSection = field(default_factory=StartSection)
+
+    def to_bytes(self) -> bytes:
+        """Return the spec as JSON. Equal specs give equal bytes."""
+        return _json_adapter(type(self)).dump_json(self, indent=1, warnings=False)
+
+    def digest(self) -> str:
+        """Return the BLAKE3 digest of `to_bytes`."""
+        return blake3(self.to_bytes()).hexdigest()
+
+    def checked(self) -> TrainSpec:
+        """Return the spec as it is read back from JSON.
+
+        Raises:
+            JobSpecError: The spec is invalid. The message lists all problems.
+        """
+        try:
+            spec: TrainSpec = _json_adapter(type(self)).validate_json(self.to_bytes())
+        except ValidationError as error:
+            raise JobSpecError(describe_errors(error)) from None
+        if problems := spec.find_contradictions():
+            raise JobSpecError(problems)
+        return spec
+
+    def find_contradictions(self) -> list[str]:
+        """Return a sentence for each problem that the limits of the single fields do not catch."""
+        training = self.training
+        problems = check_args(training.objective, training.objective_args)
+        if self.parallelism.stages > self.model.num_layers:
+            problems.append(f"stages is {self.parallelism.stages}; the model has only {self.model.num_layers} layers")
+        if training.warmup_steps > self.start.steps + training.steps:
+            problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")
+        if training.min_learning_rate > training.learning_rate:
+            problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
+        problems += self._sampling_contradictions()
+        if OBJECTIVES[training.objective].needs_whole_model:
+            objective = f"the objective {training.objective}"
+            if self.model.method != "lora":
+                problems.append(
+                    f"{objective} trains only adapters of a pretrained model; name one, and use --method lora"
+                )
+            if self.parallelism.stages > 1:
+                problems.append(f"stages is {self.parallelism.stages}; {objective} needs --stages 1")
+        if self.compute_class.kind == "portable" and training.precision != "fp32":
+            problems.append(f"precision is {training.precision}; the portable class needs --precision fp32")
+        if self.compute_class.tensor_parallel > 1 and self.model.method != "lora":
+            problems.append("a class with tensor parallelism trains only adapters; use --method lora")
+        if not (self.model.name + self.model.revision).isprintable():
+            problems.append("the name of the model has characters that cannot be printed")
+        return problems
+
+    def _sampling_contradictions(self) -> list[str]:
+        model, training, sampling = self.model, self.training, self.training.sampling
+        objective = f"the objective {training.objective}"
+        if not OBJECTIVES[training.objective].uses_sampling:
+            return [] if sampling is None else [f"{objective} samples no completions; use --objective grpo"]
+        if sampling is None:
+            return [f"{objective} needs graders and settings for sampling"]
+        problems = []
+        if training.batch_size % sampling.group_size:
+            problems.append(
+                f"batch_size is {training.batch_size}; it must be a multiple of the group size {sampling.group_size}"
+            )
+        if training.batch_size * sampling.max_tokens > MAX_SAMPLED_TOKENS:
+            problems.append(
+                f"a step samples {training.batch_size} completions of {sampling.max_tokens} tokens; "
+                f"lower one of them, to at most {MAX_SAMPLED_TOKENS:,} tokens in all"
+            )
+        if sampling.max_tokens >= model.seq_len:
+            problems.append(f"seq_len is {model.seq_len}; it must hold a prompt and {sampling.max_tokens} more tokens")
+        if max(sampling.stop_tokens) >= model.vocab_size:
+            problems.append(f"a stop token is outside the model's vocabulary of {model.vocab_size}")
+        if self.compute_class.tensor_parallel > 1:
+            problems.append(f"{objective} samples on one device; choose a compute class without tensor parallelism")
+        return problems
+
+
+@cache
+def _json_adapter(spec_class: type) -> TypeAdapter[Any]:
+    return TypeAdapter(spec_class)
+
+
+def describe_errors(error: ValidationError) -> list[str]:
+    """Return one short, printable sentence for each of the first problems that pydantic found."""
+    problems = []
+    for problem in error.errors(include_url=False)[:8]:
+        location = ".".join(str(part) for part in problem["loc"])
+        sentence = problem["msg"]
+        if location:
+            sentence = f"{location:.80} is {problem['input']!r:.60}: {sentence}"
+        problems.append(escape_controls(sentence[:300]))
+    return problems
+
+
+def max_text_bytes(model: ModelSection, training: TrainingSection) -> int:
+    """Return the most bytes of the vocabulary and the reference answers in a step's batch, with their offsets."""
+    if training.sampling is None:
+        return 0
+    return (model.vocab_size + 1) * (MEAN_TOKEN_BYTES + 8) + (training.rows_per_step + 1) * (MAX_REFERENCE_BYTES + 8)
+
+
+def layers_per_stage(num_layers: int, stages: int) -> tuple[int, ...]:
+    """Return the number of blocks in each stage. The first stages take the remainder."""
+    quotient, remainder = divmod(num_layers, stages)
+    return tuple(quotient + 1 if stage < remainder else quotient for stage in range(stages))

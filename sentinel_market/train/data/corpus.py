@@ -1,0 +1,187 @@
+"""The data of a job as one file: sequences of tokens to train on, and held-out ones to measure the loss with.
+
+`data.prepare` makes the `Corpus` on the user's machine. Workers and verifiers read it with `Corpus.from_bytes`.
+
+A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
+of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
+marks, and `token_ids` removes them.
+
+For an objective that samples, each sequence is one prompt, and its only target marks the prompt's last token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+import blake3
+import safetensors
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from sentinel_market.train.data.texts import Texts
+from sentinel_market.utils.errors import ConfigError
+
+IGNORED: Final = -100
+"""The target of a position that has no loss: prompts and padding. The same value as in torch and transformers."""
+_PARTS = ("train", "validation")
+
+
+@dataclass(frozen=True)
+class Sequences:
+    """A number n of sequences with T positions each.
+
+    Attributes:
+        tokens: int32, shape [n, T]. The model reads these. They have document marks.
+        targets: int32, shape [n, T]. Each is the token that the model should predict there, or `IGNORED`.
+        references: If the sequences are prompts, the reference answer of each.
+    """
+
+    tokens: Tensor
+    targets: Tensor
+    references: Texts | None = None
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def take(self, rows: list[int] | slice) -> tuple[Tensor, Tensor]:
+        """Return the tokens and the targets of these rows: int64, shape [B, T] each."""
+        return self.tokens[rows].long(), self.targets[rows].long()
+
+    def prompt(self, row: int) -> list[int]:
+        """Return the token ids of a row that is a prompt."""
+        length = int((self.targets[row] != IGNORED).nonzero()[-1]) + 1
+        return self.tokens[row, :length].tolist()
+
+
+@dataclass(frozen=True)
+class Corpus:
+    """The data of a job. The submitter uploads it, and workers and verifiers fetch it by its digest.
+
+    Attributes:
+        vocabulary: If the sequences are prompts, the bytes of each token id. Those of a special token are empty.
+        reference_adapter: The trained weights of DPO's reference model (fp32, shape [N]), if it is not the base model.
+    """
+
+    train: Sequences
+    validation: Sequences
+    vocabulary: Texts | None = None
+    reference_adapter: Tensor | None = None
+
+    @property
+    def seq_len(self) -> int:
+        """T, the number of positions in each sequence."""
+        return self.train.tokens.shape[1]
+
+    @cached_property
+    def digest(self) -> str:
+        """The BLAKE3 digest of the file, as 64 hex digits. The job file names the data by it."""
+        return str(blake3.blake3(self.to_bytes()).hexdigest())
+
+    def mean_length(self) -> int:
+        """Return the mean length of the training sequences in tokens, without the padding after the last target."""
+        # In each reversed row, the index of the first target is the number of padding positions.
+        padding = (self.train.targets != IGNORED).flip(1).byte().argmax(dim=1)
+        return self.seq_len - int(padding.sum()) // len(self.train)
+
+    def to_bytes(self) -> bytes:
+        """Return the corpus as a safetensors file."""
+        tensors = {
+            "train.tokens": self.train.tokens,
+            "train.targets": self.train.targets,
+            "validation.tokens": self.validation.tokens,
+            "validation.targets": self.validation.targets,
+        }
+        tensors = {name: rows.int() for name, rows in tensors.items()}
+        for name, texts in (
+            ("train.references", self.train.references),
+            ("validation.references", self.validation.references),
+            ("vocabulary", self.vocabulary),
+        ):
+            tensors |= {} if texts is None else texts.to_tensors(name)
+        if self.reference_adapter is not None:
+            tensors["reference_adapter"] = self.reference_adapter
+        # The library refuses tensors that share memory, so each is cloned.
+        return bytes(safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()}))
+
+    @classmethod
+    def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int) -> Corpus:
+        """Read an untrusted file. `engine.inputs.read_corpus` also checks what the job's objective needs.
+
+        Raises:
+            ConfigError: A model of these sizes cannot train on all of it.
+        """
+        try:
+            named = safetensors.torch.load(data)
+            train, validation = (
+                Sequences(
+                    named[f"{part}.tokens"], named[f"{part}.targets"], Texts.from_tensors(named, f"{part}.references")
+                )
+                for part in _PARTS
+            )
+        except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError) as error:
+            raise ConfigError(f"the job's data cannot be read ({error!r:.100}); choose another job") from None
+        for name, part in zip(_PARTS, (train, validation), strict=True):
+            forms = {(rows.dtype, rows.shape) for rows in (part.tokens, part.targets)}
+            if name == "validation" and forms == {(torch.int32, (0, seq_len))}:
+                continue  # The submitter holds nothing out.
+            if problem := _find_problem(part, seq_len, vocab_size):
+                raise ConfigError(f"the {name} part of the job's data {problem}; choose another job")
+        return cls(
+            train, validation, Texts.from_tensors(named, "vocabulary"), reference_adapter=named.get("reference_adapter")
+        )
+
+
+def pack_prompts(prompts: Sequence[Sequence[int]], references: Sequence[str], seq_len: int) -> Sequences:
+    """Put each prompt, as 1 to `seq_len` token ids, into a sequence of its own, with its reference answer."""
+    tokens = torch.zeros((len(prompts), seq_len), dtype=torch.int32)
+    targets = torch.full_like(tokens, IGNORED)
+    for row, prompt in enumerate(prompts):
+        tokens[row, : len(prompt)] = torch.tensor(prompt)
+        targets[row, len(prompt) - 1] = 0
+    return Sequences(tokens, targets, Texts.from_list([reference.encode(errors="replace") for reference in references]))
+
+
+def token_ids(tokens: Tensor) -> Tensor:
+    """Return integer tokens of any shape without their document marks."""
+    return torch.where(tokens < 0, ~tokens, tokens)
+
+
+def position_ids(starts: Tensor) -> Tensor:
+    """Return each token's position in its document: int64, shape [B, T].
+
+    Args:
+        starts: bool, shape [B, T]. It is true where a document begins.
+    """
+    index = torch.arange(starts.shape[1], device=starts.device).expand_as(starts)
+    # The running maximum is the index at which the current document begins.
+    return index - (index * starts).cummax(dim=1).values
+
+
+def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
+    """Return whether each row has exactly two documents, both with a target. The tensors are integers of shape [n, T].
+
+    The first document is a prompt with its chosen answer, and the second the same prompt with the rejected one.
+    """
+    has_mark = tokens < 0
+    in_second = has_mark.cummax(dim=1).values
+    has_target = targets != IGNORED
+    both_have_targets = (has_target & ~in_second).any(dim=1) & (has_target & in_second).any(dim=1)
+    return bool((both_have_targets & (has_mark.count_nonzero(dim=1) == 1)).all())
+
+
+def _find_problem(part: Sequences, seq_len: int, vocab_size: int) -> str:
+    """Return why a model of these sizes cannot train on the sequences, or "" if it can."""
+    for rows in (part.tokens, part.targets):
+        if rows.dtype != torch.int32 or rows.shape != (*part.tokens.shape[:1], seq_len) or not rows.numel():
+            return f"is {rows.dtype} {list(rows.shape)}, not int32 sequences of {seq_len} tokens"
+    has_target = part.targets != IGNORED
+    if not has_target.any(dim=1).all():
+        return "has a sequence in which every token is masked"
+    for ids in (token_ids(part.tokens), part.targets[has_target]):
+        if ids.min() < 0 or ids.max() >= vocab_size:
+            return f"has tokens outside the model's vocabulary of {vocab_size}"
+    return ""

@@ -1,0 +1,238 @@
+"""Reads the rows of one file: JSON, CSV, Parquet, Arrow or plain text, each with or without gzip.
+
+`loading.sources` calls `read_rows` for each file of the user's data. The file's suffix decides the format. A row is a
+dict from column names to values, which are called *cells*.
+"""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import json
+import re
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.train.data.errors import NoDataError, short_reason
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import decode_text
+
+Row = dict[str, Any]
+
+_JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+_CSV_SUFFIXES = (".csv", ".tsv")
+_ARROW_SUFFIXES = (".parquet", ".arrow")
+_GZIP_MAGIC = b"\x1f\x8b"
+# A file that begins with these bytes has this format.
+_NOT_TEXT = {
+    b"\xff\xd8\xff": "a JPEG image",
+    b"\x89PNG": "a PNG image",
+    b"%PDF-": "a PDF document",
+    b"PK\x03\x04": "a ZIP archive or an Office document",
+    b"{\\rtf": "an RTF document",
+    b"\xfd7zXZ": "compressed with xz",
+    b"BZh91AY": "compressed with bzip2",
+    b"\x28\xb5\x2f\xfd": "compressed with Zstandard",
+}
+_LFS_POINTER = re.compile(rb"version \S+git-lfs\S+\s+oid sha256:")
+# This matches the start of a JSON object, also inside one or two arrays.
+_JSON_ROWS = re.compile(r'\s*(\[\s*){0,2}\{\s*"[^"\n]*"\s*:')
+_MISQUOTED_CELL = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULTILINE)
+
+
+def get_format_suffix(path: Path) -> str:
+    """Return the suffix that says what a file holds, in lower case: `.csv` for `A.CSV.gz`."""
+    return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+def is_table(path: Path) -> bool:
+    """Return whether the file has rows. Any other file is one plain text."""
+    return get_format_suffix(path) in (*_JSON_SUFFIXES, *_CSV_SUFFIXES, *_ARROW_SUFFIXES)
+
+
+def is_csv(path: Path) -> bool:
+    """Return whether the file is CSV or TSV, whose first line names the columns."""
+    return get_format_suffix(path) in _CSV_SUFFIXES
+
+
+def read_rows(path: Path) -> Iterator[Row]:
+    """Yield the rows of a file. A plain text is one row with the column `text`.
+
+    Raises:
+        NoDataError: The file is empty or is not text.
+        ConfigError: The file is damaged or cannot be read.
+    """
+    suffix = get_format_suffix(path)
+    if suffix in _ARROW_SUFFIXES:
+        yield from _arrow_rows(path, _read_bytes(path))
+        return
+    text = _decode(path, _read_bytes(path))
+    if suffix in _JSON_SUFFIXES:
+        yield from map(as_row, _json_values(path, text))
+    elif suffix in _CSV_SUFFIXES:
+        yield from _csv_rows(path, text)
+    elif _JSON_ROWS.match(text):
+        raise NoDataError(
+            f"{path} contains JSON but is named like a text file; rename it to .jsonl, or put it in a text column to "
+            "train on the JSON itself"
+        )
+    else:
+        yield {"text": text}
+
+
+def as_row(value: Any) -> Row:
+    """Give a value without columns its column: a list is a chat, and a string is a text."""
+    if isinstance(value, dict):
+        return value
+    return {"messages" if isinstance(value, list) else "text": value}
+
+
+def without_filler_nulls(row: Row) -> Row:
+    """Remove the nulls inside the cells of a row that comes from Arrow.
+
+    Arrow gives all objects of a column the same keys, and fills in null. A tool call would then teach the arguments of
+    all other tools too.
+    """
+    return {column: _without_nulls(cell) for column, cell in row.items()}
+
+
+def _without_nulls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    if isinstance(value, list):
+        return [_without_nulls(item) for item in value]
+    return value
+
+
+def _read_bytes(path: Path) -> bytes:
+    try:
+        data = path.read_bytes()
+        if data.startswith(_GZIP_MAGIC):
+            data = gzip.decompress(data)
+    except (gzip.BadGzipFile, EOFError, zlib.error):
+        raise ConfigError(f"{path} is a damaged gzip file; copy or download it again") from None
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read ({short_reason(error)}); check its permissions") from None
+    if _LFS_POINTER.match(data):
+        raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")
+    return data
+
+
+def _decode(path: Path, data: bytes) -> str:
+    # A binary file named like a table is damaged, so the data is refused. Others, such as pictures, are left out.
+    error_class = ConfigError if is_table(path) else NoDataError
+    for start, kind in _NOT_TEXT.items():
+        if data.startswith(start):
+            raise error_class(f"{path} is {kind}, not text; use plain text, JSONL, CSV or Parquet")
+    try:
+        text = decode_text(data)
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise error_class(f"{path} is not UTF-8 text (line {line}); if it is text, save it as UTF-8") from None
+    if "\0" in text:
+        raise error_class(f"{path} has NUL bytes; if it is text, save it as UTF-8 without them")
+    if not text or text.isspace():
+        raise NoDataError(f"{path} is empty; put your texts or examples in it")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _require_distinct(path: Path, names: Iterable[str], noun: str) -> None:
+    """Raise ConfigError if a name occurs twice. Of two cells with one name, only the last would be read."""
+    name, count = Counter(names).most_common(1)[0]
+    if count > 1:
+        raise ConfigError(f"{path} has the {noun} {name[:40]!r} twice in one row; rename or remove one of them")
+
+
+def _json_values(path: Path, text: str) -> Iterator[Any]:
+    """Read one value after the other, so that JSONL and a JSON array both work under either file name."""
+
+    def to_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        result = dict(pairs)
+        if len(result) < len(pairs):
+            _require_distinct(path, (key for key, _ in pairs), "key")
+        return result
+
+    decoder = json.JSONDecoder(object_pairs_hook=to_dict)
+    visible = re.compile(r"[^\s\ufeff]")
+    end = 0
+    while start := visible.search(text, end):
+        is_first = end == 0
+        try:
+            value, end = decoder.raw_decode(text, start.start())
+        except (ValueError, RecursionError) as error:
+            # The decoder notices an unclosed row of JSONL only on the next line, so the row's start is reported.
+            is_json_array = is_first and start[0] == "["
+            position = getattr(error, "pos", 0) if is_json_array else start.start()
+            line = text.count("\n", 0, position) + 1
+            raise ConfigError(f"line {line} of {path} is not valid JSON; correct or remove it") from None
+        # If the whole file is one array, its items are the rows.
+        if is_first and isinstance(value, list) and not visible.search(text, end):
+            yield from value
+        else:
+            yield value
+
+
+def _csv_rows(path: Path, text: str) -> Iterator[Row]:
+    """Yield the rows of a CSV or TSV file. The delimiter of a CSV file is guessed from its header line."""
+    csv.field_size_limit(2**31 - 1)
+    header = text.lstrip().partition("\n")[0]
+    delimiter = "\t" if get_format_suffix(path) == ".tsv" else max(",;\t|", key=header.count)
+    reader = csv.reader(
+        _lines(text),
+        delimiter=delimiter,
+        quoting=csv.QUOTE_NONE if delimiter == "\t" and _is_unquoted_tsv(text) else csv.QUOTE_MINIMAL,
+        strict=True,
+        skipinitialspace=f"{delimiter} " in header,
+    )
+    rows = filter(None, reader)
+    try:
+        columns = [name.strip() or f"column_{number}" for number, name in enumerate(next(rows), 1)]
+        _require_distinct(path, columns, "column")
+        for cells in rows:
+            if any(cells[len(columns) :]):
+                raise ConfigError(
+                    f"line {reader.line_num} of {path} has {len(cells)} cells, but the first line has {len(columns)}; "
+                    f"put cells that contain {delimiter!r} in double quotes"
+                )
+            if delimiter == "\t" and any("\t" in cell and "\n" in cell for cell in cells):
+                raise csv.Error  # A stray quotation mark has joined several lines.
+            yield dict.fromkeys(columns) | dict(zip(columns, cells, strict=False))
+    except csv.Error:
+        raise ConfigError(
+            f'{path} has a misplaced " in or before line {reader.line_num}; quote the whole cell and write "" inside it'
+        ) from None
+
+
+def _lines(text: str) -> Iterator[str]:
+    return (line[0] for line in re.finditer(r".*\n|.+", text))
+
+
+def _is_unquoted_tsv(text: str) -> bool:
+    """Return whether quotation marks are ordinary characters, as in IANA's TSV. pandas and Excel quote as in CSV.
+
+    They are if each line has all the cells, and if some cell that begins with a quotation mark is not quoted properly.
+    """
+    tabs = {line.count("\t") for line in _lines(text) if line != "\n"}
+    return len(tabs) == 1 and tabs != {0} and bool(_MISQUOTED_CELL.search(text))
+
+
+def _arrow_rows(path: Path, data: bytes) -> Iterator[Row]:
+    import pyarrow
+    import pyarrow.parquet
+
+    kind = "Parquet" if get_format_suffix(path) == ".parquet" else "Arrow"
+    try:
+        if kind == "Parquet":
+            batches = pyarrow.parquet.ParquetFile(io.BytesIO(data)).iter_batches(batch_size=1024)
+        elif data.startswith(b"ARROW1"):
+            batches = pyarrow.ipc.open_file(data).read_all().to_batches()
+        else:
+            batches = pyarrow.ipc.open_stream(data)
+        for batch in batches:
+            yield from map(without_filler_nulls, batch.to_pylist())
+    except (pyarrow.ArrowException, OSError, ValueError):
+        raise ConfigError(f"{path} is not a complete {kind} file; copy or download it again") from None

@@ -1,0 +1,276 @@
+"""Finds the files of the data that the user names, and assigns each to the train, validation or test split.
+
+`data.prepare` calls `open_source` with a file, a folder, a glob pattern, a data set of the Hugging Face hub, or rows in
+memory. A file's split is guessed from the words in its path. A *table* is a file with rows, such as JSONL or CSV. Any
+other file is one plain text.
+"""
+
+from __future__ import annotations
+
+import difflib
+import glob
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+
+from sentinel_market.train.data.errors import short_reason
+from sentinel_market.train.data.loading.files import (
+    Row,
+    as_row,
+    get_format_suffix,
+    is_table,
+    read_rows,
+    without_filler_nulls,
+)
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    import datasets
+
+Data: TypeAlias = "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict"
+"""A file, a folder, a pattern or a data set of the hub, or rows in memory."""
+Split = Literal["train", "validation", "test"]
+
+_SPLIT_WORDS: Final[dict[str, Split]] = {
+    **dict.fromkeys(("train", "training", "trainval"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+_HUB_NAME: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]+)?", re.ASCII)
+_DESCRIPTIONS: Final = ("readme", "license", "licence", "dataset_info", "dataset_infos", "dataset_dict")
+
+
+@dataclass(frozen=True)
+class DataFile:
+    """A table, a plain text, or one split of a data set. Its rows can be read once, and errors are raised then."""
+
+    name: str
+    rows: Iterator[Row]
+    split: Split | None = None
+    """The split that its name indicates, or None."""
+    is_plain_file: bool = False
+
+
+@dataclass(frozen=True)
+class DataSource:
+    """The files of each split, sorted by name. `left_out` has a sentence for each file that is in none of them."""
+
+    name: str
+    train: list[DataFile]
+    validation: list[DataFile] = field(default_factory=list)
+    test: list[DataFile] = field(default_factory=list)
+    left_out: list[str] = field(default_factory=list)
+
+
+def get_data_name(data: Data) -> str:
+    """Return what messages and the job file call this data."""
+    return os.fspath(data) if isinstance(data, str | os.PathLike) else f"the {type(data).__name__}"
+
+
+def infer_split(name: str) -> Split | None:
+    """Return the split that a word of this name indicates, as in `train-00001` or `myTestSet`. The last word wins."""
+    return next(filter(None, reversed(_splits_of_words(name))), None)
+
+
+def _splits_of_words(name: str) -> list[Split | None]:
+    """Return for each word of a name the split that it indicates, or None."""
+    # Separate the words of camelCase, join "held-out" to "heldout", and ignore endings as in "testset".
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    words = re.findall(r"[a-z]+", re.sub(r"[\W_]out\b", "out", spaced))
+    return [_SPLIT_WORDS.get(re.sub("(set|data|s)$", "", word)) for word in words]
+
+
+def open_source(data: Data) -> DataSource:
+    """Find the files of the data. No rows are read yet.
+
+    Raises:
+        ConfigError: There is no such data.
+    """
+    name = get_data_name(data)
+    if not isinstance(data, str | os.PathLike):
+        return _by_split(name, _open_in_memory(name, data), [])
+    if not name:
+        raise ConfigError("the dataset path is empty; pass a file or a folder")
+    try:
+        path = Path(name).expanduser()
+        if path.is_file():
+            return DataSource(name, [_open_file(path)])
+        if path.is_dir():
+            return _files_source(name, path, *_walk(path))
+        if path.exists():
+            raise ConfigError(f"{name} is a pipe or a device; save the data to a file and pass its path")
+        matches = sorted(map(Path, glob.glob(str(path), recursive=True)))  # noqa: PTH207 (the pattern may be absolute)
+        if files := [match for match in matches if match.is_file()]:
+            left_out = [f"{match} is not a file" for match in matches if not match.is_file() and "**" not in name]
+            return _files_source(name, Path(os.path.commonpath([file.parent for file in files])), files, left_out)
+        has_file_suffix = is_table(path) or get_format_suffix(path) in (".txt", ".md")
+        if _HUB_NAME.fullmatch(name) and not has_file_suffix and not path.parent.exists():
+            return _by_split(name, _open_in_memory(name, _load_from_hub(name)), [])
+        similar = difflib.get_close_matches(path.name, [file.name for file in path.parent.glob("*")], n=1)
+    except (OSError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.
+        raise ConfigError(f"{name} cannot be opened ({short_reason(error)}); check the path") from None
+    advice = f"did you mean {path.with_name(similar[0])}?" if similar else "check the path"
+    raise ConfigError(f"there is no file or folder {name}; {advice}")
+
+
+def _by_split(name: str, data_files: list[DataFile], left_out: list[str]) -> DataSource:
+    """Sort the files into splits. One without a split is trained on, unless there are train and held-out files."""
+    if len({data_file.split for data_file in data_files}) == 1:
+        return DataSource(name, data_files, left_out=left_out)  # Somebody who names only test files means them.
+    has_train_file = any(data_file.split == "train" for data_file in data_files)
+    has_held_out_file = any(data_file.split in ("validation", "test") for data_file in data_files)
+    by_split: dict[Split, list[DataFile]] = {"train": [], "validation": [], "test": []}
+    for data_file in data_files:
+        if data_file.split is None and has_train_file and has_held_out_file:
+            # A file such as all.jsonl often repeats the other files, so it would leak the test rows into training.
+            left_out = [*left_out, f'{data_file.name} belongs to no split; to train on it, add "train" to its name']
+        else:
+            by_split[data_file.split or "train"].append(data_file)
+    if not by_split["train"]:
+        raise ConfigError(f"{name} has only validation and test data; add a train split, or pass a single file")
+    return DataSource(name, by_split["train"], by_split["validation"], by_split["test"], left_out)
+
+
+# ---- files
+
+
+def _walk(folder: Path) -> tuple[list[Path], list[str]]:
+    """Return all files below a folder, and a sentence for each entry that is passed over."""
+    files, left_out = [], []
+    for entry in sorted(folder.iterdir()):
+        if entry.name.startswith("."):
+            left_out.append(f"{entry} is hidden")
+        elif entry.is_file():
+            files.append(entry)
+        elif entry.is_dir() and not entry.is_symlink():
+            inner_files, inner_left_out = _walk(entry)
+            files += inner_files
+            left_out += inner_left_out
+        else:
+            left_out.append(f"{entry} is not a file, and links to folders are not followed")
+    return files, left_out
+
+
+def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str]) -> DataSource:
+    """Open the files below `folder` and guess their splits. Leave out caches, and descriptions beside tables."""
+    if any(is_table(file) and not _is_description(file) for file in files):
+        left_out = [*(f"{file} only describes the data" for file in files if _is_description(file)), *left_out]
+        files = [file for file in files if not _is_description(file)]
+    left_out = [*left_out, *(f"{file} is a cache file of the datasets library" for file in files if _is_cache(file))]
+    files = [file for file in files if not _is_cache(file)]
+    if not files:
+        raise ConfigError(f"the folder {name} has no files; put your texts or examples in it")
+    data_files = [replace(_open_file(file), split=_split_of_path(file.relative_to(folder))) for file in files]
+    text_splits = {data_file.split for data_file in data_files if data_file.is_plain_file}
+    if "train" not in text_splits or text_splits <= {"train", None}:
+        # Texts have names such as driving-test.txt. Unless the texts have both a training and a held-out split,
+        # only exact names such as test.txt and test/ count.
+        for index, file in enumerate(files):
+            if not is_table(file):
+                relative = file.relative_to(folder)
+                data_files[index] = replace(
+                    data_files[index], split=_exact_split([*relative.parent.parts, _stem(file)])
+                )
+    return _by_split(name, data_files, left_out)
+
+
+def _stem(file: Path) -> str:
+    return file.name.partition(".")[0].lower()
+
+
+def _is_cache(file: Path) -> bool:
+    """Return whether `Dataset.map` wrote this file. It puts its result beside the rows that it was made from."""
+    return file.match("cache-*.arrow") and file.with_name("dataset_info.json").exists()
+
+
+def _is_description(file: Path) -> bool:
+    is_saved_state = file.name == "state.json" and file.with_name("dataset_info.json").exists()
+    return _stem(file) in _DESCRIPTIONS or is_saved_state
+
+
+def _split_of_path(relative: Path) -> Split | None:
+    """Guess a file's split from its path, or return None.
+
+    The first match counts: the last word of the file's name, a folder named exactly like a split, and, for a table,
+    any other word of the path.
+    """
+    of_last_word = _splits_of_words(Path(relative.name.removesuffix(".gz")).stem)[-1:]
+    of_any_word = map(infer_split, reversed(relative.parts)) if is_table(relative) else ()
+    return next(filter(None, [*of_last_word, _exact_split(relative.parent.parts), *of_any_word]), None)
+
+
+def _exact_split(names: Sequence[str]) -> Split | None:
+    return next(filter(None, (_SPLIT_WORDS.get(name.lower()) for name in reversed(names))), None)
+
+
+def _open_file(file: Path) -> DataFile:
+    return DataFile(str(file), read_rows(file), is_plain_file=not is_table(file))
+
+
+# ---- the hub, and rows in memory
+
+
+def _load_from_hub(source: str) -> datasets.DatasetDict:
+    import datasets  # It is slow to import. Since version 4 it cannot run a data set's code.
+
+    name, _, subset = source.partition(":")
+    try:
+        return datasets.load_dataset(name, subset or None)
+    except Exception as error:  # noqa: BLE001 (the errors of the network, the hub and the readers share no base)
+        raise ConfigError(
+            f"there is no file or folder {source}, and no dataset of this name could be loaded from the Hub "
+            f"({short_reason(error)}); check the path, or write OWNER/NAME or OWNER/NAME:SUBSET"
+        ) from None
+
+
+def _open_in_memory(name: str, data: Any) -> list[DataFile]:
+    if isinstance(data, list | tuple):
+        return [DataFile(name, _list_rows(name, data))]
+    import datasets
+
+    if isinstance(data, datasets.Dataset):
+        return [DataFile(name, _dataset_rows(name, data))]
+    if isinstance(data, datasets.DatasetDict) and data:
+        names = {split: f"the split {split} of {name}" for split in sorted(map(str, data))}
+        return [
+            DataFile(label, _dataset_rows(label, data[split]), infer_split(split)) for split, label in names.items()
+        ]
+    raise ConfigError(f"{name} cannot be read as data; pass a path, a list of dicts or a datasets.Dataset")
+
+
+def _list_rows(name: str, rows: Iterable[Any]) -> Iterator[Row]:
+    for number, row in enumerate(rows, 1):
+        if not isinstance(row, Mapping | str | list):
+            raise ConfigError(f"row {number} of {name} is a {type(row).__name__}; each example must be a dict")
+        yield as_row(_as_json_types(row))
+
+
+def _dataset_rows(name: str, dataset: datasets.Dataset) -> Iterator[Row]:
+    try:
+        if dataset.format["type"] != "custom":  # A transform of the user is part of the data; a format is not.
+            dataset = dataset.with_format(None)
+        class_names = {column: kind.names for column, kind in dataset.features.items() if hasattr(kind, "int2str")}
+        for row in dataset:
+            # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
+            for column in class_names.keys() & row.keys():
+                if type(row[column]) is int:
+                    row[column] = class_names[column][row[column]] if row[column] >= 0 else None
+            yield without_filler_nulls(_as_json_types(row))
+    except Exception as error:  # noqa: BLE001 (decoders and transforms can raise anything)
+        raise ConfigError(f"{name} cannot be read ({short_reason(error)}); keep only its text columns") from None
+
+
+def _as_json_types(value: Any) -> Any:
+    """Return a copy in which arrays, tensors and tuples are lists, and keys are strings."""
+    if isinstance(value, Mapping):
+        return {str(key): _as_json_types(item) for key, item in value.items()}
+    if type(value).__name__ == "NAType":  # This is the missing value of pandas.
+        return None
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    if isinstance(value, list | tuple):
+        return [_as_json_types(item) for item in value]
+    return value

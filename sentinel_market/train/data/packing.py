@@ -1,0 +1,88 @@
+"""Step 6 of the data pipeline: put the documents (tokenized examples) into sequences of equal length.
+
+`data.prepare` packs the training part and the held-out part separately. A *group* holds the documents of one row of the
+user's data, or one piece of a long text.
+"""
+
+from __future__ import annotations
+
+import bisect
+import random
+from typing import Final
+
+import numpy as np
+import torch
+
+from sentinel_market.train.data.corpus import IGNORED, Sequences
+from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
+
+# A sequence is filled up to the length of this many median documents.
+_USUAL_DOCUMENTS_PER_SEQUENCE: Final = 8
+# But its capacity is at least `seq_len` divided by this number, which limits the padding in the file.
+_MAX_PADDING_FACTOR: Final = 8
+
+
+def pack_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
+    """Shuffle the documents, and pack them into sequences of `seq_len` positions. No document is split.
+
+    This is best-fit bin packing: each document goes into the fullest sequence that has room for it.
+
+    One rare long document can make `seq_len` much larger than a typical document. A full sequence would then hold too
+    many examples for one step. So sequences are filled only up to a smaller capacity, and training skips the padding.
+    """
+    documents = [document for group in groups for document in group.documents]
+    lengths = sorted(map(len, documents)) or [seq_len]
+    shortest_length = lengths[0]
+    median_length = lengths[len(lengths) // 2]
+    usual_capacity = _USUAL_DOCUMENTS_PER_SEQUENCE * median_length
+    min_capacity = seq_len // _MAX_PADDING_FACTOR
+    capacity = min(seq_len, max(usual_capacity, min_capacity))
+
+    sequences: list[list[Document]] = []
+    # This sorted list holds (free positions, index in `sequences`) for each sequence that is not full.
+    open_sequences: list[tuple[int, int]] = []
+    for document in random.Random(seed).sample(documents, len(documents)):
+        position = bisect.bisect_left(open_sequences, (len(document), 0))
+        if position < len(open_sequences):
+            room, index = open_sequences.pop(position)
+        else:
+            room, index = capacity, len(sequences)
+            sequences.append([])
+        sequences[index].append(document)
+        room -= len(document)
+        if room >= shortest_length:
+            bisect.insort(open_sequences, (room, index))
+    return _to_tensors(sequences, seq_len, padding_id)
+
+
+def separate_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
+    """Shuffle the documents, and put each into a sequence of its own, for a model that cannot keep them apart."""
+    documents = [document for group in groups for document in group.documents]
+    shuffled = random.Random(seed).sample(documents, len(documents))
+    return _to_tensors([[document] for document in shuffled], seq_len, padding_id)
+
+
+def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
+    """Put each preference pair (a chosen and a rejected answer) into a sequence of its own.
+
+    The pairs are shuffled, because the held-out loss is measured only on the first sequences.
+    """
+    shuffled = random.Random(seed).sample(groups, len(groups))
+    return _to_tensors([group.documents for group in shuffled], seq_len, padding_id)
+
+
+def _to_tensors(sequences: list[list[Document]], seq_len: int, padding_id: int) -> Sequences:
+    """Concatenate the documents of each sequence into tokens and next-token targets, shape [n, seq_len] each."""
+    tokens = np.full((len(sequences), seq_len), padding_id, np.int32)
+    targets = np.full_like(tokens, IGNORED)
+    for index, documents in enumerate(sequences):
+        start = 0
+        for document in documents:
+            span = slice(start, start + len(document))
+            tokens[index, span] = document.ids[:-1]
+            targets[index, span] = np.where(document.learned[1:], document.ids[1:], IGNORED)
+            if start > 0:
+                # A negative id (~id) marks a document boundary, which attention does not cross. See `data.corpus`.
+                tokens[index, start] = ~tokens[index, start]
+            start = span.stop
+    return Sequences(torch.from_numpy(tokens), torch.from_numpy(targets))

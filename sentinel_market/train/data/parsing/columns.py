@@ -1,0 +1,233 @@
+"""Says what each column of a row means: by its usual name, or by the user's `--map` option.
+
+The meaning of a column is its *field*, and a row's *layout* maps its columns to their fields. *Main* fields, such as
+`prompt` and `completion`, hold the example itself. *Companions*, such as `system` or `tools`, add to it or change what
+is learned. `ColumnMap.get_layout` finds the layout of each row, and `examples.RowReader` then reads the row by it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal, cast
+
+from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.parsing.cells import (
+    LOSS_FLAGS,
+    MEDIA_KEYS,
+    REASONING_KEYS,
+    as_message_list,
+    by_lower_name,
+    is_boolean,
+    is_empty,
+)
+from sentinel_market.utils.errors import ConfigError
+
+Field = Literal[
+    # The main fields say what kind of example a row is.
+    "messages",
+    "prompt",
+    "completion",
+    "text",
+    "segments",
+    "input_ids",
+    # `tokenization.pairs` turns each side of a preference pair into one of the above.
+    "chosen",
+    "rejected",
+    # The companions change what a row teaches.
+    "system",
+    "input",
+    "history",
+    "tools",
+    "reasoning",
+    "chat_template_kwargs",
+    "only_last",
+    "label",
+    "split",
+    "loss_mask",
+    "token_lists",
+    # A row with these is dropped or refused.
+    "media",
+    "unsupported",
+]
+"""What a column means. A new main field also needs an entry in `_COMPANIONS` and a branch in `RowReader.read`."""
+Layout = dict[str, Field]
+"""Maps each used column to its field. `--map` is written the other way round, as field=column."""
+
+_KNOWN_LAYOUTS: Final[tuple[Layout, ...]] = (
+    {"input_ids": "input_ids"},
+    {"messages": "messages"},
+    {"conversations": "messages"},
+    {"segments": "segments"},
+    {"prompt": "prompt", "completion": "completion"},
+    {"instruction": "prompt", "output": "completion"},
+    {"instruction": "prompt", "response": "completion"},
+    {"text": "text"},
+)
+"""The main columns of each format. A row is read by the first that it has."""
+
+CONTEXT_COLUMNS: Final = (
+    *("input", "context", "contexts", "sql_context", "passage", "passages", "paragraph"),
+    *("document", "documents", "article", "story", "choices", "options"),
+)
+CHOSEN_COLUMNS: Final = (
+    *("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred", "accepted"),
+    *("preferred_output", "preferred_completion", "response_j"),
+)
+REJECTED_COLUMNS: Final = (
+    *("rejected", "rejected_response", "rejected_messages", "response_rejected"),
+    *("non_preferred_output", "non_preferred_completion", "response_k"),
+)
+VERDICT_COLUMNS: Final = {"chosen": True, "accepted": True, "rejected": False}
+"""These columns usually hold answers. If one holds true or false, the row is learned only if it has the value here."""
+_MASKS: Final = ("completion_mask", "assistant_masks", "loss_mask")
+_COMMON_COMPANIONS: Final[Layout] = {
+    "split": "split",
+    **dict.fromkeys((*LOSS_FLAGS, "labels", "kto_tag", "correct", "is_correct", "desirable"), "label"),
+    **dict.fromkeys(MEDIA_KEYS, "media"),
+    **dict.fromkeys((*_MASKS, "mask", "train_on_inputs", "train_on_input", "roles_to_train"), "unsupported"),
+}
+_CHAT_COMPANIONS: Final[Layout] = {
+    **dict.fromkeys(("system", "system_prompt", "system_message", "system_instruction", "systeminstruction"), "system"),
+    **dict.fromkeys(("tools", "functions", "available_tools"), "tools"),
+    **dict.fromkeys((*REASONING_KEYS, "rationale", "cot", "complex_cot", "chain_of_thought"), "reasoning"),
+    **dict.fromkeys(CONTEXT_COLUMNS, "input"),
+    "history": "history",
+    "chat_template_kwargs": "chat_template_kwargs",
+    "only_last": "only_last",
+}
+_PROMPT_COMPANIONS: Final[Layout] = dict.fromkeys(("instruction", "question", "inputs", "input_text", "text"), "input")
+_TOKEN_COMPANIONS: Final[Layout] = {
+    **dict.fromkeys(_MASKS, "loss_mask"),
+    **dict.fromkeys(("labels", "attention_mask", "position_ids", "seq_lengths"), "token_lists"),
+}
+_COMPANIONS: Final[dict[Field, Layout]] = {
+    "messages": _COMMON_COMPANIONS | _CHAT_COMPANIONS,
+    "prompt": _COMMON_COMPANIONS | _CHAT_COMPANIONS | _PROMPT_COMPANIONS,
+    "text": _COMMON_COMPANIONS,
+    "segments": _COMMON_COMPANIONS,
+    "input_ids": _COMMON_COMPANIONS | _TOKEN_COMPANIONS,
+}
+"""For each main field, the further columns that change what is learned. They count with and without a `--map`."""
+
+_MAIN_FIELD_SETS: Final = [set(layout.values()) for layout in _KNOWN_LAYOUTS]
+_PAIR_FIELDS: Final = {"prompt", "chosen", "rejected"}
+_MAPPABLE_COMPANIONS: Final = ("system", "input", "reasoning", "tools", "history", "label")
+_TAKE_SEVERAL_COLUMNS: Final = ("input", "label", "ignore")
+
+
+@dataclass(frozen=True)
+class ColumnMap:
+    """The user's `--map`, which names the columns of a table whose column names are not the usual ones.
+
+    Attributes:
+        main: The columns that the user has named for main fields. If it is empty, the usual names decide.
+        companions: The columns that the user has named for companions.
+        ignored: The columns, and the reasoning or media in messages, that are not read.
+        pairs: Whether each row is a preference pair.
+        prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
+    """
+
+    main: Layout = field(default_factory=dict)
+    companions: Layout = field(default_factory=dict)
+    ignored: frozenset[str] = frozenset()
+    pairs: bool = False
+    prompts: bool = False
+
+    @classmethod
+    def parse(cls, text: str, *, pairs: bool = False, prompts: bool = False) -> ColumnMap:
+        """Read a map such as `prompt=question,completion=answer,input=title+body,ignore=label`.
+
+        Raises:
+            ConfigError: The text is no such map, or it names the rejected answers of preference data.
+        """
+        forms = "chosen=COLUMN,rejected=COLUMN" if pairs else "completion=COLUMN or messages=COLUMN or text=COLUMN"
+        if prompts:
+            forms = "completion=COLUMN or messages=COLUMN"
+        usage = (
+            f"--map {text} is not valid; write prompt=COLUMN,{forms}, "
+            f"and add {'=, '.join(_MAPPABLE_COMPANIONS)}= or ignore= as needed"
+        )
+        keywords = _parse_map_items(text, usage)
+        ignored = frozenset(column for column, keyword in keywords.items() if keyword == "ignore")
+        layout = cast(Layout, {column: keyword for column, keyword in keywords.items() if column not in ignored})
+        companions = {column: meaning for column, meaning in layout.items() if meaning in _MAPPABLE_COMPANIONS}
+        main = {column: meaning for column, meaning in layout.items() if column not in companions}
+        fields = set(main.values())
+        if not pairs and fields & {"chosen", "rejected"}:
+            raise ConfigError(f"--map {text} selects preference pairs; add --objective dpo")
+        is_known_layout = fields <= _PAIR_FIELDS if pairs else fields in _MAIN_FIELD_SETS
+        if prompts:
+            is_known_layout = fields <= {"prompt", "completion"} or fields == {"messages"}
+        if main and not is_known_layout:
+            raise ConfigError(usage)
+        learned_columns = [column.lower() for column, meaning in main.items() if meaning != "prompt"]
+        if not pairs and any(column in REJECTED_COLUMNS for column in learned_columns):
+            raise ConfigError(f"--map {text} would train on the rejected answers; map the chosen ones instead")
+        return cls(main, cast(Layout, companions), ignored, pairs, prompts)
+
+    def get_layout(self, row: Row) -> Layout:
+        """Return the used columns of a row, or nothing if it lacks the main columns."""
+        main = self.main or _known_layout(row)
+        if not main or not main.keys() <= row.keys():
+            return {}
+        # A column of text can hold a chat as JSON.
+        main = {
+            column: "messages" if meaning == "text" and as_message_list(row[column]) else meaning
+            for column, meaning in main.items()
+        }
+        allowed_companions = next(_COMPANIONS[meaning] for meaning in main.values() if meaning in _COMPANIONS)
+        # A column in `--map` replaces the column with the usual name, unless the field takes several columns.
+        replaced = set(self.companions.values()).difference(_TAKE_SEVERAL_COLUMNS)
+        layout: Layout = {}
+        for column, cell in row.items():
+            is_verdict = column.lower() in VERDICT_COLUMNS and is_boolean(cell)
+            meaning = "label" if is_verdict else allowed_companions.get(column.lower())
+            if meaning and meaning not in replaced and column not in self.companions:
+                layout[column] = meaning
+        for column, meaning in self.companions.items():
+            if column in row and meaning in allowed_companions.values():
+                layout[column] = meaning
+        return layout | main
+
+
+def flatten_openai_input(row: Row) -> Row:
+    """Lift the prompt and the tools of OpenAI's preference data out of its column `input`."""
+    nested = row.get("input")
+    if not isinstance(nested, dict) or "messages" not in nested:
+        return row
+    row = {**row, **nested}
+    row["input"] = row.pop("messages")
+    return row
+
+
+def _parse_map_items(text: str, usage: str) -> dict[str, str]:
+    """Return the keyword of each column that a `--map` names. `usage` is the error for a wrong syntax."""
+    keywords: dict[str, str] = {}
+    for item in filter(str.strip, text.split(",")):
+        keyword, _, value = map(str.strip, item.partition("="))
+        takes_several = keyword in _TAKE_SEVERAL_COLUMNS
+        for column in map(str.strip, value.split("+") if takes_several else [value]):
+            if not column:
+                raise ConfigError(usage)
+            is_taken = column in keywords or (not takes_several and keyword in keywords.values())
+            if is_taken and keywords.get(column) != keyword:
+                twice = f"the column {column}" if column in keywords else f"{keyword}="
+                raise ConfigError(f"--map {text} has {twice} twice; remove one of them")
+            keywords[column] = keyword
+    return keywords
+
+
+def _known_layout(row: Row) -> Layout:
+    """Return the main columns of the known format that fits the row best, or {} if the row has no such format."""
+    spelling = by_lower_name(row)
+    present: list[Layout] = [
+        {spelling[column]: meaning for column, meaning in layout.items()}
+        for layout in _KNOWN_LAYOUTS
+        if layout.keys() <= spelling.keys()
+    ]
+    # A table with several formats has the columns of all of them, and those of the other formats are empty.
+    # A column `text` never stands in for a prompt with an empty completion: it is often the same example, formatted.
+    partly_filled = [layout for layout in present if not all(is_empty(row[column]) for column in layout)]
+    not_text = [layout for layout in partly_filled if "text" not in layout.values()]
+    complete = [layout for layout in not_text if not any(is_empty(row[column]) for column in layout)]
+    return next(iter(complete + partly_filled + present), {})

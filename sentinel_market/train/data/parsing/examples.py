@@ -1,0 +1,457 @@
+"""From a row to what it teaches: a chat, a text or ready token ids. No tokenizer is needed for that.
+
+`tokenization.rows` makes one `RowReader` for each row of the user's data. The row's *layout* (see `columns`) maps each
+column to its meaning, which is called a *field*. A message or a token is *learned* if it has a loss. Otherwise it is
+*context*, which the model only reads. `DropRowError` skips one row, and `RefuseDataError` refuses all the data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from itertools import compress, takewhile
+from typing import Any, Final
+
+from sentinel_market.train.data.corpus import IGNORED
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.sources import Split, infer_split
+from sentinel_market.train.data.parsing.cells import (
+    LOSS_FLAGS,
+    as_message_list,
+    is_boolean,
+    is_empty,
+    looks_like_messages,
+    parse_stored,
+    read_any_as_text,
+    read_flag,
+    read_text,
+)
+from sentinel_market.train.data.parsing.columns import REJECTED_COLUMNS, VERDICT_COLUMNS, ColumnMap, Field, Layout
+from sentinel_market.train.data.parsing.messages import (
+    Message,
+    MessageReader,
+    link_tool_results,
+    read_tools,
+    with_reasoning,
+)
+
+_MIN_REPEATED_CHARACTERS: Final = 20
+"""A shorter context can be in the prompt by chance."""
+_SWITCHES: Final = ("on", "off", "true", "false", "low", "medium", "high")
+"""Some data sets have a column `reasoning` that only says whether the answer has any."""
+
+
+@dataclass(frozen=True)
+class ChatExample:
+    """Messages, of which at least one is learned, and what else the chat template gets."""
+
+    messages: tuple[Message, ...]
+    tools: tuple[dict[str, Any], ...] = ()
+    template_kwargs: dict[str, Any] = field(default_factory=dict)
+    has_added_context: bool = False
+    """Whether further columns were appended to the prompt."""
+
+
+@dataclass(frozen=True)
+class TextExample:
+    """A text that no template formats. Each segment is a piece of it, and whether that piece is learned."""
+
+    segments: tuple[tuple[str, bool], ...]
+
+
+@dataclass(frozen=True)
+class TokenizedExample:
+    """Ready token ids without padding, and for each whether it is learned."""
+
+    ids: list[int]
+    learned: list[bool]
+
+
+Example = ChatExample | TextExample | TokenizedExample
+
+
+class RowReader:
+    """Reads one row by its layout.
+
+    After `read`, `unused_columns` and `unused_keys` (of messages) name what was not used, and `notes` has
+    what the user should know about the row. Each note continues "In 3 rows, ...".
+    """
+
+    def __init__(self, row: Row, layout: Layout, column_map: ColumnMap) -> None:
+        self._row = row
+        self._layout = layout
+        self._column_map = column_map
+        self._messages = MessageReader(column_map.ignored)
+        self.unused_columns = row.keys() - layout.keys()
+        self.unused_keys = self._messages.unused_keys
+        self.notes: set[str] = set()
+        self._has_added_context = False
+
+    @property
+    def used_columns(self) -> set[str]:
+        """The columns that were read."""
+        return self._row.keys() - self.unused_columns
+
+    def read(self) -> Example:
+        """Return the row's example.
+
+        Raises:
+            DropRowError: The row is faulty, or is marked as one not to learn.
+            RefuseDataError: The row asks for something that training does not support.
+        """
+        if unsupported := self._filled_columns("unsupported"):
+            raise RefuseDataError(
+                f'has the column {unsupported[0]}, which is not supported; mark messages with "weight": 0 instead, '
+                f"or add --map ignore={unsupported[0]} to train on the answers only"
+            )
+        for column in self._filled_columns("label"):
+            self._check_label(column)
+        for column, meaning in self._layout.items():
+            if meaning == "label" and is_empty(self._row[column]):
+                self.notes.add(f"the column {column} is empty, so the row is kept")
+        fields = self._layout.values()
+        if media := self._filled_columns("media"):
+            # An answer depends on its image, but a text can stand alone.
+            advice = f"; --map ignore={media[0]} trains on the text alone" if "text" in fields else ""
+            raise DropRowError(f"its column {media[0]} contains an image or audio, and only text is supported{advice}")
+        if "input_ids" in fields:
+            return self._read_token_ids()
+        if "segments" in fields:
+            return self._read_segments()
+        if "text" in fields:
+            return TextExample(((self._read_plain("text"), True),))
+        return self._read_chat()
+
+    def read_split(self) -> Split | None:
+        """Return the split that the row's own column `split` names."""
+        column, cell = self._first_cell("split")
+        split = infer_split(str(cell)) if column else None
+        if column and split is None:
+            self.unused_columns.add(column)
+        return split
+
+    def _filled_columns(self, name: Field) -> list[str]:
+        """Return the columns of a field that are not empty, with those of the user's map last."""
+        return [
+            column for column, meaning in self._layout.items() if meaning == name and not is_empty(self._row[column])
+        ]
+
+    def _first_cell(self, name: Field) -> tuple[str, Any]:
+        """Return the column and the cell of a field, or "" and None. Further columns of this field are unused."""
+        columns = self._filled_columns(name)
+        self.unused_columns.update(columns[1:])
+        return (columns[0], self._row[columns[0]]) if columns else ("", None)
+
+    def _main_column(self, name: Field) -> str:
+        return next(column for column, meaning in self._layout.items() if meaning == name)
+
+    def _required_cell(self, name: Field) -> Any:
+        cell = self._row[self._main_column(name)]
+        if is_empty(cell):
+            raise DropRowError(f"the column {self._main_column(name)} is empty")
+        return cell
+
+    def _check_label(self, column: str) -> None:
+        """Drop a row that a true-or-false column marks as bad. Refuse a column `label` that may hold a class."""
+        cell = self._row[column]
+        flag = read_flag(cell)
+        if column.lower() in ("label", "labels") and column not in self._column_map.companions:
+            if "input_ids" in self._layout.values() and isinstance(parse_stored(cell), list):
+                raise RefuseDataError(f"has a list in {column}; if these are per-token labels, rename it to labels")
+            if "text" in self._layout.values():
+                select = (
+                    "" if flag is None else f"to train only on the texts where it is true, add --map label={column}; "
+                )
+                raise RefuseDataError(
+                    f"has a text with a {column}; {select}to train on all texts, add --map ignore={column}; and to "
+                    f"predict their labels, use --map prompt={self._main_column('text')},completion={column}"
+                )
+            if flag is not None and not is_boolean(cell):
+                raise RefuseDataError(
+                    f"has {column} = {cell}; if this marks the rows to train on, add --map label={column}, and if it "
+                    f"is a class label, add --map ignore={column}"
+                )
+        if flag is None:
+            raise RefuseDataError(
+                f"has {column} = {cell!r:.40}, but row weights must be boolean; write true or false, or add --map "
+                f"ignore={column} to train on every row"
+            )
+        if flag != (LOSS_FLAGS | VERDICT_COLUMNS).get(column.lower(), True):
+            raise DropRowError(f"the column {column} excludes it from training")
+
+    # ---- chats
+
+    def _read_chat(self) -> ChatExample:
+        """Read the row as a chat, and decide which of the assistant's messages the model learns."""
+        has_prompt_column = "prompt" in self._layout.values()
+        messages = self._read_prompt_and_completion() if has_prompt_column else self._read_conversation()
+        messages = self._with_system_and_history(messages)
+        answers = [index for index, message in enumerate(messages) if message.role == "assistant"]
+        if not answers or answers[-1] == 0:
+            raise DropRowError("the conversation has no assistant turn")
+        messages[answers[-1]] = self._with_reasoning_column(messages[answers[-1]])
+        if self._is_only_last_learned() and len(answers) > 1:
+            self.notes.add("only the last answer is trained on")
+            messages = as_context(messages[: answers[-1]]) + messages[answers[-1] :]
+        if messages[0].learned:
+            self.notes.add("the assistant speaks first, so that message is masked")
+            messages[0] = replace(messages[0], learned=False)
+        if not any(message.learned for message in messages):
+            raise DropRowError("all its answers are masked")
+        if answers[-1] < len(messages) - 1:
+            self.notes.add("messages after the last answer are not used")
+
+        tools_column, tools_cell = self._first_cell("tools")
+        tools = read_tools(tools_cell)
+        if tools and messages[0].role == "system" and _describes_tools(messages[0].content, tools):
+            self.notes.add(f"the system message already describes the tools, so the column {tools_column} is not used")
+            tools = ()
+        kwargs_column, kwargs = self._first_cell("chat_template_kwargs")
+        kwargs = parse_stored(kwargs) if kwargs_column else {}
+        if not isinstance(kwargs, dict):
+            raise DropRowError(f"the column {kwargs_column} is not an object")
+        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs, self._has_added_context)
+
+    def _read_conversation(self) -> list[Message]:
+        """Read a column of messages. In preference data, what the rejected chat shares with it is not learned."""
+        messages = self._read_answers(self._required_cell("messages"))
+        self._require_context_in(messages)
+        shared = self._count_shared_with_rejected(messages)
+        if any(message.learned for message in messages[:shared]):
+            self.notes.add("answers shared with the rejected conversation are masked")
+        return as_context(messages[:shared]) + messages[shared:]
+
+    def _count_shared_with_rejected(self, messages: list[Message]) -> int:
+        """Return how many first messages a chosen chat has in common with the rejected one. These are its prompt."""
+        rejected_cell = self._rejected_cell()
+        if rejected_cell is None:
+            return 0
+        last = len(messages) - 1
+        rejected = MessageReader(self._column_map.ignored).read_messages(as_message_list(rejected_cell) or [])
+        if not any(message.role == "user" for message in rejected):
+            return last  # The rejected cell holds only an alternative to the last answer.
+        pairs = zip(messages[:last], rejected, strict=False)
+        return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+
+    def _read_answers(self, cell: Any) -> list[Message]:
+        messages = self._messages.read_messages(cell)
+        if not all(message.learned for message in messages if message.role == "assistant"):
+            self.notes.add("an answer is masked from the loss")
+        return messages
+
+    def _read_prompt_and_completion(self) -> list[Message]:
+        """Read a prompt and a completion. Each is a text or messages, and only the completion is learned."""
+        raw_prompt = as_message_list(self._row[self._main_column("prompt")])
+        if raw_prompt:
+            context = as_context(self._messages.read_messages(raw_prompt))
+            self._require_context_in(context)
+        else:
+            context = [Message("user", self._read_prompt_with_context())]
+        completion = self._required_cell("completion")
+        # After a plain prompt, a string is the answer itself, even if it is a chat in JSON.
+        raw_answers = as_message_list(completion) if raw_prompt or not isinstance(completion, str) else None
+        if not raw_answers:
+            return [*context, Message("assistant", self._read_plain("completion"), learned=True)]
+        answers = self._read_answers(raw_answers)
+        # In some preference data, the completion repeats the prompt.
+        repeats_prompt = as_context(answers[: len(context)]) == context
+        return context + (answers[len(context) :] if repeats_prompt else answers)
+
+    def _read_plain(self, name: Field) -> str:
+        """Read a main column that holds a text or a list of parts. An answer may also be any other JSON."""
+        column, cell = self._main_column(name), self._required_cell(name)
+        if looks_like_messages(cell):
+            raise DropRowError(
+                f"the column {column} contains the Python repr of a list of messages; save the table as JSONL"
+            )
+        if name == "completion" and isinstance(cell, dict):
+            self.notes.add(f"the column {column} contains an object, which is serialized as JSON")
+            return read_any_as_text(cell)
+        if isinstance(cell, list | dict) and not _is_typed_parts(cell):
+            raise DropRowError(f"the column {column} holds a {type(cell).__name__}, not a string")
+        if not (text := self._messages.read_content(cell)):
+            raise DropRowError(f"the column {column} is empty")
+        return text
+
+    def _read_prompt_with_context(self) -> str:
+        """Read the prompt, and append the columns that the answer depends on."""
+        prompt_column = self._main_column("prompt")
+        is_alpaca = prompt_column.lower() == "instruction"
+        may_be_empty = is_alpaca and any(column.lower() == "input" for column in self._filled_columns("input"))
+        prompt = "" if may_be_empty and is_empty(self._row[prompt_column]) else self._read_plain("prompt")
+        parts = [prompt]
+        for column in self._filled_columns("input"):
+            text = _context_text(self._row[column])
+            is_alpaca_input = is_alpaca and column.lower() == "input"
+            if (
+                not is_alpaca_input
+                and column not in self._column_map.companions
+                and self._repeats_other_columns(column, text, prompt)
+            ):
+                self.notes.add(f"the column {column} only repeats other columns, and is not used")
+                continue
+            parts.append(text)
+            self._has_added_context = True
+            if not is_alpaca_input:
+                self.notes.add(f"the column {column} is added to the prompt")
+        return "\n\n".join(filter(None, parts))
+
+    def _repeats_other_columns(self, column: str, text: str, prompt: str) -> bool:
+        """Return whether the prompt was made from this column, or a column `text` from the prompt and its answer."""
+        if column.lower() == "text" and (prompt.strip() in text or text == self._row[self._main_column("completion")]):
+            return True
+        return len(text) >= _MIN_REPEATED_CHARACTERS and text.strip() in prompt
+
+    def _require_context_in(self, messages: list[Message]) -> None:
+        """Refuse a row with a context column, such as `passage`, whose text the model would not see in the messages."""
+        for column in self._filled_columns("input"):
+            text = _context_text(self._row[column]).strip()
+            last_message = messages[-1].content if messages else ""
+            is_in_messages = any(text in message.content for message in messages)
+            if not is_in_messages and not self._repeats_other_columns(column, text, last_message):
+                raise RefuseDataError(
+                    f"has the column {column} next to its messages, where the model would not see it; put it into a "
+                    f"message, or add --map ignore={column} if the answers do not depend on it"
+                )
+            self.unused_columns.add(column)
+
+    def _with_system_and_history(self, messages: list[Message]) -> list[Message]:
+        has_system = bool(messages) and messages[0].role == "system"
+        system = messages[:1] if has_system else []
+        rest = messages[len(system) :]
+        column, cell = self._first_cell("system")
+        if text := self._messages.read_content(cell):
+            if has_system:
+                self.unused_columns.add(column)
+            else:
+                system = [Message("system", text)]
+        return system + self._read_history() + rest
+
+    def _read_history(self) -> list[Message]:
+        """Read the earlier turns. Answers in [prompt, answer] pairs are learned, as in LLaMA-Factory and ms-swift."""
+        column, cell = self._first_cell("history")
+        history = parse_stored(cell)
+        if is_empty(history):
+            return []
+        if raw_messages := as_message_list(history):
+            self.notes.add(f"the messages of the column {column} are masked")
+            return as_context(self._messages.read_messages(raw_messages))
+        if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
+            raise RefuseDataError(
+                f"has a column {column} that is not a list of [prompt, answer] pairs; convert it, or add --map "
+                f"input={column} to put it into the prompt"
+            )
+        roles = ("user", "assistant")
+        messages = self._messages.read_messages(
+            [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
+        )
+        return as_context(messages) if self._rejected_cell() is not None else messages
+
+    def _with_reasoning_column(self, answer: Message) -> Message:
+        """Add the row's reasoning column to the answer, unless the answer has it already or the column is a switch."""
+        column, cell = self._first_cell("reasoning")
+        if not column:
+            return answer
+        text = _context_text(cell)
+        if answer.reasoning or text.strip().lower() in _SWITCHES or text.strip() in answer.content:
+            self.unused_columns.add(column)
+            return answer
+        return with_reasoning(answer, text, column)
+
+    def _rejected_cell(self) -> Any:
+        """Return the rejected side of a preference pair, or None if the row is no such pair."""
+        others = (column for column in self._row if column not in self._layout)
+        cells = (self._row[column] for column in others if column.lower() in REJECTED_COLUMNS)
+        return next((cell for cell in cells if not is_empty(cell) and not is_boolean(cell)), None)
+
+    def _is_only_last_learned(self) -> bool:
+        column, cell = self._first_cell("only_last")
+        only_last = read_flag(cell) if column else False
+        if only_last is None:
+            raise RefuseDataError(f"has {column} = {cell!r:.40}; write true or false")
+        return only_last
+
+    # ---- segments and token ids
+
+    def _read_segments(self) -> TextExample:
+        """Read Axolotl's template-free format."""
+        raw_segments = parse_stored(self._required_cell("segments"))
+        segments = []
+        for raw in raw_segments if isinstance(raw_segments, list) else [raw_segments]:
+            learned = read_flag(raw.get("label")) if isinstance(raw, dict) else None
+            if learned is None or not isinstance(raw.get("text"), str):
+                raise DropRowError('a segment is not of the form {"text": ..., "label": true or false}')
+            self.unused_keys.update(raw.keys() - {"text", "label"})
+            # `read_text` turns white space into "", but a segment of white space must be kept.
+            segments.append((read_text(raw["text"]) or raw["text"], learned))
+        return TextExample(tuple(segments))
+
+    def _read_token_ids(self) -> TokenizedExample:
+        """Read a row that is already tokenized. Remove its padding, and merge its masks and labels to one loss mask."""
+        ids = self._read_integers(self._main_column("input_ids"))
+        list_columns = {column.lower(): column for column in self._filled_columns("token_lists")}
+        masks = [self._read_integers(column, len(ids)) for column in self._filled_columns("loss_mask")]
+        if any(bit not in (0, 1) for mask in masks for bit in mask):
+            raise RefuseDataError("has a loss mask with values other than 0 and 1; write 1 for each token to train on")
+        learned = [all(bits) for _, *bits in zip(ids, *masks, strict=True)]
+        attended = [1] * len(ids)
+        if "attention_mask" in list_columns:
+            attended = self._read_integers(list_columns["attention_mask"], len(ids))
+        if "labels" in list_columns:
+            labels = self._read_integers(list_columns["labels"], len(ids))
+            if any(label not in (token, IGNORED) for token, label in zip(ids, labels, strict=True)):
+                raise RefuseDataError(
+                    f"has labels that differ from its token ids; each label must be the id at the same position or "
+                    f"{IGNORED}, without a shift"
+                )
+            learned = [wanted and label != IGNORED for wanted, label in zip(learned, labels, strict=True)]
+
+        # A packed row shows in a mask that numbers its examples, in positions that restart, or in several lengths.
+        is_packed = max(attended) > 1
+        if "position_ids" in list_columns:
+            positions = list(compress(self._read_integers(list_columns["position_ids"], len(ids)), attended))
+            is_packed |= positions != sorted(set(positions))
+        if "seq_lengths" in list_columns:
+            is_packed |= len(self._read_integers(list_columns["seq_lengths"])) > 1
+        if is_packed:
+            raise RefuseDataError(
+                "has several packed examples; put one example in each row, since packing is automatic"
+            )
+        return TokenizedExample(list(compress(ids, attended)), list(compress(learned, attended)))
+
+    def _read_integers(self, column: str, length: int = 0) -> list[int]:
+        """Read a list of integers. A `length` above 0 is the length that it must have."""
+        values = parse_stored(self._row[column])
+        if not isinstance(values, list) or not values or not all(map(_is_integer, values)):
+            raise DropRowError(f"the column {column} is not a list of integers")
+        if length and len(values) != length:
+            raise RefuseDataError(f"has {length} token ids and {len(values)} values in {column}; give one for each id")
+        return list(map(int, values))
+
+
+def _is_integer(value: Any) -> bool:
+    return isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+
+
+def _describes_tools(system: str, tools: tuple[dict[str, Any], ...]) -> bool:
+    """Return whether a system message has the schema of each tool, as the data of Hermes does."""
+    names = (re.escape(tool["function"]["name"]) for tool in tools)
+    return all(re.search(rf"""["']name["']: *["']{name}["']""", system) for name in names)
+
+
+def as_context(messages: Sequence[Message]) -> list[Message]:
+    """Return the messages without a loss."""
+    return [replace(message, learned=False) for message in messages]
+
+
+def _is_typed_parts(cell: Any) -> bool:
+    return isinstance(cell, list) and all(isinstance(part, dict) and "type" in part for part in cell)
+
+
+def _context_text(cell: Any) -> str:
+    """Write a list of texts one on each line, and other structures as JSON."""
+    if isinstance(cell, list) and all(isinstance(item, str) for item in cell):
+        return read_text("\n".join(cell))
+    return read_any_as_text(cell)

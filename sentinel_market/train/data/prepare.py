@@ -1,0 +1,311 @@
+"""The data pipeline: `prepare` turns a user's files into the token sequences of a job.
+
+It loads, parses and tokenizes the rows, truncates the documents, splits off a validation set, and packs the documents
+into sequences. The client calls it before it quotes a job.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+from itertools import dropwhile, groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import torch
+
+from sentinel_market.train.config.spec import PPM
+from sentinel_market.train.data.corpus import IGNORED, Corpus
+from sentinel_market.train.data.errors import NoDataError
+from sentinel_market.train.data.loading.sources import Data, get_data_name, open_source
+from sentinel_market.train.data.packing import (
+    pack_documents,
+    pack_pairs,
+    separate_documents,
+)
+from sentinel_market.train.data.parsing.columns import ColumnMap
+from sentinel_market.train.data.prompts import PromptTask
+from sentinel_market.train.data.report import DataReport, Span
+from sentinel_market.train.data.splitting import (
+    DEFAULT_HELD_OUT_PPM,
+    count_tokens,
+    is_far_from,
+    parse_share,
+    remove_overlap,
+    split_held_out,
+)
+from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
+from sentinel_market.train.data.truncation import (
+    choose_seq_len,
+    cut_single_text,
+    drop_long_pairs,
+    truncate_examples,
+)
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+# A sample of plain text has no prompt of its own, so at most this many first tokens serve as one.
+_TEXT_PROMPT_LEN: Final = 16
+_MAX_SAMPLES: Final = 1000
+
+
+@dataclass(frozen=True)
+class Sample:
+    """A held-out prompt and its true or chosen answer. For plain text: the beginning of a piece, and the rest of it."""
+
+    prompt_tokens: list[int]
+    prompt: str
+    answer: str
+    num_answer_tokens: int
+    has_prompt: bool = True
+
+
+@dataclass(frozen=True)
+class PreparedData:
+    """The result of `prepare`.
+
+    Attributes:
+        corpus: The sequences that are uploaded for training.
+        report: What the user is told about the data.
+        held_out: At most 1,000 samples of the held-out part, in random order.
+        chat: Whether the prompts are in the format of the chat template.
+        system: The system message that most training chats share, or "". A new prompt needs it too.
+    """
+
+    corpus: Corpus
+    report: DataReport
+    held_out: list[Sample]
+    chat: bool
+    system: str
+
+
+def prepare(
+    data: Data,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    mapping: str = "",
+    seq_len: int = 0,
+    max_seq_len: int,
+    held_out: Data | float = "",
+    seed: int = 0,
+    pairs: bool = False,
+    packing: bool = True,
+    task: PromptTask | None = None,
+) -> PreparedData:
+    """Read the data as docs/data.md describes. The same arguments give the same bytes.
+
+    Args:
+        data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, or rows in memory.
+        mapping: The user's `--map`, which says what the columns hold, such as `prompt=question,completion=answer`.
+        seq_len: The tokens of a sequence; 0 chooses it from the data.
+        max_seq_len: The most tokens that the model reads at once.
+        held_out: Data to measure the result on, or the share of the tokens to split off for that, which may be 0. By
+            default it is the data's own validation or test split, or else 5 %.
+        pairs: Whether each row is a preference pair. It then gets a sequence of its own; see docs/train.md.
+        packing: Whether other documents may share a sequence. Recurrent layers would carry one into the next.
+        task: With it, each row is a prompt with a reference answer, and gets a sequence of its own; see docs/grpo.md.
+
+    Raises:
+        ConfigError: The data or a setting cannot be used.
+    """
+    if not 0 <= seq_len <= max_seq_len:
+        raise ConfigError(f"the sequence length {seq_len} does not fit the model; choose 1 to {max_seq_len}")
+    share = parse_share(held_out)
+    encoder = Encoder(tokenizer)
+    report = DataReport()
+    column_map = ColumnMap.parse(mapping, pairs=pairs, prompts=task is not None)
+
+    # Steps 1 to 3: load, parse and tokenize.
+    train_rows, held_out_rows = _read_splits(
+        data, held_out if share is None else None, column_map, encoder=encoder, report=report
+    )
+
+    # Steps 4 and 5: truncate and split.
+    name = get_data_name(data)
+    rows = train_rows + held_out_rows
+    room = task.max_tokens if task else 0
+    seq_len = seq_len or min(choose_seq_len(rows, max_seq_len, pairs=pairs) + room, max_seq_len)
+    truncate = partial(drop_long_pairs if pairs else truncate_examples, max_seq_len=max_seq_len, report=report)
+    if task:
+        truncate = partial(task.keep_gradable, encoder=encoder, report=report)
+    if held_out_rows:
+        validation = truncate(report.held_out_from, held_out_rows, seq_len)
+        train, overlap = remove_overlap(truncate(name, train_rows, seq_len), validation)
+        if not train:
+            raise ConfigError(
+                f"everything in {name} is also in the held-out data {report.held_out_from}; hold out other data"
+            )
+        for group in overlap:
+            report.drop("also in the held-out data", group.location)
+    else:
+        ppm = DEFAULT_HELD_OUT_PPM if share is None else share
+        pieces = [] if pairs or task or not ppm else cut_single_text(train_rows, seq_len, report)
+        groups = pieces or truncate(name, train_rows, seq_len)
+        train, validation = split_held_out(groups, ppm, seed)
+        report.misses_share = is_far_from(count_tokens(validation) * PPM, count_tokens(groups) * ppm)
+        if ppm and not validation:
+            more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
+            raise ConfigError(f"{name} is too small for a validation split; provide {more}, or add --held-out 0")
+
+    # Step 6: pack.
+    pack = pack_documents if packing else separate_documents
+    if pairs:
+        pack = pack_pairs
+    if task:
+        corpus = Corpus(task.pack(train, seq_len, seed), task.pack(validation, seq_len, seed), task.vocabulary)
+    else:
+        corpus = Corpus(
+            train=pack(train, seq_len, seed=seed, padding_id=encoder.end_id),
+            validation=pack(validation, seq_len, seed=seed, padding_id=encoder.end_id),
+        )
+
+    report.seq_len = seq_len
+    report.sequences = len(corpus.train)
+    report.tokens = count_tokens(train)
+    report.held_out_tokens = count_tokens(validation)
+    report.trained_tokens = int(torch.count_nonzero(corpus.train.targets != IGNORED))
+    report.pairs = pairs
+    report.held_out_pairs = len(validation) if pairs else 0
+    report.example, report.rejected_example = _make_preview(train[0], encoder, pairs=pairs)
+    if task:
+        report.prompts, report.held_out_prompts = True, len(validation)
+        report.example[-1] = Span(train[0].documents[0].reference, learned=True)
+    samples = _uncut(random.Random(seed).sample(validation, len(validation)), rows)
+    chats = [document for group in train for document in group.documents if document.is_chat]
+    return PreparedData(
+        corpus=corpus,
+        report=report,
+        held_out=_make_samples(samples, encoder, pairs=pairs),
+        chat=bool(chats),
+        system=_majority_system_message(chats),
+    )
+
+
+def _read_splits(
+    data: Data, held_out: Data | None, column_map: ColumnMap, *, encoder: Encoder, report: DataReport
+) -> tuple[list[EncodedRow], list[EncodedRow]]:
+    """Return the rows to train on, and the held-out rows that the user or the data names. The latter may be empty.
+
+    With None for `held_out` the user has asked for a share of the training rows, so the data's own split is not used.
+    """
+    read = partial(encode_files, column_map=column_map, encoder=encoder, report=report)
+    source = open_source(data)
+    report.left_out += source.left_out
+    rows = read(source.name, source.train)
+    if missing := sorted(column_map.companions.keys() - report.used_columns):
+        raise ConfigError(f"no row of {source.name} has a column {missing[0]} that fits this role; correct --map")
+
+    # The first of these that has rows is held out: the user's choice, the validation files, the test files.
+    held_out_rows: list[EncodedRow] = []
+    opened = list(source.train)
+    other_files = source.validation + source.test
+    if held_out is not None and get_data_name(held_out):
+        held_out_source = open_source(held_out)
+        files = held_out_source.validation or held_out_source.test or held_out_source.train
+        held_out_rows = read(held_out_source.name, files)
+        report.held_out_from = held_out_source.name
+        opened += files
+        other_files += held_out_source.train + held_out_source.validation + held_out_source.test
+        report.left_out += held_out_source.left_out
+    for files in (source.validation, source.test):
+        if files and not held_out_rows and held_out is not None:
+            label = files[0].name + (f" and {len(files) - 1} more" if len(files) > 1 else "")
+            opened += files
+            try:
+                held_out_rows = read(label, files)
+                report.held_out_from = label
+            except NoDataError as error:  # Test files often have no answers.
+                report.left_out.append(str(error))
+    opened_paths = {Path(file.name).resolve() for file in opened}
+    unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
+    report.left_out += [f"{name} is neither trained on nor held out" for name in sorted(unopened)]
+    return _obey_split_column(rows, held_out_rows, report, may_hold_out=held_out is not None)
+
+
+def _obey_split_column(
+    rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
+) -> tuple[list[EncodedRow], list[EncodedRow]]:
+    """Take the rows that name another split out of training, unless that would leave nothing to train on."""
+    train_rows = [row for row in rows if row.split in (None, "train")]
+    if not train_rows:
+        report.unused_columns.add("split")
+        return rows, held_out_rows
+    for split in ("validation", "test"):
+        marked = [row for row in rows if row.split == split]
+        if marked and not held_out_rows and may_hold_out:
+            held_out_rows = marked
+            report.held_out_from = f"the rows of the {split} split"
+            continue
+        for row in marked:
+            report.drop(f"the column split says {split}, but that split is not the held-out one", row.group.location)
+    return train_rows, held_out_rows
+
+
+def _majority_system_message(chats: list[Document]) -> str:
+    """Return the system message that more than half of the chats have, or ""."""
+    counts = Counter(chat.system for chat in chats)
+    for system, count in counts.most_common(1):
+        if 2 * count > len(chats):
+            return system
+    return ""
+
+
+def _make_preview(group: DocumentGroup, encoder: Encoder, *, pairs: bool) -> tuple[list[Span], list[Span]]:
+    """Return the `example` and the `rejected_example` of the report."""
+    if not pairs:
+        return _decode_spans(group.documents[-1], encoder), []
+    chosen, rejected = group.documents
+    rejected_answer = dropwhile(lambda span: not span.learned, _decode_spans(rejected, encoder))
+    return _decode_spans(chosen, encoder), list(rejected_answer)
+
+
+def _decode_spans(document: Document, encoder: Encoder) -> list[Span]:
+    """Return the text of a document, divided where the loss begins or ends."""
+    ids = document.ids.tolist()
+    spans: list[Span] = []
+    end = 0
+    shown = ""
+    for is_learned, run in groupby(document.learned.tolist()):
+        end += len(list(run))
+        # A token's text can depend on the one before it. So the text is decoded from its beginning.
+        text = encoder.decode(ids[:end])
+        spans.append(Span(text[len(shown) :], is_learned))
+        shown = text
+    return spans
+
+
+def _uncut(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[DocumentGroup]:
+    """Return examples as they were before truncation, because a metric needs the end of a reference answer."""
+    originals = {(row.group.location, row.group.fingerprints): row.group for row in rows}
+    return [
+        originals.get((group.location, group.fingerprints), group) if group.documents[0].has_prompt else group
+        for group in groups
+    ]
+
+
+def _make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) -> list[Sample]:
+    if pairs:
+        documents = [group.documents[0] for group in groups]  # These are the chosen sides.
+    else:
+        documents = [document for group in groups for document in group.documents]
+    return [_make_sample(document, encoder) for document in documents[:_MAX_SAMPLES]]
+
+
+def _make_sample(document: Document, encoder: Encoder) -> Sample:
+    """Split a document into its prompt and its first answer."""
+    ids = document.ids.tolist()
+    # The added False ends an answer that reaches the end of the document.
+    learned = [*document.learned.tolist(), False]
+    start = learned.index(True, 1) if document.has_prompt else min(_TEXT_PROMPT_LEN, len(ids) // 2)
+    prompt = encoder.decode(ids[:start], skip_special_tokens=True)
+    answer = document.reference or encoder.decode(ids[start : learned.index(False, start)], skip_special_tokens=True)
+    if document.is_chat and not encoder.template.is_raw:
+        answer = answer.strip()
+    num_answer_tokens = len(encoder.tokenize(answer))
+    return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt)

@@ -1,0 +1,72 @@
+"""Lists of byte strings as tensors: the reference answers of prompts, and the bytes of each token of a vocabulary.
+
+With the latter, a machine turns tokens into text without running a stranger's tokenizer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from sentinel_market.train.config.graders import MAX_REFERENCE_BYTES, MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
+
+
+@dataclass(frozen=True)
+class Texts:
+    """A number n of byte strings.
+
+    Attributes:
+        content: uint8, shape [bytes]. It holds all of them, one after the other.
+        offsets: int64, shape [n + 1]. String i is `content[offsets[i] : offsets[i + 1]]`.
+    """
+
+    content: Tensor
+    offsets: Tensor
+
+    @classmethod
+    def from_list(cls, texts: Sequence[bytes]) -> Texts:
+        """Join these strings."""
+        content = np.frombuffer(b"".join(texts), np.uint8).copy()
+        return cls(torch.from_numpy(content), torch.tensor([0, *map(len, texts)]).cumsum(dim=0))
+
+    @classmethod
+    def from_tensors(cls, tensors: Mapping[str, Tensor], name: str) -> Texts | None:
+        """Return what `to_tensors` has stored under this name, or None. It is unchecked."""
+        content, offsets = tensors.get(f"{name}.content"), tensors.get(f"{name}.offsets")
+        return None if content is None or offsets is None else cls(content, offsets)
+
+    def to_tensors(self, name: str) -> dict[str, Tensor]:
+        """Return the two tensors, with `name` before their names."""
+        return {f"{name}.content": self.content, f"{name}.offsets": self.offsets}
+
+    def __len__(self) -> int:
+        return len(self.offsets) - 1
+
+    def take(self, indices: Iterable[int]) -> list[bytes]:
+        """Return the strings with these indices."""
+        content, offsets = self.content.numpy(), self.offsets.numpy()
+        return [content[offsets[index] : offsets[index + 1]].tobytes() for index in indices]
+
+    def decode(self, indices: Iterable[int]) -> str:
+        """Return these strings as one text. What is no UTF-8 becomes U+FFFD."""
+        return b"".join(self.take(indices)).decode(errors="replace")
+
+    def are_references(self, count: int) -> bool:
+        """Return whether these untrusted tensors are that many reference answers."""
+        return self._are_valid(count, MAX_REFERENCE_BYTES)
+
+    def is_vocabulary(self, vocab_size: int) -> bool:
+        """Return whether these untrusted tensors are the tokens of a model with this vocabulary."""
+        return self._are_valid(vocab_size, MAX_TOKEN_BYTES) and len(self.content) <= MEAN_TOKEN_BYTES * vocab_size
+
+    def _are_valid(self, count: int, max_bytes: int) -> bool:
+        content, offsets = self.content, self.offsets
+        if (content.dtype, content.ndim, offsets.dtype, offsets.shape) != (torch.uint8, 1, torch.int64, (count + 1,)):
+            return False
+        lengths = offsets.diff()
+        has_valid_lengths = bool(((lengths >= 0) & (lengths <= max_bytes)).all())
+        return has_valid_lengths and (int(offsets[0]), int(offsets[-1])) == (0, len(content))

@@ -1,0 +1,306 @@
+"""Renders a chat with the model's own chat template, finds the answers in the text, and checks that nothing is lost.
+
+`encoder.Encoder` needs to know where the answers are, because only they are *learned*: their tokens have a loss. Few
+templates mark the assistant's text. So an answer is found by rendering the chat twice, up to the answer and with it.
+The first text is exactly the prompt at inference, and the rest of the second is learned.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from jinja2 import TemplateSyntaxError
+
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError, short_reason
+from sentinel_market.train.data.parsing.examples import ChatExample
+from sentinel_market.train.data.parsing.messages import Message
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+PLAIN_TEMPLATE: Final = (
+    "{{ bos_token or '' }}{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
+    "{{ eos_token if message.role == 'assistant' else '\\n' }}{% endfor %}"
+    "{% if add_generation_prompt %}Assistant:{% endif %}"
+)
+"""The template of a model that has none."""
+KNOWN_END_TOKENS: Final = (
+    *("</s>", "<eos>", "<|endoftext|>", "<|end_of_text|>"),
+    *("<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<end_of_turn>", "<|end|>"),
+)
+"""What the usual model families write at the end of a text or a turn."""
+# Some templates write today's date. The same data must give the same tokens tomorrow.
+_FIXED_DATE: Final = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro +%}"
+_PLACEHOLDER: Final = "\ue000"
+"""A character of Unicode's private area. It shows where a template puts a message."""
+_BETTER_MODEL: Final = "use a model whose template keeps them, such as Qwen/Qwen3-0.6B, or add --chat-template FILE"
+_FOLD_SYSTEM: Final = "to put it into the first user message, add --chat-template fold-system"
+_EMPTY_REASONING: Final = re.compile(r"\s*(<think>)?\s*</think>")
+_HEADER_CHARACTERS: Final = 7
+"""This many last characters of a prompt identify the header of an answer, such as `[/INST]`."""
+_MAX_PREAMBLE_CHARACTERS: Final = 32
+"""A template may begin every answer with up to this many fixed characters, such as an empty think block."""
+
+
+@dataclass
+class RenderedChat:
+    """A chat as the model reads it. `answers` are the spans of characters that are learned."""
+
+    text: str = ""
+    answers: list[range] = field(default_factory=list)
+    question: str = ""
+    """The message before the first learned answer."""
+    drops_earlier_reasoning: bool = False
+    """Whether the template leaves the reasoning of earlier answers out of a prompt."""
+    has_empty_reasoning: bool = False
+    """Whether a learned answer begins with an empty think block."""
+
+
+class ChatTemplate:
+    """The chat template of one tokenizer, or lines of `User:` and `Assistant:` if it has none.
+
+    Attributes:
+        special_tokens: The texts of the tokenizer's special tokens.
+        end_of_answer: The token that ends an answer. It need not be the one that ends a text.
+        end_tokens: All special tokens that end an answer or a text.
+        prompt_suffix: What the template writes between a question and the answer, without white space around it.
+        is_raw: Whether it writes nothing there at all, so that an answer continues the text of its prompt.
+    """
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._tokenizer = tokenizer
+        added = tokenizer.added_tokens_decoder.values()
+        self.special_tokens = {token.content for token in added if token.special or token.content in KNOWN_END_TOKENS}
+        self.end_of_answer = str(tokenizer.eos_token)
+        self.prompt_suffix = ""
+        self.is_raw = False
+        # Render a dummy chat to see what the template writes after a question and after an answer.
+        question = Message("user", _PLACEHOLDER)
+        with suppress(DropRowError, RefuseDataError):  # A template that refuses chats does not matter for plain texts.
+            prompt = self.render_prompt([question])
+            self.prompt_suffix = prompt.rpartition(_PLACEHOLDER)[2].strip()
+            answered = self._render(
+                ChatExample((question, replace(question, role="assistant"))), add_generation_prompt=False
+            )
+            self.is_raw = 2 * _PLACEHOLDER in answered
+            ending = answered.rpartition(_PLACEHOLDER)[2]
+            written = sorted((token for token in self.special_tokens if token in ending), key=ending.index)
+            self.end_of_answer = next(iter(written), self.end_of_answer)
+        self.end_tokens = {self.end_of_answer, str(tokenizer.eos_token), *self.special_tokens & {*KNOWN_END_TOKENS}}
+
+    def render_prompt(self, messages: Sequence[Message]) -> str:
+        """Return the text up to where the next answer begins. If the template refuses, it raises as `_render`."""
+        return self._render(ChatExample(tuple(messages)), add_generation_prompt=True)
+
+    def render_chat_prompt(self, chat: ChatExample) -> str:
+        """Like `render_prompt`, with the chat's tools. RefuseDataError means that the template drops a part of it."""
+        prompt = self._render(chat, add_generation_prompt=True)
+        _require_prompt_kept(chat, prompt)
+        return prompt
+
+    def render_answers(self, chat: ChatExample) -> list[RenderedChat]:
+        """Return the texts that teach the answers of a chat: one text as a rule.
+
+        Some templates rewrite earlier turns. Qwen3 removes their reasoning, and Mistral moves the system message. Then
+        an answer gets a text of its own, so that it is learned after exactly the prompt that it has at inference.
+
+        Raises:
+            DropRowError: The template refuses the chat.
+            RefuseDataError: The template leaves out a part of the chat, or refuses its tools.
+        """
+        texts: list[RenderedChat] = []
+        for index, answer in enumerate(chat.messages):
+            if not answer.learned:
+                continue
+            earlier = replace(chat, messages=chat.messages[:index])
+            prompt, completion = self._split_at_answer(earlier, answer)
+            _require_prompt_kept(earlier, prompt)
+            # If the first prompt is the same without the tools, the template ignores them.
+            if (
+                chat.tools
+                and not texts
+                and prompt == self._render(replace(earlier, tools=()), add_generation_prompt=True)
+            ):
+                raise RefuseDataError(f"has tools, which the model's chat template drops; {_BETTER_MODEL}")
+            _require_answer_kept(answer, completion)
+            # Start a new text, unless this prompt continues the last one unchanged.
+            if not texts or not prompt.startswith(texts[-1].text):
+                texts.append(RenderedChat(question=earlier.messages[-1].content))
+            current = texts[-1]
+            current.text = prompt + self.with_one_end_token(completion.rstrip(), self.end_of_answer)
+            current.answers.append(range(len(prompt), len(current.text)))
+            earlier_reasoning = [turn.reasoning or turn.split_inline_reasoning()[0] for turn in earlier.messages]
+            current.has_empty_reasoning |= bool(_EMPTY_REASONING.match(completion))
+            current.drops_earlier_reasoning |= not _contains_all(prompt, earlier_reasoning)
+        return texts
+
+    def with_one_end_token(self, text: str, end_token: str) -> str:
+        """Return a text that ends with exactly one end token: the first of its own, or else `end_token`."""
+        body, own_token = strip_end_tokens(text, self.end_tokens)
+        return body + (own_token or end_token)
+
+    def unused_kwargs(self, chat: ChatExample) -> set[str]:
+        """Return the names in the chat's `chat_template_kwargs` that the template does not read."""
+        source = self._source(chat) if chat.template_kwargs else ""
+        return {name for name in chat.template_kwargs if not re.search(rf"\b{re.escape(str(name))}\b", source)}
+
+    def _split_at_answer(self, earlier: ChatExample, answer: Message) -> tuple[str, str]:
+        """Return the prompt of an answer, and the answer as the template writes it."""
+        prompt = self._render(earlier, add_generation_prompt=True)
+        answered = self._render(_followed_by(earlier, answer), add_generation_prompt=False)
+        if answered.startswith(prompt):
+            return prompt, answered[len(prompt) :]
+        if answered.startswith(self._render(earlier, add_generation_prompt=False).rstrip()):
+            # The prompt ends with something that this answer lacks, such as "<think>".
+            start = _common_length(prompt, answered)
+            return answered[:start], answered[start:]
+        # The template writes the earlier turns differently once an answer follows. So render a dummy answer too: the
+        # real answer starts after the last header in the common prefix of the two texts.
+        with_dummy = self._render(
+            _followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False
+        )
+        header = prompt.rstrip()[-_HEADER_CHARACTERS:]
+        before, has_header, after_header = answered[: _common_length(answered, with_dummy)].rpartition(header)
+        if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
+            raise RefuseDataError(
+                "has an answer whose start cannot be found in the text of the model's chat template; pass another "
+                'with --chat-template FILE, or format the rows yourself as "segments"'
+            )
+        white_space = prompt[len(prompt.rstrip()) :]
+        return prompt, answered[len(before + header) :].removeprefix(white_space)
+
+    def _source(self, chat: ChatExample) -> str:
+        if not self._tokenizer.chat_template:
+            return PLAIN_TEMPLATE
+        return str(self._tokenizer.get_chat_template(tools=list(chat.tools) or None))
+
+    def _render(self, chat: ChatExample, *, add_generation_prompt: bool) -> str:
+        """Apply the chat template. If it fails, raise an error that either drops the row or refuses all the data."""
+        try:
+            unused = self.unused_kwargs(chat)
+            text = self._tokenizer.apply_chat_template(
+                [_template_message(message) for message in chat.messages],
+                tools=list(chat.tools) or None,
+                chat_template=_FIXED_DATE + self._source(chat),
+                add_generation_prompt=add_generation_prompt,
+                tokenize=False,
+                **{name: value for name, value in chat.template_kwargs.items() if name not in unused},
+            )
+        except TemplateSyntaxError as error:
+            raise RefuseDataError(
+                f"needs the model's chat template, which is broken ({short_reason(error)}); pass another with "
+                "--chat-template FILE"
+            ) from None
+        except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
+            if chat.tools or any(message.tool_calls or message.role == "tool" for message in chat.messages):
+                raise RefuseDataError(
+                    f"has tools or tool calls, and the model's chat template rejects it ({short_reason(error)}); "
+                    f"correct the row, or {_BETTER_MODEL}"
+                ) from None
+            if [message.role for message in chat.messages[:2]] == ["system", "user"]:
+                # This raises if the system message is not the cause.
+                self._render(replace(chat, messages=chat.messages[1:]), add_generation_prompt=add_generation_prompt)
+                raise RefuseDataError(
+                    f"has a system message, which the model's chat template rejects; {_FOLD_SYSTEM}"
+                ) from None
+            raise DropRowError(f"the model's chat template rejects the conversation ({short_reason(error)})") from None
+        return str(text)
+
+
+def strip_end_tokens(text: str, end_tokens: set[str]) -> tuple[str, str]:
+    """Split off all end tokens at the end of a text. Return the rest, and the first of them or ""."""
+    first = ""
+    while token := next((token for token in sorted(end_tokens) if text.rstrip().endswith(token)), ""):
+        text = text.rstrip().removesuffix(token)
+        first = token
+    return text, first
+
+
+def _followed_by(chat: ChatExample, message: Message) -> ChatExample:
+    return replace(chat, messages=(*chat.messages, message))
+
+
+def _common_length(first: str, second: str) -> int:
+    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are texts, not paths)
+
+
+def _template_message(message: Message) -> dict[str, Any]:
+    """Return a message as a dict for the template. Templates test whether a key is there, so empty ones are omitted."""
+    calls = [
+        {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
+        for call in message.tool_calls
+    ]
+    optional = {
+        "reasoning_content": message.reasoning,
+        "tool_calls": calls,
+        "tool_call_id": message.tool_call_id,
+        "name": message.tool_name,
+    }
+    return {"role": message.role, "content": message.content} | {key: value for key, value in optional.items() if value}
+
+
+# ---- Checks that nothing is lost. Templates silently leave out what they do not know.
+
+
+def _require_answer_kept(answer: Message, completion: str) -> None:
+    inline_reasoning, text = answer.split_inline_reasoning()
+    # The answer's text may name the tool too, so the calls are searched only after that text.
+    if not _contains_all(completion.lstrip().removeprefix(text.strip()), _call_texts(answer)):
+        raise RefuseDataError(f"has tool calls, which the model's chat template drops; {_BETTER_MODEL}")
+    if not _contains_all(completion, [answer.reasoning]):
+        raise RefuseDataError(
+            f"has reasoning steps in {answer.reasoning_key}, which the model's chat template drops; {_BETTER_MODEL}, "
+            f"or train on the answers alone with --map ignore={answer.reasoning_key}"
+        )
+    if not _contains_all(completion, [inline_reasoning]):
+        if answer.content.count("</think>") > 1 or answer.content.lstrip().find("<think>") > 0:
+            raise DropRowError("the chat template loses text of an answer, because <think> is not only at its start")
+        raise RefuseDataError(f"has reasoning steps in <think>, which the model's chat template drops; {_BETTER_MODEL}")
+    if not _contains_all(completion, [text]):
+        lost = "answers with both text and tool calls" if answer.tool_calls else "answers"
+        raise RefuseDataError(f"has {lost}, whose text the model's chat template drops; {_BETTER_MODEL}")
+
+
+def _require_prompt_kept(earlier: ChatExample, prompt: str) -> None:
+    for message in earlier.messages:
+        if not _contains_all(prompt, _call_texts(message)):
+            raise RefuseDataError(f"has tool calls, which the model's chat template drops; {_BETTER_MODEL}")
+        if not _contains_all(prompt, [message.split_inline_reasoning()[1]]):
+            way_out = _FOLD_SYSTEM if message.role == "system" and message is earlier.messages[0] else _BETTER_MODEL
+            raise RefuseDataError(
+                f"has {message.role} messages, which the model's chat template drops from the prompt; {way_out}"
+            )
+    if not _contains_all(prompt, [tool["function"]["name"] for tool in earlier.tools]):
+        raise RefuseDataError(f"has tools, which the model's chat template drops; {_BETTER_MODEL}")
+
+
+def _call_texts(message: Message) -> list[str]:
+    return [text for call in message.tool_calls for text in (call.name, *_strings_in(call.arguments))]
+
+
+def _strings_in(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        yield from _strings_in([*value, *value.values()])
+    elif isinstance(value, list):
+        for item in value:
+            yield from _strings_in(item)
+
+
+def _contains_all(rendered: str, texts: Sequence[str]) -> bool:
+    """Return whether each text is in the rendered one. Templates change white space, and quote some texts as JSON."""
+    for text in texts:
+        if text.strip() in rendered:
+            continue
+        spellings = (text, json.dumps(text, ensure_ascii=False)[1:-1], json.dumps(text)[1:-1], repr(text)[1:-1])
+        searched = "".join(rendered.split())
+        if not any("".join(spelling.split()) in searched for spelling in spellings):
+            return False
+    return True

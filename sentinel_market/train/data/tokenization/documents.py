@@ -1,0 +1,100 @@
+"""The results of tokenization: documents, and the groups in which they are split into training and held-out data.
+
+A *document* is one tokenized text or chat with its loss mask. `encoder` makes the documents, and the later steps of the
+data pipeline truncate, split and pack them.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from sentinel_market.train.data.parsing.examples import ChatExample, Example
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """A tokenized text that fills n positions of a sequence. Its `len` is n, because the last token is only a target.
+
+    Attributes:
+        ids: int32, shape [n + 1].
+        learned: bool, shape [n + 1]. This is the loss mask: it is true where the model learns to write the token.
+    """
+
+    ids: NDArray[np.int32]
+    learned: NDArray[np.bool_]
+    is_chat: bool = False
+    """Whether it is in the format of the chat template."""
+    system: str = ""
+    """The chat's system message, if it has one."""
+    question: str = ""
+    """The message before the first answer."""
+    reference: str = ""
+    """For a prompt whose completions are sampled, the answer against which they are graded."""
+
+    def __len__(self) -> int:
+        return len(self.ids) - 1
+
+    @property
+    def has_prompt(self) -> bool:
+        """Whether some tokens are only read. The first token never counts: nothing comes before it."""
+        return not self.learned[1:].all()
+
+    def piece(self, start: int, length: int) -> Document:
+        """Return at most `length` positions, from `start` on."""
+        span = slice(start, start + length + 1)
+        return replace(self, ids=self.ids[span], learned=self.learned[span])
+
+
+@dataclass(frozen=True)
+class EncodedExample:
+    """The documents of an example; usually there is one. Each note continues the sentence "In 3 rows, ..."."""
+
+    documents: list[Document]
+    notes: set[str] = field(default_factory=set)
+
+
+@dataclass(frozen=True)
+class DocumentGroup:
+    """Documents that are trained or held out together: those of one row, or one piece of a long plain text.
+
+    For a chat, `fingerprints` has a hash of the conversation up to each answer. Otherwise it has one hash of tokens. So
+    the last one identifies the group, and the others show which shorter conversations it continues.
+    """
+
+    documents: list[Document]
+    fingerprints: tuple[bytes, ...]
+    location: str
+    """Where the user finds it, such as "row 3 of chat.jsonl"."""
+
+    @classmethod
+    def from_example(cls, documents: list[Document], location: str, example: Example | None = None) -> DocumentGroup:
+        """Make the group of an example's documents, or of a piece of text."""
+        if not isinstance(example, ChatExample):
+            return cls(documents, (blake3(documents[0].ids.tobytes()).digest(),), location)
+        hasher = blake3()
+        fingerprints = []
+        for message in example.messages:
+            # Reasoning does not count: it is often kept only in the last answer of a row.
+            text = message.split_inline_reasoning()[1].strip()
+            calls = [(call.name, call.arguments) for call in message.tool_calls]
+            hasher.update(json.dumps([message.role, text, calls], default=str).encode())
+            if message.role == "assistant":
+                fingerprints.append(hasher.digest())
+        return cls(documents, tuple(fingerprints), location)
+
+    @classmethod
+    def from_pair(cls, documents: list[Document], location: str) -> DocumentGroup:
+        """Make the group of a preference pair or of a prompt. The prompt identifies it, because it may recur."""
+        chosen = documents[0]
+        prompt = chosen.ids[: chosen.learned.argmax()]
+        return cls(documents, (blake3(prompt.tobytes()).digest(),), location)
+
+    @property
+    def num_tokens(self) -> int:
+        """The positions that its documents fill."""
+        return sum(map(len, self.documents))

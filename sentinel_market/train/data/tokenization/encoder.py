@@ -1,0 +1,304 @@
+"""Tokenizes one example (a chat, a text or token ids), and computes its loss mask.
+
+`Encoder.encode` returns its documents, and notes that tell the user about anything surprising. `prompt_tokens` formats
+a new prompt in the same way, for generation.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
+from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
+from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+# A tokenizer needs over 100 bytes of memory per character. So it gets a long text in chunks, cut after a word.
+_TEXT_CHUNK: Final = re.compile(r".{1,50000}\Z|.{1,50000}(?<=\S)(?= )|.{50000}", re.DOTALL)
+_TOOL_RESPONSE: Final = re.compile(r"\A\s*<tool_response>\s*(.*\S)\s*</tool_response>\s*\Z", re.DOTALL)
+_NOTHING_TO_LEARN: Final = "all its tokens are masked"
+_KNOWN_MARKERS: Final = (*KNOWN_END_TOKENS, "<|im_start|>", "<|start_header_id|>", "<start_of_turn>", "[INST]")
+"""These show that a text was formatted for a certain family of models."""
+
+
+def prompt_tokens(tokenizer: PreTrainedTokenizerBase, text: str, chat: bool, system: str = "") -> list[int]:
+    """Return the token ids of a prompt as training formats it.
+
+    Args:
+        chat: Whether the model was trained on chats. The text is then the user's message in the chat template.
+        system: The system message of that chat, or "".
+
+    Raises:
+        ConfigError: The model's chat template refuses the prompt.
+    """
+    encoder = Encoder(tokenizer)
+    if not chat:
+        return encoder.start_ids + encoder.tokenize(text)
+    messages = [Message("system", system)] if system else []
+    try:
+        return encoder.tokenize(encoder.template.render_prompt([*messages, Message("user", text)]))
+    except DropRowError as error:
+        raise ConfigError(f"{error}; change the prompt or the system message") from None
+    except RefuseDataError as error:
+        raise ConfigError(f"the prompt {error}") from None
+
+
+class Encoder:
+    """Makes documents with one tokenizer.
+
+    Attributes:
+        start_ids: The start token, if the tokenizer puts one before a text.
+        end_id: The token that ends a text.
+        end_of_answer_id: The token that ends an answer in a chat.
+
+    Raises:
+        ConfigError: The tokenizer cannot tell where an answer begins and ends.
+    """
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
+        if not tokenizer.is_fast or tokenizer.eos_token_id is None:
+            raise ConfigError(
+                f"the model {tokenizer.name_or_path} needs a tokenizer.json with an end-of-text token; choose another"
+            )
+        self._tokenizer = tokenizer
+        self.template = ChatTemplate(tokenizer)
+        self.start_ids = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
+        self.end_id: int = tokenizer.eos_token_id
+        self.end_of_answer_id = self.tokenize(self.template.end_of_answer)[-1]
+        self._end_ids = {self.tokenize(token)[-1] for token in self.template.end_tokens}
+        self._vocab_size = max(tokenizer.get_vocab().values()) + 1
+        # "(?!)" matches nothing. It is for a tokenizer without special tokens.
+        self._special_token = re.compile("|".join(map(re.escape, sorted(self.template.special_tokens))) or "(?!)")
+        self._foreign_markers = [marker for marker in _KNOWN_MARKERS if not self._is_own_marker(marker)]
+        self._template_notes = self._describe_template()
+
+    def tokenize(self, text: str) -> list[int]:
+        """Return the token ids of a text, without adding special tokens."""
+        return list(self._tokenizer.encode(text, add_special_tokens=False, verbose=False))
+
+    def decode(self, ids: Sequence[int], *, skip_special_tokens: bool = False) -> str:
+        """Return the text of these tokens."""
+        options = {"skip_special_tokens": skip_special_tokens, "clean_up_tokenization_spaces": False}
+        return str(self._tokenizer.decode(list(ids), **options))
+
+    def encode(self, example: Example) -> EncodedExample:
+        """Return the documents that teach an example.
+
+        Raises:
+            DropRowError: The example has nothing to learn, or the template refuses it.
+            RefuseDataError: The model would not see what the example means.
+        """
+        if isinstance(example, TokenizedExample):
+            return self._encode_token_ids(example)
+        if isinstance(example, TextExample):
+            return self._encode_text(example)
+        if any(message.role == "user" and self._is_formatted_prompt(message.content) for message in example.messages):
+            return self._encode_formatted_prompt(example)
+        return self._encode_chat(example)
+
+    def encode_prompt(self, chat: ChatExample) -> list[int]:
+        """Return the tokens up to where the next answer begins. Raises DropRowError or RefuseDataError."""
+        if len(chat.messages) == 1 and self._is_formatted_prompt(chat.messages[0].content):
+            tokens = self.tokenize(chat.messages[0].content)
+            return tokens if tokens[:1] == self.start_ids else self.start_ids + tokens
+        return self.tokenize(self.template.render_chat_prompt(chat))
+
+    def _encode_formatted_prompt(self, chat: ChatExample) -> EncodedExample:
+        """Encode a prompt and its answer as plain text, because the prompt already has the template's tokens."""
+        prompt, answer = chat.messages[0], chat.messages[-1]
+        if len(chat.messages) > 2 or chat.tools or chat.has_added_context or answer.tool_calls or answer.reasoning:
+            raise RefuseDataError(
+                "has an already formatted prompt as well as further messages, tools or context; remove the "
+                "template's tokens from the prompt, or skip the other columns with --map ignore="
+            )
+        encoded = self._encode_text(TextExample(((prompt.content, False), (answer.content, True))))
+        encoded.notes.add("the prompt is already formatted, so the chat template is not used")
+        return encoded
+
+    def _encode_chat(self, chat: ChatExample) -> EncodedExample:
+        """Tokenize a chat with the chat template, and collect notes on anything that may surprise the user."""
+        messages = tuple(replace(message, content=self._strip_outer_tokens(message)) for message in chat.messages)
+        if any(message.learned and message.is_empty for message in messages):
+            raise DropRowError("a message is empty")
+        notes = self._foreign_marker_notes(message.content for message in messages)
+        if messages != chat.messages:
+            notes.add("a token or a tag around a message is removed, because the chat template writes its own")
+        for message in messages:
+            if special := self._special_token.search(message.content):
+                notes.add(f"a message contains {special[0]}, which the model reads as a special token")
+            if message.learned and "</think>" in message.content and "<think>" not in message.content:
+                notes.add("an answer has </think> without <think>; a template may take the text before it as reasoning")
+        notes |= self._template_notes
+        notes.update(f"the chat template does not read {name}" for name in self.template.unused_kwargs(chat))
+
+        texts = self.template.render_answers(replace(chat, messages=messages))
+        if any(text.drops_earlier_reasoning for text in texts):
+            notes.add("the chat template drops the reasoning of earlier answers from the prompt, as at inference")
+        if any(text.has_empty_reasoning for text in texts):
+            notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
+        system = messages[0].content if messages[0].role == "system" else ""
+        documents = []
+        for text in texts:
+            tokenize = self._tokenize_apart if self.template.is_raw else self._tokenize_with_mask
+            ids, learned = tokenize(text.text, text.answers)
+            documents.append(Document(ids, learned, is_chat=True, system=system, question=text.question))
+        return EncodedExample(documents, notes)
+
+    def _encode_text(self, example: TextExample) -> EncodedExample:
+        """Tokenize a text without the chat template. It gets one end token, and the tokenizer's start token if any."""
+        pieces = [piece for piece, _ in example.segments]
+        text = "".join(pieces)
+        notes = self._foreign_marker_notes([text])
+        is_chat = self._is_formatted_chat(text)
+        if is_chat and text.rstrip().endswith(self.template.prompt_suffix):
+            raise DropRowError("the text ends where an answer should begin; format it with add_generation_prompt=False")
+        end_token = self.template.end_of_answer if is_chat else str(self._tokenizer.eos_token)
+        ended = self.template.with_one_end_token(text, end_token)
+        if all(learned for _, learned in example.segments):
+            ids = np.concatenate([np.array(self.tokenize(chunk), np.int32) for chunk in _TEXT_CHUNK.findall(ended)])
+            learned = np.ones(len(ids), np.bool_)
+        else:
+            # The end token belongs to the last segment.
+            borders = [0, *accumulate(map(len, pieces[:-1])), len(ended)]
+            spans = [range(borders[index], borders[index + 1]) for index in range(len(pieces))]
+            learned_spans = [span for span, (_, is_learned) in zip(spans, example.segments, strict=True) if is_learned]
+            ids, learned = self._tokenize_with_mask(ended, learned_spans)
+        start = np.array(self.start_ids, np.int32)
+        document = Document(np.concatenate([start, ids]), np.concatenate([np.zeros(len(start), np.bool_), learned]))
+        return self._trim_document(replace(document, is_chat=is_chat), notes)
+
+    def _encode_token_ids(self, example: TokenizedExample) -> EncodedExample:
+        """Check ready token ids against the vocabulary, and remove the padding at both ends."""
+        if not any(example.learned):
+            raise DropRowError(_NOTHING_TO_LEARN)
+        for token in example.ids:
+            if not 0 <= token < self._vocab_size:
+                raise RefuseDataError(
+                    f"has the token id {token}, but the model's tokenizer has only {self._vocab_size:,} tokens; "
+                    "tokenize with this model's tokenizer, or pass the raw text"
+                )
+        # Padding without an attention mask is a run of padding or end tokens. One end token stays.
+        length = len(example.ids)
+        while length > 1 and self._is_right_padding(example.ids[length - 1], previous=example.ids[length - 2]):
+            length -= 1
+        first = 0
+        while first < length - 1 and self._is_left_padding(example.ids[first], following=example.ids[first + 1]):
+            first += 1
+        ids, learned = example.ids[first:length], example.learned[first:length]
+        document = Document(np.array(ids, np.int32), np.array(learned, np.bool_))
+        notes = {
+            "the token ids are assumed to come from this model's tokenizer; check that the example below is readable"
+        }
+        return self._trim_document(replace(document, is_chat=self._is_formatted_chat(self.decode(ids))), notes)
+
+    def _is_right_padding(self, token: int, *, previous: int) -> bool:
+        if token in self._end_ids:
+            return previous in self._end_ids or previous == self._tokenizer.pad_token_id
+        return bool(token == self._tokenizer.pad_token_id)
+
+    def _is_left_padding(self, token: int, *, following: int) -> bool:
+        """Return whether a leading token is padding. If it is the start token too, its last copy is not padding."""
+        is_start = token == self._tokenizer.bos_token_id
+        return bool(token == self._tokenizer.pad_token_id and (not is_start or following == token))
+
+    def _trim_document(self, document: Document, notes: set[str]) -> EncodedExample:
+        """Keep one start token, and cut off what follows the last learned token."""
+        first = 0
+        while first < len(document) and document.ids[first] == document.ids[first + 1] == self._tokenizer.bos_token_id:
+            first += 1
+        (learned_positions,) = document.learned[first + 1 :].nonzero()
+        if not len(learned_positions):
+            raise DropRowError(_NOTHING_TO_LEARN)
+        document = document.piece(first, int(learned_positions[-1]) + 1)
+        if document.ids[-1] not in self._end_ids:
+            notes.add("the last unmasked token is not an EOS token, so the model does not learn to stop there")
+        if document.is_chat and not document.has_prompt:
+            notes.add("a conversation is already formatted, so the loss includes user turns; use messages to mask them")
+        return EncodedExample([document], notes)
+
+    def _tokenize_with_mask(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
+        """Return the tokens of a text, and which of them end inside these spans of characters."""
+        encoding = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+        ends = np.array([end for _, end in encoding["offset_mapping"]])
+        learned = np.zeros(len(ends), np.bool_)
+        for span in spans:
+            learned |= (ends > span.start) & (ends <= span.stop)
+        return np.array(encoding["input_ids"], np.int32), learned
+
+    def _tokenize_apart(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
+        """Like `_tokenize_with_mask`, but no token joins a prompt to its answer, because none does at inference."""
+        ids, learned = self._tokenize_with_mask(text, spans)
+        borders = [0, *(border for span in spans for border in (span.start, span.stop))]
+        pieces = [self.tokenize(text[start:stop]) for start, stop in pairwise(borders)]
+        apart = [token for piece in pieces for token in piece]
+        if self.decode(apart) != self.decode(ids.tolist()):  # SentencePiece puts a space before each piece.
+            return ids, learned
+        is_answer = np.arange(len(pieces)) % 2 == 1
+        return np.array(apart, np.int32), is_answer.repeat(list(map(len, pieces)))
+
+    def _describe_template(self) -> set[str]:
+        """Return the notes that concern every chat."""
+        template = self._tokenizer.chat_template
+        if not template:
+            return {
+                "User: and Assistant: are added, as the model has no chat template; --chat-template none adds nothing"
+            }
+        # Mistral's first models learned "[INST]" as text.
+        markers = (marker for marker in _KNOWN_MARKERS if marker != "[INST]" and marker in str(template))
+        unknown = next((marker for marker in markers if len(self.tokenize(marker)) > 1), None)
+        return (
+            {f"the chat template writes {unknown}, which this model tokenizes as ordinary text"} if unknown else set()
+        )
+
+    def _strip_outer_tokens(self, message: Message) -> str:
+        """Return a message's text without the start and end tokens that people add. The template adds its own."""
+        text = message.content
+        start = self._tokenizer.bos_token
+        # A start token that is in `prompt_suffix` marks every turn, as in SmolLM2, so it is not removed.
+        while start and start not in self.template.prompt_suffix and text.lstrip().startswith(start):
+            text = text.lstrip().removeprefix(start)
+        if message.role == "assistant":
+            # "</s>" stays if it closes the HTML element <s>.
+            foreign = {token for token in KNOWN_END_TOKENS if token != "</s>" or not re.search("<s[ >]", text)}
+            text, _ = strip_end_tokens(text, self.template.end_tokens | foreign)
+        if message.role == "tool" and "<tool_response>" in str(self._tokenizer.chat_template):
+            text = _TOOL_RESPONSE.sub(r"\1", text)
+        return text
+
+    def _is_formatted_prompt(self, text: str) -> bool:
+        """Return whether a question went through a chat template already: it begins and ends as a template writes."""
+        text = text.strip()
+        first = self._special_token.match(text)
+        if not self._tokenizer.chat_template:
+            is_plain_format = text.startswith("User:") and text.endswith(self.template.prompt_suffix)
+            return is_plain_format or (bool(first) and len(self._special_token.findall(text)) > 1)
+        if first and first[0] in self.template.prompt_suffix:
+            return len(self._special_token.findall(text)) > 1
+        return (bool(first) or text.startswith("[INST]")) and self._is_formatted_chat(text)
+
+    def _is_formatted_chat(self, text: str) -> bool:
+        """Return whether a text contains what this model's template writes before an answer."""
+        suffix = self.template.prompt_suffix
+        is_distinctive = bool(self._special_token.search(suffix)) or suffix == "[/INST]"
+        return bool(self._tokenizer.chat_template) and is_distinctive and suffix in text
+
+    def _is_own_marker(self, marker: str) -> bool:
+        return len(self.tokenize(marker)) == 1 or marker in str(self._tokenizer.chat_template)
+
+    def _foreign_marker_notes(self, texts: Iterable[str]) -> set[str]:
+        markers = (marker for text in texts for marker in self._foreign_markers if marker in text)
+        if marker := next(markers, None):
+            return {f"{marker} belongs to another model's format; this model tokenizes it as ordinary text"}
+        return set()

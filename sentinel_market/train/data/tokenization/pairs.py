@@ -1,0 +1,173 @@
+"""Turns a row of preference data into two documents: the prompt with the chosen answer, and with the rejected one.
+
+`rows` calls `pair_layout` to find the columns, and then `read_pair`. Each side of the pair is read like an ordinary
+row, so pairs support the same message formats and chat templates.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Any, Final
+
+import numpy as np
+
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.sources import Split
+from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_empty
+from sentinel_market.train.data.parsing.columns import CHOSEN_COLUMNS, REJECTED_COLUMNS, ColumnMap, Field, Layout
+from sentinel_market.train.data.parsing.examples import ChatExample, RowReader, TextExample, as_context
+from sentinel_market.train.data.parsing.messages import ROLES
+from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
+from sentinel_market.train.data.tokenization.encoder import Encoder
+
+_CHAT_COLUMNS: Final = ("messages", "conversations")
+_PROMPT_COLUMNS: Final = ("prompt", *_CHAT_COLUMNS, "instruction", "question", "query", "problem", "input")
+_SAME_ANSWERS: Final = "the chosen and the rejected answer are the same"
+
+
+def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
+    """Return the columns of the two sides, and of the prompt if it has one. Return {} if the row is no pair."""
+    if not column_map.main.keys() <= row.keys():
+        return {}
+    # A chat that ends with an answer is no prompt. In the data of ms-swift it is the chosen side.
+    spelled = by_lower_name(row)
+    answered = [name for name in _CHAT_COLUMNS if name in spelled and _roles(row[spelled[name]])[-1:] == ["assistant"]]
+    usual_names: dict[Field, Sequence[str]] = {
+        "rejected": REJECTED_COLUMNS,
+        "chosen": (*CHOSEN_COLUMNS, *answered, "response"),
+        "prompt": [name for name in _PROMPT_COLUMNS if name not in answered],
+    }
+    layout = dict(column_map.main)
+    for meaning, names in usual_names.items():
+        present = [spelled[name] for name in names if name in spelled]
+        free = [column for column in present if column not in layout and column not in column_map.companions]
+        if free and meaning not in layout.values():
+            layout[next((column for column in free if not is_empty(row[column])), free[0])] = meaning
+    sides = [column for column, meaning in layout.items() if meaning != "prompt"]
+    # A column such as "chosen" that holds true or false rates a single answer, so the row is no pair.
+    are_verdicts = any(isinstance(row[column], bool) for column in sides)
+    return layout if len(sides) == 2 and not are_verdicts else {}
+
+
+@dataclass(frozen=True)
+class EncodedPair:
+    """The documents of a row, with the chosen one first. The other fields are those of `RowReader`."""
+
+    encoded: EncodedExample
+    split: Split | None
+    used_columns: set[str]
+    unused_keys: set[str]
+
+
+def read_pair(row: Row, layout: Layout, column_map: ColumnMap, *, encoder: Encoder) -> EncodedPair:
+    """Read a row by its `pair_layout`. Only what follows the common beginning of the two sides has a loss.
+
+    Raises:
+        DropRowError: The row is faulty, or its sides are no two different answers to one prompt.
+        RefuseDataError: The row asks for something that training does not support.
+    """
+    columns = {meaning: column for column, meaning in layout.items()}
+    chosen_reader = _side_reader(row, columns, "chosen", column_map=column_map)
+    rejected_reader = _side_reader(row, columns, "rejected", column_map=column_map)
+    chosen, rejected = chosen_reader.read(), rejected_reader.read()
+    if isinstance(chosen, ChatExample) and isinstance(rejected, ChatExample):
+        encoded = _encode_chats(chosen, rejected, encoder)
+    elif isinstance(chosen, TextExample) and isinstance(rejected, TextExample):
+        _require_no_unknown_prompt(row, layout.keys() | chosen_reader.used_columns)
+        encoded = _encode_texts(chosen, rejected, encoder)
+    else:
+        raise DropRowError("one side of the pair is a chat, and the other a plain text")
+    split = chosen_reader.read_split()
+    return EncodedPair(
+        encoded=EncodedExample(encoded.documents, encoded.notes | chosen_reader.notes | rejected_reader.notes),
+        split=split,
+        used_columns=chosen_reader.used_columns | rejected_reader.used_columns,
+        unused_keys=chosen_reader.unused_keys | rejected_reader.unused_keys,
+    )
+
+
+def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map: ColumnMap) -> RowReader:
+    """Return a reader of the row as it would be with only this side."""
+    column, prompt = columns[side], columns.get("prompt")
+    side_row = {name: cell for name, cell in row.items() if name not in columns.values()} | {column: row[column]}
+    has_own_prompt = _begins_with_prompt(row[column])
+    main: Layout
+    if prompt and (as_message_list(row[prompt]) or not has_own_prompt):
+        side_row[prompt] = row[prompt]
+        main = {prompt: "prompt", column: "completion"}
+    elif has_own_prompt:
+        main = {column: "messages"}
+    elif _begins_with_prompt(row[columns["chosen"]]):
+        # The rejected answer stands in for the last message of the chosen chat.
+        side_row[columns["chosen"]] = (as_message_list(row[columns["chosen"]]) or [])[:-1]
+        main = {columns["chosen"]: "prompt", column: "completion"}
+    else:
+        main = {column: "text"}
+    layout = replace(column_map, main=main).get_layout(side_row)
+    # Nothing says to which of the two answers a column of reasoning belongs.
+    return RowReader(side_row, {name: field for name, field in layout.items() if field != "reasoning"}, column_map)
+
+
+def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) -> EncodedExample:
+    """Encode a preference pair of two chats. Their common first messages are the prompt, which is not learned."""
+    turns = zip(as_context(chosen.messages), as_context(rejected.messages), strict=False)
+    shared = sum(1 for _ in takewhile(lambda turn: turn[0] == turn[1], turns))
+    if shared == len(chosen.messages) == len(rejected.messages):
+        raise DropRowError(_SAME_ANSWERS)
+    documents: list[Document] = []
+    notes: set[str] = set()
+    for chat in (chosen, rejected):
+        prompt, answers = chat.messages[:shared], chat.messages[shared:]
+        if not prompt or not answers or not answers[0].learned:
+            raise DropRowError("the chosen and the rejected chat do not answer the same prompt")
+        encoded = encoder.encode(replace(chat, messages=(*as_context(prompt), *answers)))
+        if len(encoded.documents) > 1:
+            raise DropRowError("the chats differ in several answers, and the chat template rewrites the earlier ones")
+        documents += encoded.documents
+        notes |= encoded.notes
+    if np.array_equal(documents[0].ids, documents[1].ids):
+        raise DropRowError(_SAME_ANSWERS)
+    return EncodedExample(documents, notes)
+
+
+def _require_no_unknown_prompt(row: Row, used_columns: Collection[str]) -> None:
+    """Refuse a row with text in an unused column, which may be the prompt. Two answers can begin alike by chance."""
+    for column, cell in row.items():
+        if column not in used_columns and isinstance(cell, str) and cell.strip():
+            raise RefuseDataError(
+                f"has no known column with a prompt, but text in {column!r:.40}; select the prompt with --map "
+                "prompt=COLUMN, or skip that column with --map ignore=COLUMN"
+            )
+
+
+def _encode_texts(chosen: TextExample, rejected: TextExample, encoder: Encoder) -> EncodedExample:
+    """Encode a preference pair of two plain texts. Their common prefix is the prompt, which is not learned.
+
+    The prefix is found after tokenizing, because one token may span the end of the prompt and the start of an answer.
+    """
+    chosen_text, _ = chosen.segments[0]
+    rejected_text, _ = rejected.segments[0]
+    if chosen_text[0] != rejected_text[0]:
+        raise DropRowError("it has no prompt, and its two texts have no common prefix")
+    sides = [encoder.encode(text) for text in (chosen, rejected)]
+    documents = [side.documents[0] for side in sides]
+    ids = [document.ids.tolist() for document in documents]
+    shared = len(os.path.commonprefix(ids))  # noqa: RUF071 (these are tokens, not paths)
+    if shared == min(map(len, ids)):
+        raise DropRowError(_SAME_ANSWERS)
+    masked = [replace(document, learned=np.arange(len(document.ids)) >= shared) for document in documents]
+    return EncodedExample(
+        masked, {"the prompt is the common prefix of the two texts, and the chat template is not used"}
+    )
+
+
+def _begins_with_prompt(cell: Any) -> bool:
+    return _roles(cell)[:1] in (["system"], ["user"])
+
+
+def _roles(cell: Any) -> list[str]:
+    return [ROLES.get(get_role(message), "") for message in as_message_list(cell) or []]

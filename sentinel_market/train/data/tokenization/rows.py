@@ -1,0 +1,177 @@
+"""The loop over all rows of all files. It parses and tokenizes each, and notes in the report what was not used.
+
+`data.prepare` calls `encode_files` for the training files and for the held-out files. A row's *layout* says what its
+columns mean. It follows from their names, or from the user's `--map` option (a `ColumnMap`). A faulty row is dropped,
+and a file without examples is left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
+from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.sources import DataFile, Split
+from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, flatten_openai_input
+from sentinel_market.train.data.parsing.examples import RowReader, TextExample
+from sentinel_market.train.data.parsing.map_hints import (
+    explain_ambiguous_row,
+    make_no_pairs_error,
+    make_unknown_columns_error,
+)
+from sentinel_market.train.data.report import DataReport
+from sentinel_market.train.data.tokenization.documents import DocumentGroup
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenization.pairs import pair_layout, read_pair
+from sentinel_market.train.data.tokenization.prompts import (
+    encode_prompt,
+    make_no_prompts_error,
+    prompt_layout,
+    with_stand_in,
+)
+from sentinel_market.utils.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class EncodedRow:
+    """A row that has been tokenized."""
+
+    group: DocumentGroup
+    split: Split | None
+    """The split that the row's own column `split` names, or None."""
+    is_plain_file: bool = False
+    """Whether it is a whole file of text, which may be cut anywhere."""
+    is_text: bool = False
+    """Whether it is a text, from a file or from a table, and not a chat or token ids."""
+
+
+def encode_files(
+    name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
+) -> list[EncodedRow]:
+    """Read all rows of these files, and add to the report. `name` is what errors call the data.
+
+    Raises:
+        NoDataError: No row can be used. The report is unchanged then.
+        ConfigError: A file is damaged, or a row asks for something that training does not support.
+    """
+    rows: list[EncodedRow] = []
+    left_out: list[NoDataError] = []
+    own_report = DataReport()
+    has_examples = False
+    for file in sorted(files, key=lambda file: file.is_plain_file):
+        if has_examples and file.is_plain_file:
+            # Beside tables of examples, a plain file is usually a note or a script. Tables are sorted to come first.
+            left_out.append(NoDataError(f"{file.name} is a text file next to tables of examples"))
+            continue
+        try:
+            file_rows, file_report = _encode_file(file, column_map, encoder)
+        except NoDataError as error:
+            left_out.append(error)
+            continue
+        rows += file_rows
+        own_report.add(file_report)
+        has_only_texts = bool(file_rows) and all(row.is_text for row in file_rows)
+        if not file.is_plain_file and not has_only_texts:
+            has_examples = True
+    if not rows and own_report.dropped:
+        reason = own_report.drops_by_count()[0][0]
+        raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")
+    if not rows:
+        # Prefer a ColumnsError, because its advice helps more than an error about a stray file such as a picture.
+        raise max(left_out, key=lambda error: isinstance(error, ColumnsError))
+    num_plain_texts = sum(row.is_text and not row.group.documents[0].is_chat for row in rows)
+    if num_plain_texts and not all(row.is_text for row in rows):
+        own_report.notes["plain text is trained on in full, alongside the examples in the other rows"] = num_plain_texts
+    own_report.left_out += map(str, left_out)
+    report.add(own_report)
+    return rows
+
+
+def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tuple[list[EncodedRow], DataReport]:
+    """Return the usable rows of one file, and its report. NoDataError means that it is no file of examples."""
+    rows = []
+    report = DataReport(files=1)
+    first_row: Row = {}
+    has_layout = False
+    encode_row, make_error = _encode_example, make_unknown_columns_error
+    if column_map.pairs:
+        encode_row, make_error = _encode_pair, make_no_pairs_error
+    if column_map.prompts:
+        encode_row, make_error = _encode_prompt, make_no_prompts_error
+    for number, full_row in enumerate(map(flatten_openai_input, file.rows), 1):
+        report.rows += 1
+        location = file.name if file.is_plain_file else f"row {number} of {file.name}"
+        row = {column: cell for column, cell in full_row.items() if column not in column_map.ignored}
+        first_row = first_row or row
+        layout = _find_layout(row, column_map)
+        if not column_map.main and encode_row is _encode_example and (problem := explain_ambiguous_row(row, layout)):
+            if has_layout:  # After good rows the file cannot be left out any more.
+                raise ConfigError(f"{location} {problem}")
+            raise ColumnsError(f"{file.name} {problem}")
+        if not layout:
+            report.drop("it lacks the columns of an example", location)
+            continue
+        has_layout = True
+        try:
+            rows.append(encode_row(row, layout, column_map, location=location, encoder=encoder, report=report))
+        except DropRowError as error:
+            report.drop(str(error), location)
+            continue
+        except RefuseDataError as error:
+            raise ConfigError(f"{location} {error}") from None
+        except RecursionError:
+            report.drop("it is nested too deeply", location)
+            continue
+        report.unused_columns |= full_row.keys() & column_map.ignored
+    if not has_layout:
+        raise make_error(file.name, first_row, column_map)
+    return [replace(row, is_plain_file=file.is_plain_file) for row in rows], report
+
+
+def _find_layout(row: Row, column_map: ColumnMap) -> Layout:
+    if column_map.prompts:
+        return prompt_layout(row, column_map)
+    return pair_layout(row, column_map) if column_map.pairs else column_map.get_layout(row)
+
+
+def _encode_example(
+    row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
+) -> EncodedRow:
+    reader = RowReader(row, layout, column_map)
+    example = reader.read()
+    encoded = encoder.encode(example)
+    split = reader.read_split()
+    report.used_columns.update(layout)
+    report.unused_columns |= reader.unused_columns
+    report.unused_keys |= reader.unused_keys
+    report.notes.update(reader.notes | encoded.notes)
+    return EncodedRow(
+        DocumentGroup.from_example(encoded.documents, location, example),
+        split,
+        is_text=isinstance(example, TextExample),
+    )
+
+
+def _encode_pair(
+    row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
+) -> EncodedRow:
+    pair = read_pair(row, layout, column_map, encoder=encoder)
+    report.used_columns |= pair.used_columns
+    report.unused_columns |= row.keys() - pair.used_columns
+    report.unused_keys |= pair.unused_keys
+    report.notes.update(pair.encoded.notes)
+    return EncodedRow(DocumentGroup.from_pair(pair.encoded.documents, location), pair.split)
+
+
+def _encode_prompt(
+    row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
+) -> EncodedRow:
+    reader = RowReader(with_stand_in(row, layout), layout, column_map)
+    document = encode_prompt(reader, encoder)
+    split = reader.read_split()
+    report.used_columns |= layout.keys() & row.keys()
+    report.unused_columns |= reader.unused_columns
+    report.unused_keys |= reader.unused_keys
+    report.notes.update(reader.notes)
+    return EncodedRow(DocumentGroup.from_pair([document], location), split)

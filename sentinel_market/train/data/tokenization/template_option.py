@@ -1,0 +1,72 @@
+"""Turns `--chat-template` into a Jinja template, which replaces the tokenizer's own in training and in the result.
+
+Raw text and a folded system message are templates too. So any program that reads the result formats a prompt as
+training did.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from sentinel_market.train.data.errors import short_reason
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import decode_text, escape_controls
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_RAW: Final = (
+    "{% for message in messages %}{{ message.content }}"
+    "{% if message.role == 'assistant' %}{{ eos_token }}{% endif %}{% endfor %}"
+)
+_FOLD_SYSTEM: Final = (
+    "{% if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' %}"
+    "{% set messages = [{'role': 'user', 'content': messages[0].content + '\\n\\n' + messages[1].content}]"
+    " + messages[2:] %}{% endif %}\n"
+)
+_MAX_FILE_BYTES: Final = 1 << 20
+_PROBE: Final = "A question of the user"
+
+
+def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return the template that `none`, `fold-system` or a file's name stands for, or "" for an empty option.
+
+    Raises:
+        ConfigError: The file holds no chat template, or the model has none to fold a system message for.
+    """
+    if not option:
+        return ""
+    if option == "none":
+        return ("{{ bos_token }}" if Encoder(tokenizer).start_ids else "") + _RAW
+    if option == "fold-system":
+        if not tokenizer.chat_template:
+            raise ConfigError("the model has no chat template, so fold-system is not needed; remove --chat-template")
+        return _FOLD_SYSTEM + str(tokenizer.get_chat_template())
+    template = _read_file(option)
+    try:
+        messages = [{"role": "user", "content": _PROBE}]
+        text = tokenizer.apply_chat_template(messages, chat_template=template or " ", tokenize=False)
+        problem = "" if _PROBE in text else "it does not write the user's message"
+    except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
+        problem = escape_controls(short_reason(error))
+    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
+        problem = "it is JSON"
+    if problem:
+        raise ConfigError(
+            f"{option} is not a valid chat template ({problem}); pass a file such as a model's chat_template.jinja"
+        )
+    return template
+
+
+def _read_file(name: str) -> str:
+    way_out = "give --chat-template a Jinja file, none or fold-system"
+    try:
+        with Path(name).expanduser().open("rb") as file:
+            content = file.read(_MAX_FILE_BYTES + 1)
+        if len(content) > _MAX_FILE_BYTES:
+            raise ConfigError(f"{name} is too large for a chat template; {way_out}")
+        return decode_text(content).replace("\r\n", "\n")
+    except (OSError, ValueError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.
+        raise ConfigError(f"{name} cannot be read ({short_reason(error)}); {way_out}") from None

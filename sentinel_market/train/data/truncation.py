@@ -1,0 +1,155 @@
+"""Step 4 of the data pipeline: choose the sequence length, and cut or drop what is longer.
+
+`data.prepare` calls these functions on tokenized rows. A *row* is one example, one preference pair (a chosen and a
+rejected answer), or a whole text file. It has a *group* of *documents*, which are token ids with a loss mask.
+
+All lengths are in tokens. `max_seq_len` is the model's limit, and `name` is the data's name in error messages.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Final
+
+from sentinel_market.train.data.report import DataReport
+from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
+from sentinel_market.train.data.tokenization.rows import EncodedRow
+from sentinel_market.utils.errors import ConfigError
+
+# The usual sequence length for plain text. A small data set gets shorter sequences, down to `_MIN_TEXT_SEQ_LEN`, so
+# that it still fills `_MIN_TEXT_SEQUENCES` of them.
+_TEXT_SEQ_LEN: Final = 256
+_MIN_TEXT_SEQ_LEN: Final = 32
+_MIN_TEXT_SEQUENCES: Final = 64
+# An unusually long row sets the sequence length only if the data still fills this many sequences, and if the row is no
+# longer than `_LONGEST_OUTLIER`.
+_MIN_SEQUENCES_WITH_OUTLIER: Final = 100
+_LONGEST_OUTLIER: Final = 2048
+
+
+def choose_seq_len(rows: list[EncodedRow], max_seq_len: int, *, pairs: bool) -> int:
+    """Return a sequence length that suits the data, rounded up to a multiple of 8 and then capped at `max_seq_len`.
+
+    Examples and pairs should fit whole, but plain text can be cut anywhere. So one length is computed for each of the
+    two kinds, and the larger one is used. `pairs` says whether the rows are preference pairs.
+    """
+    row_lengths: list[int] = []
+    text_lengths: list[int] = []
+    for row in rows:
+        if pairs:
+            row_lengths.append(row.group.num_tokens)
+            continue
+        for document in row.group.documents:
+            # A text that the model cannot read at once is cut into pieces anyway.
+            will_be_cut = row.is_plain_file or (len(document) > max_seq_len and not document.has_prompt)
+            if will_be_cut:
+                text_lengths.append(len(document))
+            else:
+                row_lengths.append(len(document))
+    length = max(_length_for_rows(row_lengths or [1]), _length_for_texts(text_lengths or [1]))
+    return min(math.ceil(length / 8) * 8, max_seq_len)
+
+
+def _length_for_rows(lengths: list[int]) -> int:
+    """Return the length of the longest row, ignoring outliers. See docs/decisions/0039-what-data-means.md."""
+    ordered = sorted(lengths)
+    last = len(ordered) - 1
+    lowest_index = min(last, 1)  # If there are only two rows, the longer one must not count as an outlier.
+    percentile_99 = ordered[max(last * 99 // 100, lowest_index)]
+    # With longer sequences than this, an epoch would have too few steps, or a step would need too much memory.
+    affordable = min(sum(ordered) // _MIN_SEQUENCES_WITH_OUTLIER, _LONGEST_OUTLIER)
+    outlier_threshold = max(2 * percentile_99, affordable, _TEXT_SEQ_LEN)
+    return max(length for length in ordered if length <= outlier_threshold)
+
+
+def _length_for_texts(lengths: list[int]) -> int:
+    """Return the sequence length for plain texts. It is short for a small data set, so an epoch has several steps."""
+    length_for_enough_sequences = max(sum(lengths) // _MIN_TEXT_SEQUENCES, _MIN_TEXT_SEQ_LEN)
+    return min(_TEXT_SEQ_LEN, max(lengths), length_for_enough_sequences)
+
+
+def truncate_examples(
+    name: str, rows: list[EncodedRow], seq_len: int, *, max_seq_len: int, report: DataReport
+) -> list[DocumentGroup]:
+    """Return groups whose documents have at most `seq_len` positions.
+
+    A long text is cut into pieces. A long example loses its end, because a later piece would lack the prompt. It is
+    dropped if only its prompt would remain.
+
+    Raises:
+        ConfigError: No example is left.
+    """
+    row_lengths = [max(map(len, row.group.documents)) for row in rows]
+    example_lengths = [length for row, length in zip(rows, row_lengths, strict=True) if not row.is_plain_file]
+    suggested_seq_len = max((length for length in example_lengths if length <= max_seq_len), default=0)
+    groups = []
+    for row, length in zip(rows, row_lengths, strict=True):
+        if row.is_plain_file:
+            groups += _groups_of_pieces(row, seq_len)
+            continue
+        first = row.group.documents[0]
+        advice = f"; --seq-len {suggested_seq_len} avoids that" if length <= max_seq_len else ""
+        if length <= seq_len:
+            documents = row.group.documents
+        elif not first.has_prompt:
+            documents = _cut_into_pieces(first, seq_len)
+            report.notes[f"the text is longer than {seq_len} tokens, and is split into chunks{advice}"] += 1
+        else:
+            beginnings = [document.piece(0, seq_len) for document in row.group.documents]
+            # `learned` is the loss mask. The first token is never a target.
+            documents = [document for document in beginnings if document.learned[1:].any()]
+            if not documents:
+                report.drop(f"the prompt alone is longer than {seq_len} tokens{advice}", row.group.location)
+                continue
+            report.notes[f"the example is truncated to {seq_len} tokens{advice}"] += 1
+        groups.append(replace(row.group, documents=documents))
+    if not groups:
+        raise ConfigError(
+            f"every prompt of {name} is longer than {seq_len} tokens; use longer sequences or shorter prompts"
+        )
+    return groups
+
+
+def drop_long_pairs(
+    name: str, rows: list[EncodedRow], seq_len: int, *, max_seq_len: int, report: DataReport
+) -> list[DocumentGroup]:
+    """Return the pairs whose two documents fit into one sequence. A cut could remove what makes one answer better.
+
+    Raises:
+        ConfigError: No pair is left.
+    """
+    suggested_seq_len = max((row.group.num_tokens for row in rows if row.group.num_tokens <= max_seq_len), default=0)
+    groups = []
+    for row in rows:
+        if row.group.num_tokens <= seq_len:
+            groups.append(row.group)
+            continue
+        advice = f"; --seq-len {suggested_seq_len} avoids that" if row.group.num_tokens <= max_seq_len else ""
+        report.drop(f"its two sides together are longer than {seq_len} tokens{advice}", row.group.location)
+    if not groups:
+        advice = "use shorter pairs, or a model with a longer context"
+        if suggested_seq_len:
+            advice = f"use --seq-len {suggested_seq_len}"
+        raise ConfigError(f"in every pair of {name}, the two sides together exceed {seq_len} tokens; {advice}")
+    return groups
+
+
+def cut_single_text(rows: list[EncodedRow], seq_len: int, report: DataReport) -> list[DocumentGroup]:
+    """If the data is a single text, return it in pieces, so that one of them can be held out. Otherwise return []."""
+    document = rows[0].group.documents[0]
+    if len(rows) > 1 or document.has_prompt:
+        return []
+    if not rows[0].is_plain_file:
+        report.notes["the only text is split into chunks, so that one can be held out"] += 1
+    piece_length = max(len(document) // 8, 4)  # Aim for 8 pieces, but not for pieces shorter than 4 tokens.
+    return _groups_of_pieces(rows[0], min(seq_len, piece_length))
+
+
+def _cut_into_pieces(document: Document, length: int) -> list[Document]:
+    return [document.piece(start, length) for start in range(0, len(document), length)]
+
+
+def _groups_of_pieces(row: EncodedRow, length: int) -> list[DocumentGroup]:
+    location = f"a piece of {row.group.location}"
+    return [DocumentGroup.from_example([piece], location) for piece in _cut_into_pieces(row.group.documents[0], length)]

@@ -1,0 +1,57 @@
+"""Makes the table of each token's bytes, with which workers and verifiers turn a completion into text.
+
+They load no tokenizer, because its code would decide rewards, and so who is slashed. The table is part of a job's data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from sentinel_market.train.config.graders import MAX_TOKEN_BYTES
+from sentinel_market.train.data.texts import Texts
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_BYTE_TOKEN: Final = re.compile(r"<0x([0-9A-F]{2})>")
+_PROBE: Final = 'It is 1,024.5 - "yes"!\n\n  {café: 東京}'
+
+
+def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Texts:
+    """Return the bytes of each of a model's token ids. Special and unused tokens have none.
+
+    Raises:
+        ConfigError: The tokenizer is neither byte-level BPE nor of SentencePiece's kind.
+    """
+    added = tokenizer.added_tokens_decoder
+    vocabulary = tokenizer.get_vocab()
+    probe = tokenizer.encode(_PROBE, add_special_tokens=False)
+    expected = str(tokenizer.decode(probe, skip_special_tokens=True, clean_up_tokenization_spaces=False))
+    for convert in (_from_byte_level, _from_sentencepiece):
+        table = dict(zip(vocabulary.values(), convert(vocabulary), strict=True))
+        table |= {index: b"" if token.special else token.content.encode() for index, token in added.items()}
+        # SentencePiece drops the space before the first word. Graders do too.
+        if b"".join(table[index] for index in probe).decode(errors="replace").strip() == expected.strip():
+            return Texts.from_list([table.get(index, b"")[:MAX_TOKEN_BYTES] for index in range(vocab_size)])
+    raise ConfigError(
+        f"the tokens of {tokenizer.name_or_path} cannot be decoded one by one, which graders need; "
+        "choose a model with a byte-level or a SentencePiece tokenizer"
+    )
+
+
+def _from_byte_level(tokens: Iterable[str]) -> Sequence[bytes]:
+    """Undo the alphabet of GPT-2, in which the bytes that are not printable have the characters from 256 on."""
+    printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
+    others = [byte for byte in range(256) if byte not in printable]
+    to_latin1 = dict(enumerate(others, start=256))
+    return [token.translate(to_latin1).encode("latin-1", errors="replace") for token in tokens]
+
+
+def _from_sentencepiece(tokens: Iterable[str]) -> Sequence[bytes]:
+    return [
+        bytes.fromhex(byte[1]) if (byte := _BYTE_TOKEN.fullmatch(token)) else token.replace("\u2581", " ").encode()
+        for token in tokens
+    ]

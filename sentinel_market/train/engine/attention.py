@@ -1,0 +1,137 @@
+"""The attention functions that a stage registers with `transformers`. Neither masks documents densely.
+
+The native one calls `sdpa` once for each packed document, which can then use FlashAttention. Only a document that is
+longer than a sliding window gets a mask. The portable one is `train.compute.attention`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from transformers import AttentionInterface, AttentionMaskInterface
+from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
+from transformers.masking_utils import sdpa_mask
+
+from sentinel_market.train.compute.attention import CausalMask, attend
+from sentinel_market.train.data.corpus import position_ids
+
+_NATIVE: Final = "sentinel_documents"
+_UNPACKED: Final = "sentinel_rows"
+_PORTABLE: Final = "sentinel_portable"
+
+
+def use_own_attention(network: Any, *, portable: bool, is_recurrent: bool) -> None:
+    """Replace the attention of a model. A native one keeps its own if it cannot use `sdpa`."""
+    config = network.config
+    if portable:
+        config._attn_implementation = _PORTABLE
+    elif config._attn_implementation == "sdpa":
+        config._attn_implementation = _UNPACKED if is_recurrent else _NATIVE
+    if hasattr(network.base_model, "_maybe_slice_kv_shared_inputs"):
+        # Gemma 4 slices its masks to the tokens whose logits are needed. In a stage, those are all.
+        network.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
+
+
+def _make_causal_mask(
+    *,
+    batch_size: int,
+    q_length: int,
+    kv_length: int,
+    kv_offset: int,
+    mask_function: Callable[..., Tensor],
+    attention_mask: Tensor | None,
+    device: torch.device,
+    local_size: int | None = None,
+    **_: object,
+) -> CausalMask:
+    """Describe the mask that `transformers` asks for. A document starts at each token that cannot see the one before.
+
+    Args:
+        attention_mask: bool, shape [B, tokens so far]. It is false for padding, of which each token is a document.
+        local_size: The size of a sliding window.
+    """
+    rows = torch.arange(batch_size, device=device).unsqueeze(1)
+    later = torch.arange(kv_offset + 1, kv_offset + kv_length, device=device).unsqueeze(0)
+    continues = mask_function(rows, 0, later, later - 1).expand(batch_size, -1)
+    if attention_mask is not None:
+        continues = continues & attention_mask[rows, later - 1]
+    starts = torch.cat([torch.ones((batch_size, 1), dtype=torch.bool), ~continues.cpu()], dim=1)
+    indices = torch.arange(kv_length)
+    document_starts = indices - position_ids(starts)
+    first_keys = document_starts if local_size is None else document_starts.maximum(indices - local_size + 1)
+    return CausalMask(document_starts, first_keys[:, -q_length:])
+
+
+def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
+    """Sampling pads its rows and does not pack them, so it gets the mask of `sdpa`."""
+    if arguments["attention_mask"] is not None or arguments["q_length"] != arguments["kv_length"]:
+        return sdpa_mask(**arguments)
+    return _make_causal_mask(**arguments)
+
+
+def _attend_natively(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask | Tensor | None, **options: Any
+) -> tuple[Tensor, None]:
+    """Return the attention [B, Q, H, D] of queries [B, H, Q, D], computed for each document on its own."""
+    if not isinstance(mask, CausalMask):
+        return _call_sdpa(module, query, key, value, mask, **options)
+    if not mask.first_keys.any():
+        return _call_sdpa(module, query, key, value, None, **options)
+
+    batch_size, num_heads, length, _ = query.shape
+    row_starts = length * torch.arange(batch_size).unsqueeze(1)
+    bounds = [*torch.unique_consecutive(mask.document_starts + row_starts).tolist(), batch_size * length]
+    lengths = [stop - start for start, stop in pairwise(bounds)]
+    # The rows are joined and split again, because the gradient of each slice would be as large as the whole.
+    documents = [torch.split(x.transpose(1, 2).flatten(end_dim=1), lengths) for x in (query, key, value)]
+    first_keys = torch.split((mask.first_keys - mask.document_starts).flatten(), lengths)
+    outputs = []
+    for *tensors, firsts in zip(*documents, first_keys, strict=True):
+        window = None
+        if firsts[-1]:  # The document is longer than a sliding window.
+            window = torch.ones((1, 1, len(firsts), len(firsts)), dtype=torch.bool, device=query.device)
+            window.tril_().triu_(int(firsts[-1]) + 1 - len(firsts))
+        own_query, own_key, own_value = (x.unsqueeze(0).transpose(1, 2) for x in tensors)
+        outputs.append(_call_sdpa(module, own_query, own_key, own_value, window, **options)[0])
+    return torch.cat(outputs, dim=1).view(batch_size, length, num_heads, -1), None
+
+
+def _call_sdpa(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
+) -> tuple[Tensor, None]:
+    """Call `sdpa` so that it keeps no scores. In fp32, CUDA has no fused kernel for heads that share their keys."""
+    is_fp32_on_cuda = query.is_cuda and not torch.is_autocast_enabled("cuda")
+    if is_fp32_on_cuda and query.shape[2] > 1 and use_gqa_in_sdpa(mask, key, value):
+        key, value = (repeat_kv(x, query.shape[1] // x.shape[1]) for x in (key, value))
+    return sdpa_attention_forward(module, query, key, value, mask, **options)
+
+
+def _attend_portably(
+    _module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: CausalMask | Tensor,
+    *,
+    scaling: float,
+    softcap: float | None = None,
+    s_aux: Tensor | None = None,
+    **_: object,
+) -> tuple[Tensor, None]:
+    """Return the attention [B, Q, H, D] of queries [B, H, Q, D]. `s_aux` is the sinks of gpt-oss."""
+    if isinstance(mask, Tensor):  # Qwen4 selects the keys of each query, and gives an additive mask [B, 1, Q, K].
+        zeros = torch.zeros((len(key), key.shape[2]), dtype=torch.int64)
+        mask = CausalMask(zeros, zeros[:, : query.shape[2]], selected=mask.squeeze(1) == 0)
+    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux), None
+
+
+AttentionInterface.register(_NATIVE, _attend_natively)
+AttentionMaskInterface.register(_NATIVE, _make_native_mask)
+AttentionInterface.register(_UNPACKED, _call_sdpa)  # The rows of a recurrent model are never packed.
+AttentionMaskInterface.register(_UNPACKED, sdpa_mask)
+AttentionInterface.register(_PORTABLE, _attend_portably)
+AttentionMaskInterface.register(_PORTABLE, _make_causal_mask)

@@ -1,0 +1,217 @@
+"""Layers whose frozen weights are stored in another form than the type in which they compute.
+
+Such a layer decodes a chunk of its matrix at a time, in the forward pass and again in the backward pass. So a base
+model of 16 or 4 bits is never copied to fp32, and still gives the results of its fp32 copy.
+
+In the portable class, `_ExactLinear` also rounds each chunk for an exact product. Here `scales` always means those of
+a 4-bit format. The scales of that rounding are in `_Rounding`.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils._python_dispatch import _disable_current_modes
+from transformers.pytorch_utils import Conv1D
+
+from sentinel_market.train.compute import kernels, products
+from sentinel_market.train.models.quantization import NF4_BLOCK, dequantize
+from sentinel_market.train.models.quantized_files import is_experts, is_transposed
+
+MATRIX_LAYERS: Final = (nn.Linear, Conv1D, nn.Embedding)
+SCALES_SUFFIX: Final = "_scales"
+
+# For a larger copy, glibc would map fresh pages each time.
+_CPU_DECODED_ELEMENTS: Final = 1 << 22
+# Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.
+_GPU_DECODED_ELEMENTS: Final = 1 << 26
+# The mean of a head's rows is estimated from about this many of them.
+_CENTER_SAMPLES: Final = 1024
+_ROUNDINGS: Final = "_roundings"
+"""The attribute in which a layer of the portable class has the `_Rounding` of each of its matrices."""
+
+
+def max_decoded_elements(device_type: str) -> int:
+    """Return the number of weights that a device of this type, such as `cpu` or `cuda`, decodes at once."""
+    return _CPU_DECODED_ELEMENTS if device_type == "cpu" else _GPU_DECODED_ELEMENTS
+
+
+def decode_on_use(model: nn.Module) -> None:
+    """Make all `MATRIX_LAYERS` with a frozen matrix compute in the type of autocast, or else in fp32."""
+    for layer in model.modules():
+        if isinstance(layer, MATRIX_LAYERS) and not layer.weight.requires_grad:
+            layer.forward = partial(_embed if isinstance(layer, nn.Embedding) else _project, layer)  # type: ignore[method-assign]
+
+
+def use_exact_products(model: Any) -> None:
+    """Make the frozen matrices of a model, and its head, compute in the portable class. Call `decode_on_use` first."""
+    head = model.get_output_embeddings()
+    head.forward = partial(_project, head)  # Also a head that trains needs centering.
+    for layer in model.modules():
+        if isinstance(layer, nn.Linear | Conv1D) or is_experts(layer):
+            setattr(layer, _ROUNDINGS, defaultdict(partial(_Rounding, is_centered=layer is head)))
+
+
+def _embed(layer: Any, ids: Tensor) -> Tensor:
+    """Run the layer's own code on an fp32 table of the rows that are needed. Some families scale the rows there."""
+    small_layer = copy.copy(layer)
+    small_layer._parameters = {"weight": functional.embedding(ids.flatten(), layer.weight).float()}
+    small_layer.padding_idx = None
+    rows: Tensor = type(layer).forward(small_layer, torch.arange(ids.numel(), device=ids.device).view(ids.shape))
+    return rows
+
+
+def _project(layer: Any, inputs: Tensor) -> Tensor:
+    """Apply a frozen linear layer: [..., in] -> [..., out]."""
+    return _linear(inputs, *_get_matrix(layer, "weight"), layer.bias, rounding=_get_rounding(layer, "weight"))
+
+
+def project_expert(experts: nn.Module, name: str, index: int, inputs: Tensor) -> Tensor:
+    """Apply one expert's part of the frozen stack `name`, without a bias: [rows, in] -> [rows, out]."""
+    weights, scales = _get_matrix(experts, name)
+    scales = None if scales is None else scales[index]
+    return _linear(inputs, weights[index], scales, None, rounding=_get_rounding(experts, (name, index)))
+
+
+def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
+    """Return a matrix [..., out, in] and None, or its codes and its scales."""
+    weight, scales = getattr(layer, name), getattr(layer, name + SCALES_SUFFIX, None)
+    return (weight.mT if scales is None and is_transposed(layer) else weight), scales
+
+
+def _get_rounding(layer: Any, key: object) -> _Rounding | None:
+    roundings = vars(layer).get(_ROUNDINGS)
+    return None if roundings is None else roundings[key]
+
+
+def _linear(
+    inputs: Tensor, weight: Tensor, scales: Tensor | None, bias: Tensor | None, *, rounding: _Rounding | None
+) -> Tensor:
+    outputs: Tensor
+    if rounding is not None:
+        outputs = _ExactLinear.apply(inputs, weight, scales, rounding)  # type: ignore[no-untyped-call]
+        return outputs if bias is None else outputs + bias
+    device_type = inputs.device.type
+    has_autocast = torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type)
+    dtype = torch.get_autocast_dtype(device_type) if has_autocast else torch.float32
+    if weight.dtype == dtype:
+        return functional.linear(inputs, weight, bias)
+    outputs = _DecodingLinear.apply(inputs.to(dtype), weight, scales)  # type: ignore[no-untyped-call]
+    return outputs if bias is None else outputs + bias.to(dtype)
+
+
+class _DecodingLinear(torch.autograd.Function):
+    """A linear layer that saves the stored matrix for the backward pass. Autograd would save the decoded one."""
+
+    @staticmethod
+    def forward(context: Any, inputs: Tensor, weight: Tensor, scales: Tensor | None) -> Tensor:
+        context.save_for_backward(weight, scales)
+        chunks = _chunks(weight, inputs.shape[-1])
+        if len(chunks) == 1:
+            return functional.linear(inputs, _decode(weight, scales, chunks[0], inputs.dtype))
+        # Parts that were kept until a concatenation would lie between the decoded chunks, and fragment the heap.
+        outputs = inputs.new_empty((*inputs.shape[:-1], len(weight)))
+        for rows in chunks:
+            outputs[..., rows] = functional.linear(inputs, _decode(weight, scales, rows, inputs.dtype))
+        return outputs
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        weight, scales = context.saved_tensors
+        width = weight.shape[1] if scales is None else 2 * weight.shape[1]
+        chunks = _chunks(weight, width)
+        if len(chunks) == 1:
+            return gradient @ _decode(weight, scales, chunks[0], gradient.dtype), None, None
+        total = gradient.new_zeros((*gradient.shape[:-1], width), dtype=torch.float32)
+        for rows in chunks:
+            total += gradient[..., rows] @ _decode(weight, scales, rows, gradient.dtype)
+        return total.to(gradient.dtype), None, None
+
+
+@dataclass
+class _Rounding:
+    """The scales with which the portable class rounds a frozen matrix, for each direction. Its first use finds them.
+
+    Attributes:
+        is_centered: Whether the backward pass subtracts the mean row from the matrix. A head needs that, because
+            thousands of tiny probabilities round to zero, and all its rows share a large mean.
+    """
+
+    is_centered: bool
+    forward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
+    backward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
+    center: Tensor | None = None
+
+
+class _ExactLinear(torch.autograd.Function):
+    """A linear layer of the portable class, which rounds each block of its matrix as it decodes it."""
+
+    @staticmethod
+    def forward(context: Any, inputs: Tensor, weight: Tensor, scales: Tensor | None, rounding: _Rounding) -> Tensor:
+        context.rounding = rounding = _Rounding(rounding.is_centered) if weight.requires_grad else rounding
+        context.save_for_backward(weight, scales, inputs if weight.requires_grad else None)
+        width = inputs.shape[-1]
+        with _disable_current_modes():
+            outputs = products.matmul_stored(
+                inputs.reshape(-1, width),
+                lambda ins, outs: _decode_block(weight, scales, outs, ins).mT,  # This is a block of the transpose.
+                inputs.new_zeros(len(weight)),
+                known_scales=rounding.forward,
+                chunk_size=_count_columns(width, inputs.device),
+            )
+            # This is `view`, but autograd would forbid changing a view in place.
+            result: Tensor = torch.ops.aten._unsafe_view(outputs, (*inputs.shape[:-1], len(weight)))
+        return result
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None, None]:
+        (weight, scales, inputs), rounding = context.saved_tensors, context.rounding
+        width = weight.shape[1] if scales is None else 2 * weight.shape[1]
+        with _disable_current_modes():
+            rows = gradient.reshape(-1, len(weight))
+            if rounding.is_centered and rounding.center is None:
+                sampled = slice(0, len(weight), max(1, len(weight) // _CENTER_SAMPLES))
+                rounding.center = kernels.mean(_decode_block(weight, scales, sampled, slice(0, width)).float(), [0])
+            result = products.matmul_stored(
+                rows,
+                partial(_decode_block, weight, scales),
+                rows.new_zeros(width) if rounding.center is None else rounding.center,
+                known_scales=rounding.backward,
+                chunk_size=_count_columns(len(weight), rows.device),
+            )
+            if rounding.center is not None:
+                result.add_(kernels.total(rows, [1], keepdim=True) * rounding.center)
+            weight_gradient = None if inputs is None else products.matmul(rows.T, inputs.reshape(-1, width))
+            return result.view(*gradient.shape[:-1], width), weight_gradient, None, None
+
+
+def _count_columns(num_terms: int, device: torch.device) -> int:
+    """Return the columns of a block in a product with this many terms. No block of 4 bits is divided."""
+    columns = max_decoded_elements(device.type) // min(num_terms, products.MAX_TERMS)
+    return max(1, columns // NF4_BLOCK) * NF4_BLOCK
+
+
+def _decode_block(weight: Tensor, scales: Tensor | None, rows: slice, columns: slice) -> Tensor:
+    """Return a block of a matrix [out, in], in bf16 or fp32."""
+    if scales is None:
+        block = weight[rows, columns]
+        return block if block.dtype == torch.bfloat16 else block.float()
+    size = 2 * weight.shape[1] // scales.shape[1]
+    codes = weight[rows, columns.start // 2 : columns.stop // 2]
+    return dequantize(codes, scales[rows, columns.start // size : columns.stop // size])
+
+
+def _chunks(weight: Tensor, width: int) -> list[slice]:
+    size = max(1, max_decoded_elements(weight.device.type) // width)
+    return list(products.split(len(weight), size))
+
+
+def _decode(weight: Tensor, scales: Tensor | None, rows: slice, dtype: torch.dtype) -> Tensor:
+    return weight[rows].to(dtype) if scales is None else dequantize(weight[rows], scales[rows], dtype)

@@ -1,0 +1,115 @@
+"""The inputs of a step, and the shuffled order of batches that all replicas share.
+
+The replicas take turns in one order, which follows from the job's seed, so a verifier can load the batch of any step
+and batches are never sent. In shapes, B is the microbatch size, T the sequence length, and D the hidden size.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+import blake3
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, ObjectiveName
+from sentinel_market.train.data.corpus import IGNORED, Sequences
+from sentinel_market.train.engine.completions import Prompts
+from sentinel_market.train.engine.config import TrainingConfig
+
+
+@dataclass(frozen=True)
+class Microbatch:
+    """What one pipeline stage needs for one forward and backward pass.
+
+    `activation` and `output_gradient` are fp32 where a `Stage` gets them, and codes in a step's batch.
+
+    Attributes:
+        tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see `data.corpus`).
+        targets: int64, shape [B, T]. Positions without a loss hold `IGNORED`.
+        activation: Shape [B, T, D], from the previous stage. The first stage has none.
+        output_gradient: Shape [B, T, D], from the next stage. The last stage has none. If another stage lacks
+            it, that stage runs only its forward pass.
+        advantages: fp32, shape [B], if the rows end with sampled completions.
+    """
+
+    tokens: Tensor
+    targets: Tensor
+    activation: Tensor | None = None
+    output_gradient: Tensor | None = None
+    advantages: Tensor | None = None
+
+
+@dataclass(frozen=True)
+class Batch:
+    """The microbatches of a step, or some of them. The loss is a mean over the `num_targets` of the whole step.
+
+    A step that samples has only `prompts`. Its microbatches follow from the completions, and are never published.
+
+    Attributes:
+        reference_adapter: That of the job's `Corpus`. It is an input of each step, so claims and evidence cover it.
+    """
+
+    microbatches: tuple[Microbatch, ...]
+    num_targets: int
+    prompts: Prompts | None = None
+    reference_adapter: Tensor | None = None
+
+
+def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1) -> int:
+    """Return the index of the batch that a replica reads after it has read `cursor` batches.
+
+    `num_replicas` is the job's number, also while a replica has no worker. If it changed, batches would repeat.
+
+    Raises:
+        ValueError: The job has no such replica.
+    """
+    if not 0 <= replica < num_replicas:
+        raise ValueError(f"there is no replica {replica} among {num_replicas}")
+    return cursor * num_replicas + replica
+
+
+def load_batch(sequences: Sequences, index: int, config: TrainingConfig) -> Batch:
+    """Return the batch with this index in the shuffled order, for an objective that does not sample."""
+    rows = batch_rows(len(sequences), index, config)
+    return make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
+
+
+def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:
+    """Return the rows of the data in the batch with this index. Each row comes once in each epoch."""
+    rows = []
+    for position in range(index * config.rows_per_step, (index + 1) * config.rows_per_step):
+        epoch, offset = divmod(position, num_rows)
+        rows.append(int(_shuffled_rows(config.seed, epoch, num_rows)[offset]))
+    return rows
+
+
+def make_batch(
+    sequences: Sequences, rows: list[int], microbatch_size: int, *, objective: ObjectiveName = DEFAULT_OBJECTIVE
+) -> Batch:
+    """Split these rows into microbatches. Each ends at its last target, so a long row lengthens only its own."""
+    microbatches = []
+    num_targets = 0
+    for start in range(0, len(rows), microbatch_size):
+        tokens, targets = sequences.take(rows[start : start + microbatch_size])
+        target_columns = (targets != IGNORED).nonzero()[:, 1]
+        length = int(target_columns.max()) + 1
+        microbatches.append(Microbatch(tokens[:, :length].contiguous(), targets[:, :length].contiguous()))
+        num_targets += count_targets(targets, objective)
+    return Batch(tuple(microbatches), num_targets)
+
+
+def count_targets(targets: Tensor, objective: ObjectiveName) -> int:
+    """Return the number of losses of these targets (int64, shape [B, T]): one for each pair or each target token."""
+    if OBJECTIVES[objective].uses_pairs:
+        return len(targets)
+    return int((targets != IGNORED).sum())
+
+
+@lru_cache(maxsize=4)
+def _shuffled_rows(seed: int, epoch: int, num_rows: int) -> NDArray[np.intp]:
+    """Return a permutation from a BLAKE3 stream. A library's random numbers may change with its version."""
+    stream = blake3.blake3(f"sentinel-market/order/v1/{seed}/{epoch}".encode()).digest(length=8 * num_rows)
+    return np.argsort(np.frombuffer(stream, dtype="<u8"), kind="stable")

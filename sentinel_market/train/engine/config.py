@@ -1,0 +1,45 @@
+"""The settings that decide what a training step computes. `inputs.training_config` makes them from a job file."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from sentinel_market.train.config.spec import TrainingSection
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainingConfig(TrainingSection):
+    """A job's hyperparameters, with the two values from other parts of the job file that a step needs.
+
+    `TrainingSection` declares each hyperparameter with its default and its range, which reading a job file enforces.
+
+    Attributes:
+        seed: The random seed for the order of the batches and for the initial weights.
+        steps_before: The steps of the jobs that this one continues. They count in the schedule and in `warmup_steps`.
+    """
+
+    seed: int = 0
+    steps_before: int = 0
+
+    def clipping_bound(self, num_stages: int) -> float:
+        """Return the norm to which each pipeline stage clips its gradient. The total stays within `max_grad_norm`."""
+        return self.max_grad_norm / math.sqrt(num_stages)
+
+    def learning_rate_at(self, position: int) -> float:
+        """Return the rate after `position` steps of this job: a linear warm-up, then a cosine to the last step."""
+        step = self.steps_before + position
+        if step < self.warmup_steps:
+            return round(self.learning_rate * (step + 1) / self.warmup_steps, 12)
+        span = self.steps_before + self.steps - 1 - self.warmup_steps
+        progress = min(1.0, (step - self.warmup_steps) / span) if span > 0 else 1.0
+        share = 0.5 * (1.0 + _cosine(math.pi * progress))
+        return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
+
+
+def _cosine(x: float) -> float:
+    """Return the cosine of x from 0 to pi by its Taylor series. The last bit of `math.cos` depends on the system."""
+    result = 1.0
+    for n in range(32, 0, -2):
+        result = 1.0 - result * x * x / (n * (n - 1))
+    return result

@@ -1,0 +1,52 @@
+"""The outputs of a microbatch, and the clipping of a step's gradient."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.codecs.gradients import squared_block_norms
+from sentinel_market.train.engine.tensors import NonFiniteError
+
+
+@dataclass(frozen=True)
+class MicrobatchOutput:
+    """What a stage computes from one microbatch. All tensors are on the CPU.
+
+    `activation` and `input_gradient` are fp32 where a `Stage` returns them, and codes in all that is published.
+
+    Attributes:
+        losses: Shape [n], in nats, one for each target. Only the last stage has them.
+        activation: Shape [B, T, D], for the next stage.
+        input_gradient: Shape [B, T, D], for the previous stage.
+    """
+
+    losses: Tensor | None = None
+    activation: Tensor | None = None
+    input_gradient: Tensor | None = None
+
+
+def present_tensors(item: Microbatch | MicrobatchOutput) -> dict[str, Tensor]:
+    """Return the fields that hold a tensor, by name."""
+    return {name: tensor for name, tensor in vars(item).items() if tensor is not None}
+
+
+def gradient_norm(gradient: Tensor) -> float:
+    """Return the L2 norm of a gradient (fp32, shape [N]). It has the same bits on every machine."""
+    return math.sqrt(math.fsum(squared_block_norms(gradient).tolist()))
+
+
+def clip_gradient(gradient: Tensor, bound: float) -> Tensor:
+    """Scale a gradient (fp32, shape [N]) down to the norm `bound`, by the formula of `torch.nn.utils.clip_grad_norm_`.
+
+    Raises:
+        NonFiniteError: The norm is NaN or overflows.
+    """
+    norm = gradient_norm(gradient)
+    if not math.isfinite(norm):
+        raise NonFiniteError("the norm of the gradient is NaN or Inf")
+    factor = bound / (norm + 1e-6)
+    return gradient if factor >= 1 else gradient * factor

@@ -1,0 +1,329 @@
+"""A plain `transformers` and `peft` module over the shared base model: the whole model, or one pipeline stage of it."""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import save_on_cpu
+from torch.utils.checkpoint import checkpoint
+from transformers.modeling_outputs import BaseModelOutputWithPastAndCrossAttentions
+
+from sentinel_market.train.compute.portable import portable_arithmetic
+from sentinel_market.train.config.spec import ModelSection, Precision
+from sentinel_market.train.data.corpus import position_ids, token_ids
+from sentinel_market.train.engine.attention import use_own_attention
+from sentinel_market.train.engine.base_weights import decode_on_use, load_frozen, scale_names, use_exact_products
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.experts import run_experts_in_order
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
+from sentinel_market.train.engine.precision import autocast
+from sentinel_market.train.engine.sampling import sample_tokens
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.tokens import use_token_rows
+from sentinel_market.train.models.adapters import TOKEN_ROWS
+from sentinel_market.train.models.architecture import get_layers, get_meta_model
+from sentinel_market.train.models.families import get_family
+from sentinel_market.train.models.layout import get_parameter_specs, get_stage_parameters, stage_layers
+from sentinel_market.utils.memory import release_free_memory
+
+
+class StageModel(nn.Module, Stage):
+    """A stage that computes in this process.
+
+    It runs the forward pass of `transformers` and skips the layers of other stages. It stays in evaluation mode,
+    because a step with dropout could not be replayed.
+
+    Args:
+        section: The model of the job. Its base model must be on this machine.
+        checkpoint_activations: Save memory by computing each layer again in the backward pass. It changes no bit.
+        precision: With bf16, a GPU holds the frozen linear layers in that type. Otherwise they keep their stored type.
+        portable: Compute with `compute.portable`, which gives the same bits on every machine.
+        max_kept: The most forward passes of a pipeline stage whose graphs wait for their backward passes. Further ones
+            are repeated then, which changes no bit. With `checkpoint_activations`, a GPU's graphs wait on the host.
+
+    Attributes:
+        trained_parameters: The parameters of `specs`, in the same order.
+        is_reference: Whether the model is inside `as_reference`.
+
+    Raises:
+        ConfigError: The base model is missing.
+    """
+
+    def __init__(
+        self,
+        section: ModelSection,
+        stage: int = 0,
+        num_stages: int = 1,
+        *,
+        device: str = "cpu",
+        checkpoint_activations: bool = False,
+        precision: Precision = "fp32",
+        portable: bool = False,
+        max_kept: int = 0,
+    ) -> None:
+        nn.Module.__init__(self)
+        Stage.__init__(self, section, stage, num_stages, get_parameter_specs(section, stage, num_stages))
+        self.device = torch.device(device)
+        self.portable = portable
+        self.max_kept = max_kept
+        self._keeps_on_host = checkpoint_activations and self.device.type == "cuda"
+        # For each forward pass that awaits its backward pass, this has the inputs and the result, if they are kept.
+        self._pending: deque[tuple[Microbatch, Tensor] | None] = deque()
+        self._reference: list[Tensor] | None = None
+        self.is_reference = False
+        self._own_layers = stage_layers(section, stage, num_stages)
+        self.transformer = self._build_transformer(precision)
+        decode_on_use(self.transformer)
+        if portable:
+            use_exact_products(self.transformer)
+        use_own_attention(self.transformer, portable=portable, is_recurrent=get_family(section).is_recurrent)
+        run_experts_in_order(self.transformer)
+        use_token_rows(self.transformer, section.trainable_tokens)
+        self.to(self.device)
+        self.eval()
+        self.trained_parameters = [self.transformer.get_parameter(spec.name) for spec in self.specs]
+        if checkpoint_activations:
+            for index in self._own_layers:
+                layer = get_layers(self.transformer)[index]
+                layer.forward = partial(_run_checkpointed, layer.forward)
+
+    def _build_transformer(self, precision: Precision) -> Any:
+        """Copy the meta model, with real parameters and without the parts of other stages."""
+        template = get_meta_model(self.section)
+        own_names = get_stage_parameters(self.section, self.stage, self.num_stages)
+        trained_names = {spec.name for spec in self.specs}
+
+        replacements: dict[int, Any] = {}
+        for name, parameter in template.named_parameters():
+            if name in trained_names:
+                value = torch.zeros(parameter.shape, device=self.device)
+            elif name in own_names:
+                value = self._load_frozen(name, precision).to(self.device)
+            else:
+                value = torch.zeros((), device=self.device).expand(parameter.shape)  # These zeros take no memory.
+            replacements[id(parameter)] = nn.Parameter(value, requires_grad=name in trained_names)
+        for index, layer in enumerate(get_layers(template)):
+            if index not in self._own_layers:
+                replacements[id(layer)] = _Skipped()
+        # As the memo of `deepcopy`, `replacements` puts each value in place of the object with that id.
+        transformer = copy.deepcopy(template, replacements)
+        for name in scale_names(self.section, own_names):
+            module, _, attribute = name.rpartition(".")
+            scales = nn.Parameter(self._load_frozen(name, precision).to(self.device), requires_grad=False)
+            transformer.get_submodule(module).register_parameter(attribute, scales)
+        return transformer
+
+    def _load_frozen(self, name: str, precision: Precision) -> Tensor:
+        """Return a frozen parameter on the CPU. A matrix that keeps its type stays in the file that is mapped."""
+        return load_frozen(self.section, name, device=self.device, precision=precision)
+
+    def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:
+        """Return the activation: fp32, shape [B, T, D]. All three tensors are on the model's device.
+
+        The activation of the last stage is the input of `compute_logits`.
+
+        Args:
+            tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see `data.corpus`).
+                Every stage needs these marks.
+            activation: fp32, shape [B, T, D], from the previous stage. The first stage gets None.
+        """
+        layers = get_layers(self.transformer)
+        inputs = {"input_ids": token_ids(tokens)} if activation is None else {"inputs_embeds": activation.detach()}
+        # transformers keeps attention inside each document, which it finds where the positions restart at 0.
+        positions = position_ids(starts=tokens < 0)
+        outputs: list[Tensor] = []
+        # A stage begins and ends between two layers, whatever a family computes before its first and after its last.
+        # So one hook feeds `activation` into the skipped layer before the stage, and another captures the input of the
+        # skipped layer after it.
+        with ExitStack() as hooks:
+            if activation is not None:
+                layer_before = layers[self._own_layers.start - 1]
+                # Autocast shares one cast among the uses of a leaf tensor, which changes how its gradient is rounded.
+                # FSDP2 never passes a leaf to a layer, so a single device must not either.
+                hooks.enter_context(layer_before.register_forward_pre_hook(lambda *_: (activation.clone(),)))
+            if not self.is_last:
+                layer_after = layers[self._own_layers.stop]
+                hooks.enter_context(layer_after.register_forward_pre_hook(lambda _, args: outputs.append(args[0])))
+            result = self.transformer.base_model(**inputs, position_ids=positions, use_cache=False)
+        output: Tensor = result.last_hidden_state if self.is_last else outputs[0]
+        return output.float()
+
+    def compute_logits(self, activation: Tensor) -> Tensor:
+        """Return the logits [n, V] of n activations (fp32, shape [n, D]). Under autocast the logits have 16 bits."""
+        # The family's own forward pass runs without its body, because some families scale or cap their logits.
+        head = copy.copy(self.transformer)
+        head._modules = self.transformer._modules | {self.transformer.base_model_prefix: _EmptyBody()}
+        logits: Tensor = head.forward(inputs_embeds=activation.unsqueeze(0)).logits.squeeze(0)
+        return logits
+
+    @torch.no_grad()
+    def load_weights(self, weights: Tensor) -> None:
+        self._pending.clear()
+        self._reference = None
+        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
+            parameter.copy_(spec.view(weights))
+            parameter.grad = None
+
+    def sample(
+        self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+    ) -> tuple[Tensor, Tensor]:
+        return sample_tokens(self, prompts, config, index)
+
+    def load_reference(self, weights: Tensor) -> None:
+        self._reference = [self._copy_input(spec.view(weights)) for spec in self.specs]
+
+    @contextmanager
+    def as_reference(self) -> Iterator[None]:
+        """Compute as the reference model, with no graph: with the adapter of `load_reference`, or else with none."""
+        self._toggle_reference()
+        try:
+            with torch.no_grad():
+                yield
+        finally:
+            self._toggle_reference()
+
+    def _toggle_reference(self) -> None:
+        self.is_reference = not self.is_reference
+        if self._reference is None:
+            # The public switch of `peft` would change `requires_grad`, on which sharding relies.
+            layers: list[Any] = [module for module in self.modules() if _has_adapter(module)]
+            for layer in layers:
+                layer._disable_adapters = self.is_reference
+            return
+        for index, parameter in enumerate(self.trained_parameters):
+            parameter.data, self._reference[index] = self._reference[index], parameter.data
+        torch.clear_autocast_cache()  # It has the 16-bit copies of the other values.
+
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        return [self.run_microbatch(microbatch, config, num_targets) for microbatch in microbatches]
+
+    def run_microbatch(
+        self, microbatch: Microbatch, config: TrainingConfig, num_targets: int | None
+    ) -> MicrobatchOutput:
+        """Run one microbatch forward, and backward unless `num_targets` or its output gradient is missing."""
+        with portable_arithmetic() if self.portable else nullcontext():
+            is_forward_only = not self.is_last and microbatch.output_gradient is None
+            if is_forward_only and num_targets is not None and self.max_kept:
+                return self._run_forward_and_keep(microbatch, config, num_targets)
+            if microbatch.output_gradient is not None and self._pending and (kept := self._pending.popleft()):
+                inputs, result = kept
+                torch.autograd.backward(result, self._copy_input(microbatch.output_gradient))
+                return self._make_output(inputs, result)
+
+            inputs, start_gradient = self._prepare(microbatch, num_targets)
+            # A training pass always builds its graph, because torch may choose other kernels without one.
+            with torch.set_grad_enabled(num_targets is not None), autocast(self.device, config.precision):
+                result = self._compute_result(inputs, config)
+            if start_gradient is not None:
+                torch.autograd.backward(result, start_gradient.expand_as(result))
+        return self._make_output(inputs, result)
+
+    def _run_forward_and_keep(
+        self, microbatch: Microbatch, config: TrainingConfig, num_targets: int
+    ) -> MicrobatchOutput:
+        """Run a forward pass, and keep its graph for the backward pass if there is room."""
+        has_room = sum(kept is not None for kept in self._pending) < self.max_kept
+        inputs, _ = self._prepare(microbatch, num_targets)
+        saving = save_on_cpu(pin_memory=True) if has_room and self._keeps_on_host else nullcontext()
+        with torch.enable_grad(), autocast(self.device, config.precision), saving:
+            result = self._compute_result(inputs, config)
+        self._pending.append((inputs, result) if has_room else None)
+        return self._make_output(inputs, result)
+
+    def _prepare(self, microbatch: Microbatch, num_targets: int | None) -> tuple[Microbatch, Tensor | None]:
+        """Return the inputs on the device, and the gradient with which the backward pass starts, if there is one."""
+        start_gradient = None
+        if num_targets is not None and self.is_last:
+            start_gradient = torch.tensor(1 / num_targets, device=self.device)  # The loss is the mean over the step.
+        elif num_targets is not None and microbatch.output_gradient is not None:
+            start_gradient = self._copy_input(microbatch.output_gradient)
+        activation = None
+        if microbatch.activation is not None:
+            activation = self._copy_input(microbatch.activation).requires_grad_(num_targets is not None)
+        tokens = microbatch.tokens.to(self.device)
+        return replace(microbatch, tokens=tokens, activation=activation, output_gradient=None), start_gradient
+
+    def _compute_result(self, inputs: Microbatch, config: TrainingConfig) -> Tensor:
+        """Return the losses [n] of the last stage, or the activation [B, T, D] of another."""
+        if self.is_last:
+            return TRAINING_OBJECTIVES[config.objective].compute_losses(self, inputs, config)
+        activation: Tensor = self(inputs.tokens, inputs.activation)
+        return activation
+
+    def _make_output(self, inputs: Microbatch, result: Tensor) -> MicrobatchOutput:
+        input_gradient = None
+        if inputs.activation is not None and inputs.activation.grad is not None:
+            input_gradient = inputs.activation.grad.cpu()
+        if self.is_last:
+            return MicrobatchOutput(losses=result.detach().cpu(), input_gradient=input_gradient)
+        return MicrobatchOutput(activation=result.detach().cpu(), input_gradient=input_gradient)
+
+    def accumulated_gradient(self) -> Tensor:
+        return self._flatten_gradients().cpu()
+
+    def _flatten_gradients(self) -> Tensor:
+        """Return the parameters' gradients as one vector [N] on the device. Adding them to +0 turns -0 into +0."""
+        flat = torch.zeros(self.size, device=self.device)
+        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
+            if parameter.grad is not None:
+                spec.view(flat).add_(parameter.grad)
+        return flat
+
+    def _copy_input(self, tensor: Tensor) -> Tensor:
+        """Copy a tensor to fresh memory on the device, because kernels may round by its strides and its alignment."""
+        return tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
+
+
+def _run_checkpointed(forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+    """Run a layer, and keep only its input for the backward pass, if there will be one."""
+    if not torch.is_grad_enabled():
+        return forward(*args, **kwargs)
+    output: Tensor = checkpoint(_run_layer, forward, *args, use_reentrant=False, **kwargs)
+    return output
+
+
+def _has_adapter(module: nn.Module) -> bool:
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    return isinstance(module, BaseTunerLayer) or hasattr(module, TOKEN_ROWS)
+
+
+def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) -> Tensor:
+    """Run a checkpointed layer, after returning the freed activations of the previous one to the system."""
+    if isinstance(args[0], Tensor) and args[0].is_cpu:
+        release_free_memory()
+    return forward(*args, **kwargs)
+
+
+class _Skipped(nn.Module):
+    """This module stands in for a part of another stage, and returns its input."""
+
+    def forward(self, hidden_states: Tensor, *_args: object, **_kwargs: object) -> Tensor:
+        return hidden_states
+
+
+class _EmptyBody(nn.Module):
+    """This module stands in for all that comes before the head, and returns its input."""
+
+    def forward(self, *_args: object, inputs_embeds: Any, **_kwargs: object) -> object:
+        return _BodyOutput(last_hidden_state=inputs_embeds)
+
+
+@dataclass
+class _BodyOutput(BaseModelOutputWithPastAndCrossAttentions):
+    """All fields that the head of some family passes on."""
+
+    router_logits: None = None
+    shared_kv_states: None = None

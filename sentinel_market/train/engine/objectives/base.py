@@ -1,0 +1,66 @@
+"""The interface of an objective. Its defaults are those of an objective that learns from fixed sequences."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
+from sentinel_market.train.data.corpus import Corpus, Sequences
+from sentinel_market.train.engine.batches import Batch, Microbatch, make_batch
+from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.objectives.losses import LanguageModel
+from sentinel_market.train.engine.stage import Stage
+
+
+class TrainingObjective(ABC):
+    """The batches, the loss and the validity rules of an entry of `config.objectives.OBJECTIVES`.
+
+    Verifiers call the same methods as workers, so none may draw random numbers or keep any state.
+    """
+
+    @abstractmethod
+    def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
+        """Run the last stage, and return the loss of each target: fp32, shape [n], on the model's device.
+
+        `batches.count_targets` gives n. The step minimizes the mean of all its losses.
+        """
+
+    def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
+        """Return why the objective cannot train on a well-formed corpus, as in "is not ...", or ""."""
+        return ""
+
+    def make_batch(
+        self, corpus: Corpus, part: Sequences, rows: list[int], *, index: int, config: TrainingConfig
+    ) -> Batch:
+        """Return the batch of these rows of a part of the corpus. `index` is its place in the job's order."""
+        return make_batch(part, rows, config.microbatch_size, objective=config.objective)
+
+    def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig) -> tuple[Batch, Completions | None]:
+        """Return the batch whose passes the step runs, and the completions that were sampled for it, if any."""
+        return batch, None
+
+    def compute_accuracy(self, losses: Tensor) -> float | None:
+        """Return a number from 0 to 1 for the held-out losses (fp32, shape [n]), if the objective defines one."""
+        return None
+
+    def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
+        """Raise MalformedError unless a batch of well-formed microbatches is one of this objective."""
+        return
+
+    def find_broken_rule(
+        self,
+        batch: Batch,
+        *,
+        outputs: Sequence[MicrobatchOutput],
+        completions: Completions | None,
+        gradient: Tensor | None,
+        config: TrainingConfig,
+    ) -> str | None:
+        """Return why the parts of a well-formed update cannot be honest, or None. It runs no model."""
+        has_negative_loss = any(output.losses is not None and output.losses.min() < 0 for output in outputs)
+        return "a loss is negative" if has_negative_loss else None

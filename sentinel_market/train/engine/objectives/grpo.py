@@ -1,0 +1,156 @@
+"""Group relative policy optimization (GRPO): sample a group of completions, and move towards the better ones.
+
+Source: Shao et al., "DeepSeekMath", arXiv 2402.03300. The loss is the default of TRL's `GRPOTrainer`: a mean over all
+sampled tokens of the step, with rewards scaled within each group, and no KL term. Each batch gets one update, so the
+importance ratio is 1, and clipping never applies.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from sentinel_market.train.config.graders import MAX_REWARD
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
+from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions, pad_rows
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.objectives.base import TrainingObjective
+from sentinel_market.train.engine.objectives.losses import (
+    LanguageModel,
+    compute_token_losses,
+    cross_entropy,
+    target_indices,
+)
+from sentinel_market.train.engine.stage import Stage
+
+# TRL adds this to the standard deviation of a group's rewards.
+_EPSILON: Final = 1e-4
+
+
+class Grpo(TrainingObjective):
+    """Each sampled token has one loss. Its value is minus the advantage, and only its gradient depends on the model."""
+
+    def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
+        assert config.sampling is not None
+        assert microbatch.advantages is not None
+        temperature = config.sampling.temperature
+        log_probs = -compute_token_losses(
+            model, microbatch, lambda logits, targets: cross_entropy(logits / temperature, targets)
+        )
+        rows = target_indices(microbatch) // microbatch.targets.shape[1]
+        advantages = microbatch.advantages.index_select(0, rows).to(model.device)
+        return -advantages * (log_probs - log_probs.detach()).exp()
+
+    def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
+        assert spec.training.sampling is not None
+        max_length = spec.model.seq_len - spec.training.sampling.max_tokens
+        if corpus.vocabulary is None or not corpus.vocabulary.is_vocabulary(spec.model.vocab_size):
+            return "lacks a valid table of the bytes of each token"
+        for part in (corpus.train, corpus.validation):
+            if part.references is None or not part.references.are_references(len(part)):
+                return "lacks a valid reference answer for each prompt"
+            if (part.tokens < 0).any() or (part.targets[:, max_length:] != IGNORED).any():
+                return f"is not prompts of at most {max_length} tokens"
+        return ""
+
+    def make_batch(
+        self, corpus: Corpus, part: Sequences, rows: list[int], *, index: int, config: TrainingConfig
+    ) -> Batch:
+        assert part.references is not None
+        assert corpus.vocabulary is not None
+        prompts = Prompts(
+            tokens=pad_rows([part.prompt(row) for row in rows]),
+            references=Texts.from_list(part.references.take(rows)),
+            vocabulary=corpus.vocabulary,
+            index=index,
+        )
+        return Batch((), 0, prompts)
+
+    def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig) -> tuple[Batch, Completions]:
+        assert batch.prompts is not None
+        completions = model.compute_completions(batch.prompts, config)
+        return make_policy_batch(batch.prompts, completions, config), completions
+
+    def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
+        assert batch.prompts is not None
+        batch.prompts.require_valid(section, config)
+
+    def find_broken_rule(
+        self,
+        batch: Batch,
+        *,
+        outputs: Sequence[MicrobatchOutput],
+        completions: Completions | None,
+        gradient: Tensor | None,
+        config: TrainingConfig,
+    ) -> str | None:
+        prompts, sampling = batch.prompts, config.sampling
+        assert prompts is not None
+        assert sampling is not None
+        assert completions is not None
+        for ids in completions.rows():
+            if any(token in sampling.stop_tokens for token in ids[:-1]):
+                return "a completion goes on after a stop token"
+            if ids[-1] not in sampling.stop_tokens and len(ids) < sampling.max_tokens:
+                return "a completion ends without a stop token"
+        if not torch.equal(completions.rewards, grade_completions(prompts, completions.tokens, sampling)):
+            return "a reward is not what the graders give"
+        has_advantage = any(compute_advantages(completions.rewards, sampling.group_size))
+        if gradient is not None and bool(gradient.any()) != has_advantage:
+            return "the gradient must be zero exactly if the rewards are equal in each group"
+        return None
+
+
+def compute_advantages(rewards: Tensor, group_size: int) -> list[float]:
+    """Return each reward's distance from the mean of its group, in standard deviations, the same on every machine.
+
+    Args:
+        rewards: int32, shape [C].
+    """
+    advantages = []
+    for group in rewards.view(-1, group_size).tolist():
+        # These exact integers are in units of 1 / (group_size * MAX_REWARD).
+        total = sum(group)
+        distances = [group_size * reward - total for reward in group]
+        deviation = math.sqrt(sum(distance * distance for distance in distances) / (group_size - 1))
+        advantages += [distance / (deviation + _EPSILON * group_size * MAX_REWARD) for distance in distances]
+    return advantages
+
+
+def make_policy_batch(prompts: Prompts, completions: Completions, config: TrainingConfig) -> Batch:
+    """Return the microbatches of prompts with their completions. Those without an advantage need no pass."""
+    assert config.sampling is not None
+    group_size = config.sampling.group_size
+    prompt_ids, completion_ids = prompts.rows(), completions.rows()
+    advantages = compute_advantages(completions.rewards, group_size)
+    learned = [row for row, advantage in enumerate(advantages) if advantage]
+    microbatches = []
+    for start in range(0, len(learned), config.microbatch_size):
+        rows = learned[start : start + config.microbatch_size]
+        pairs = [(prompt_ids[row // group_size], completion_ids[row]) for row in rows]
+        tokens = pad_rows([prompt + completion[:-1] for prompt, completion in pairs], 0)
+        targets = pad_rows([[IGNORED] * (len(prompt) - 1) + completion for prompt, completion in pairs], IGNORED)
+        row_advantages = torch.tensor([advantages[row] for row in rows])
+        microbatches.append(Microbatch(tokens.long(), targets.long(), advantages=row_advantages))
+    return Batch(tuple(microbatches), int(completions.lengths().sum()))
+
+
+def evaluate_reward(model: Stage, prompts: Prompts, config: TrainingConfig) -> float:
+    """Return the mean reward of greedy decoding, from 0 to 1, with the weights that the model has loaded."""
+    num_prompts = len(prompts.tokens)
+    total = 0
+    for start in range(0, num_prompts, config.batch_size):
+        rows = range(start, min(start + config.batch_size, num_prompts))
+        references = Texts.from_list(prompts.references.take(rows))
+        part = replace(prompts, tokens=prompts.tokens[rows.start : rows.stop], references=references)
+        total += int(model.compute_completions(part, config, greedy=True).rewards.sum())
+    return total / (MAX_REWARD * num_prompts)

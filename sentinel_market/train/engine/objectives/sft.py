@@ -1,0 +1,17 @@
+"""Supervised fine-tuning (SFT): the cross-entropy of the target tokens."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.objectives.base import TrainingObjective
+from sentinel_market.train.engine.objectives.losses import LanguageModel, compute_token_losses, cross_entropy
+
+
+class Sft(TrainingObjective):
+    """Each target token has one loss, in nats."""
+
+    def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
+        return compute_token_losses(model, microbatch, cross_entropy)

@@ -1,0 +1,82 @@
+"""An AdamW that gives the same bits on every IEEE machine and with any number of threads.
+
+Verifiers repeat each optimizer step of a worker, and must get the same weights. So the order of operations is part of
+the protocol. Each operation on the fp32 buffers is rounded once: there is no fused multiply-add and no fused kernel.
+Scalars are computed in fp64, and are rounded to fp32 where they meet a tensor.
+With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
+
+1. m <- m * beta1                    m <- m + grad * (1 - beta1)
+2. v <- v * beta2                    v <- v + (grad * grad) * (1 - beta2)
+3. weights <- weights - (weights * mask) * (lr * weight_decay)          mask: 1 on matrices, else 0
+4. d <- sqrt(v / (1 - beta2^t)) + eps
+5. weights <- weights - (m / d) * (lr / (1 - beta1^t))
+
+Powers are taken by repeated squaring, and the learning rate is rounded to 12 decimals, so that libm cannot differ.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from torch import Tensor
+
+from sentinel_market.train.engine.config import TrainingConfig
+
+
+def _power(base: float, exponent: int) -> float:
+    """Return an integer power by repeated squaring. The last bit of `**` depends on the system."""
+    result = 1.0
+    while exponent:
+        if exponent & 1:
+            result *= base
+        base *= base
+        exponent >>= 1
+    return result
+
+
+def adamw_step_(
+    weights: Tensor,
+    grad: Tensor,
+    *,
+    m: Tensor,
+    v: Tensor,
+    step: int,
+    lr: float,
+    config: TrainingConfig,
+    decay_mask: Tensor,
+) -> None:
+    """Update `weights` and the moments `m` and `v` in place. All tensors are fp32, shape [N].
+
+    Args:
+        step: The number of earlier steps, for the bias correction.
+        lr: The learning rate of this step.
+        decay_mask: 1 where weight decay applies, and 0 elsewhere.
+    """
+    correction1 = 1.0 - _power(config.beta1, step + 1)
+    correction2 = 1.0 - _power(config.beta2, step + 1)
+    # numpy takes half the time of torch here. And on some processors the last bit of torch's square root is wrong.
+    values, gradient, first, second, mask = (tensor.detach().numpy() for tensor in (weights, grad, m, v, decay_mask))
+    fp32 = np.float32
+    with np.errstate(all="ignore"):
+        # The numbers are those of the formulas in the module's docstring. `term` is the only temporary array.
+        # 1. Update the first moment, m.
+        term = gradient * fp32(1.0 - config.beta1)
+        first *= fp32(config.beta1)
+        first += term
+        # 2. Update the second moment, v.
+        np.multiply(gradient, gradient, out=term)
+        term *= fp32(1.0 - config.beta2)
+        second *= fp32(config.beta2)
+        second += term
+        # 3. Decay the weights.
+        if config.weight_decay:
+            np.multiply(values, mask, out=term)
+            term *= fp32(lr * config.weight_decay)
+            values -= term
+        # 4. Compute the denominator, d.
+        np.divide(second, fp32(correction2), out=term)
+        np.sqrt(term, out=term)
+        term += fp32(config.eps)
+        # 5. Update the weights.
+        np.divide(first, term, out=term)
+        term *= fp32(lr / correction1)
+        values -= term

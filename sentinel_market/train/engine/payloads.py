@@ -1,0 +1,122 @@
+"""Serializes the tensors that a worker publishes in a step, as one safetensors blob per message.
+
+An update holds the step's quantized gradient. A tensor message holds what a stage passes to its neighbour for one
+microbatch: an activation, or the gradient of its input.
+
+The readers here bound the size and check the gradient. `verification.rules` checks the shapes of all other tensors.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields
+
+from torch import Tensor
+
+from sentinel_market.train.config.boundaries import boundary_bytes
+from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, QuantizedGradient
+from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput, present_tensors
+from sentinel_market.train.engine.pipeline import boundary_shape
+from sentinel_market.train.engine.stage import Stage, StageLayout
+from sentinel_market.train.engine.step import Update
+from sentinel_market.train.engine.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
+from sentinel_market.utils.errors import MalformedError
+
+# These are an activation or an input gradient, and the losses.
+_MAX_OUTPUT_TENSORS = 2
+
+
+def encode_update(update: Update) -> bytes:
+    """Return the blob of an update: its gradient, with the losses of a last stage or with its completions."""
+    assert update.gradient is not None
+    tensors = update.gradient.to_tensors()
+    for index, output in enumerate(update.outputs):
+        if output.losses is not None:
+            tensors[f"losses.{index}"] = output.losses
+    if update.completions is not None:
+        tensors |= with_prefix("completions", update.completions.to_tensors())
+    return save_tensors(tensors)
+
+
+def max_update_bytes(model: StageLayout, config: TrainingConfig) -> int:
+    """Return the size limit of an update's blob."""
+    return file_limit(_max_update_tensors(config), _update_payload_bytes(model, config))
+
+
+def decode_update(data: bytes, model: StageLayout, batch: Batch, *, config: TrainingConfig) -> Update:
+    """Read an untrusted update. Its outputs hold only the losses, because activations travel in blobs of their own.
+
+    Raises:
+        MalformedError: The data is not an update of this stage.
+    """
+    tensors = _load_update(data, model, config)
+    completions = _pop_completions(tensors, model, config)
+    indices = range(len(batch.microbatches))
+    outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
+    return Update(outputs, QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits), completions)
+
+
+def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
+    """Read only the gradient of an untrusted update. Raises MalformedError."""
+    tensors = _load_update(data, model, config)
+    gradient = {name: tensor for name, tensor in tensors.items() if not name.startswith(("losses.", "completions."))}
+    return QuantizedGradient.from_tensors(gradient, size=model.size, bits=config.bits)
+
+
+def decode_completions(data: bytes, model: StageLayout, config: TrainingConfig) -> Completions | None:
+    """Read only the completions of an untrusted update, if the job samples. Raises MalformedError."""
+    return _pop_completions(_load_update(data, model, config), model, config)
+
+
+def _pop_completions(tensors: dict[str, Tensor], model: StageLayout, config: TrainingConfig) -> Completions | None:
+    """Take the completions out of untrusted tensors, if the job samples. Raises MalformedError."""
+    if config.sampling is None:
+        return None
+    return Completions.from_tensors(pop_prefixed("completions", tensors), model.section, config)
+
+
+def save_output(output: MicrobatchOutput) -> bytes:
+    """Return the blob of a tensor message, from an output that is coded."""
+    return save_tensors(present_tensors(output))
+
+
+def max_output_bytes(model: Stage, microbatch: Microbatch, config: TrainingConfig) -> int:
+    """Return the size limit of a tensor message's blob."""
+    return file_limit(_MAX_OUTPUT_TENSORS, _output_payload_bytes(model, microbatch, config))
+
+
+def load_output(data: bytes, model: Stage, microbatch: Microbatch, config: TrainingConfig) -> MicrobatchOutput:
+    """Read the blob of an untrusted tensor message. The caller must check its codes.
+
+    Raises:
+        MalformedError: The data does not hold the outputs of this microbatch.
+    """
+    payload_bytes = _output_payload_bytes(model, microbatch, config)
+    tensors = load_tensors(data, max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=payload_bytes)
+    if not tensors.keys() <= {field.name for field in fields(MicrobatchOutput)}:
+        raise MalformedError("the tensors are not the outputs of a microbatch")
+    return MicrobatchOutput(**tensors)
+
+
+def _load_update(data: bytes, model: StageLayout, config: TrainingConfig) -> dict[str, Tensor]:
+    return load_tensors(
+        data, max_tensors=_max_update_tensors(config), max_payload_bytes=_update_payload_bytes(model, config)
+    )
+
+
+def _max_update_tensors(config: TrainingConfig) -> int:
+    """Count the gradient's codes and scales, and the losses of at most `batch_size` microbatches or the completions."""
+    return 2 + (config.batch_size if config.sampling is None else len(fields(Completions)))
+
+
+def _update_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
+    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and those of the tokens."""
+    gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
+    return gradient_bytes + config.batch_size * config.published_bytes(model.section.seq_len)
+
+
+def _output_payload_bytes(model: Stage, microbatch: Microbatch, config: TrainingConfig) -> int:
+    """Return the most bytes of an output's tensors: an activation, which is no smaller than a gradient, and losses."""
+    return boundary_bytes(config, boundary_shape(model, microbatch), "forward") + 4 * microbatch.tokens.numel()

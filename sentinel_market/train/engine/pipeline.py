@@ -1,0 +1,141 @@
+"""The schedule in which a worker's pipeline stage runs its passes, and the coding of what it receives and sends.
+
+The schedule is 1F1B (one forward, one backward; Narayanan et al., "PipeDream", SOSP 2019) with a warm-up that adapts to
+the links: a stage runs a backward pass whenever its gradient has arrived, and otherwise a forward pass. Since a forward
+pass never waits for a backward pass, stages with any sizes of groups cannot deadlock. Gradients are added in the order
+of the microbatches, so the schedule changes no bit, and an audit needs none.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from dataclasses import replace
+from typing import Final
+
+from torch import Tensor
+
+from sentinel_market.train.config.boundaries import Direction, Shape
+from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.codecs.boundaries import get_codec
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.tensors import NonFiniteError
+
+# Smaller gradients count as zero, so that a neighbour cannot slow a CPU down by sending subnormal numbers.
+_MIN_GRADIENT: Final = 2.0**-64
+
+
+class PipelineLink(ABC):
+    """A stage's connection to its neighbours during one step. It codes and transfers while the stage computes."""
+
+    @abstractmethod
+    def receive(self, direction: Direction, index: int) -> Tensor | None:
+        """Return what `decode_input` gives for a microbatch's activation (forward) or gradient, if it has arrived."""
+
+    @abstractmethod
+    def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
+        """Apply `encode_output` to the result of a pass, and hand it on. This need not wait for either."""
+
+    @abstractmethod
+    def wait(self) -> None:
+        """Wait until a further tensor may have arrived."""
+
+    @abstractmethod
+    def flush(self) -> tuple[MicrobatchOutput, ...]:
+        """Wait until all outputs so far are coded, and return those of each microbatch. Raises NonFiniteError."""
+
+
+def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: PipelineLink) -> None:
+    """Run all passes of a stage that has its weights loaded, as the neighbours' tensors arrive.
+
+    Raises:
+        NonFiniteError: An output contains NaN or Inf.
+    """
+    microbatches = list(batch.microbatches)
+    # These are the groups whose forward or backward pass is still to come. The last stage runs both at once.
+    forward = deque(group_microbatches(model, batch))
+    backward: deque[range] = deque()
+    failure: NonFiniteError | None = None
+
+    def has_arrived(direction: Direction, group: range) -> bool:
+        if direction == "forward" and model.is_first:
+            return True
+        for index in group:
+            if (tensor := link.receive(direction, index)) is None:
+                return False
+            field = "activation" if direction == "forward" else "output_gradient"
+            microbatches[index] = replace(microbatches[index], **{field: tensor})
+        return True
+
+    def run(direction: Direction, group: range) -> None:
+        outputs = model.compute_outputs([microbatches[index] for index in group], config, batch.num_targets)
+        for index, output in zip(group, outputs, strict=True):
+            link.send(direction, index, output if direction == "forward" else replace(output, activation=None))
+
+    while forward or (backward and failure is None):
+        if backward and failure is None and has_arrived("backward", backward[0]):
+            try:
+                run("backward", backward.popleft())
+            except NonFiniteError as error:
+                # Verifiers look at a gradient only after all activations. If the next stage has sent a false one, this
+                # stage would be blamed for the activations that it has not sent.
+                failure = error
+        elif forward and has_arrived("forward", forward[0]):
+            group = forward.popleft()
+            run("backward" if model.is_last else "forward", group)
+            if not model.is_last:
+                backward.append(group)
+        else:
+            if not forward:
+                link.flush()  # No gradient will come for an activation that could not be coded.
+            link.wait()
+    if failure is not None:
+        raise failure
+
+
+def group_microbatches(model: Stage, batch: Batch) -> list[range]:
+    """Return the indices of the microbatches that run together. A group has one, unless the stage streams or shards."""
+    indices = range(len(batch.microbatches))
+    size = model.parallel_microbatches
+    return [indices[start : start + size] for start in indices[::size]]
+
+
+def boundary_shape(model: Stage, microbatch: Microbatch) -> Shape:
+    """Return the shape of a microbatch's activation, which is also that of its gradient."""
+    sequences, length = microbatch.tokens.shape
+    return sequences, length, model.section.dim
+
+
+def decode_input(codes: Tensor, direction: Direction, shape: Shape, config: TrainingConfig) -> Tensor:
+    """Return the values with which a stage computes when it has received these valid codes: fp32, shape [B, T, D]."""
+    tensor = get_codec(config, direction).decode(codes, shape)
+    return tensor if direction == "forward" else tensor.hardshrink(_MIN_GRADIENT)
+
+
+def decode_inputs(model: Stage, microbatch: Microbatch, config: TrainingConfig) -> Microbatch:
+    """Return the microbatch with values in place of the codes that it has from other stages."""
+    shape = boundary_shape(model, microbatch)
+    if microbatch.activation is not None:
+        microbatch = replace(microbatch, activation=decode_input(microbatch.activation, "forward", shape, config))
+    if microbatch.output_gradient is not None:
+        gradient = decode_input(microbatch.output_gradient, "backward", shape, config)
+        microbatch = replace(microbatch, output_gradient=gradient)
+    return microbatch
+
+
+def encode_output(output: MicrobatchOutput, config: TrainingConfig) -> MicrobatchOutput:
+    """Return the output with codes in place of the tensors for other stages. Raises NonFiniteError."""
+    if output.activation is not None:
+        output = replace(output, activation=get_codec(config, "forward").encode(output.activation))
+    if output.input_gradient is not None:
+        output = replace(output, input_gradient=get_codec(config, "backward").encode(output.input_gradient))
+    return output
+
+
+def decode_published(field: str, tensor: Tensor, shape: Shape, config: TrainingConfig) -> Tensor:
+    """Return the values of one field of a coded `MicrobatchOutput`, in fp32."""
+    if field == "losses":
+        return tensor
+    return get_codec(config, "forward" if field == "activation" else "backward").decode(tensor, shape)

@@ -1,0 +1,338 @@
+"""The self-test, which a device must pass before it computes in the portable class.
+
+`run_self_test` tries the implementations of the class from the fastest to the slowest, each in a child process, and
+keeps the first that gives the right bits. The result is stored until the device, its driver, the compiler or a library
+changes. Each process that computes then calls `enter_implementation`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import math
+import os
+import shutil
+import sys
+import sysconfig
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import blake3
+import torch
+from pydantic import TypeAdapter, ValidationError
+from torch import Tensor
+
+from sentinel_market.train.compute import fusion
+from sentinel_market.train.compute.classes import apply_settings, class_fields, portable_class
+from sentinel_market.train.compute.device import find_backend, is_cpu, require_device
+from sentinel_market.train.compute.fusion import Implementation
+from sentinel_market.train.compute.products import integer_matmul
+from sentinel_market.train.engine.vectors import compute_digests, load_vectors, normals, temporary_store
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
+from sentinel_market.utils.files import cache_folder, describe_os_error, write_atomically
+from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all
+from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
+from sentinel_market.utils.version import __version__
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+COMPILE_SECONDS: Final = 3600.0
+"""The time limit of a call that may compile all kernels."""
+JOB_VECTORS: Final = ("steps/llama-3.2", "steps/gpt-oss", "steps/qwen3.5-moe", "steps/nf4, streaming", "steps/sampling")
+"""Tiny steps with dense layers, experts, recurrent layers, 4-bit weights and sampling. All have packed rows."""
+_TESTED_VECTORS: Final = ("operations/", *JOB_VECTORS)
+
+_MAX_CODE: Final = 2**11 - 1
+_MAX_SQUARED_NORM: Final = 2**24 - 1
+_SUM_LENGTHS: Final = (16, 67, 256, 4096)
+_FILLING_CODES: Final = 8
+_COPIES_OF_CODES: Final = 8
+_LOCK_POLL_SECONDS: Final = 0.2
+
+
+@dataclass(frozen=True)
+class SelfTest:
+    """The outcome of a self-test.
+
+    Attributes:
+        implementation: The fastest one that has passed, or None if the device must not offer the portable class.
+        failures: The reasons for which faster ones were rejected.
+    """
+
+    implementation: Implementation | None
+    failures: tuple[str, ...] = ()
+
+    def describe(self) -> str:
+        """Return a phrase with the chosen implementation, and the reasons against the faster ones."""
+        reasons = "; ".join(self.failures)
+        if self.implementation is None:
+            return f"not offered, because {reasons}"
+        products = "tensor cores" if self.implementation.tensor_cores else "fp32 products"
+        chosen = f"{products} and {'compiled' if self.implementation.compiled else 'eager'} kernels"
+        return f"{chosen}, which is slower, because {reasons}" if reasons else chosen
+
+
+_STORED_RESULT: Final = TypeAdapter(SelfTest)
+_results: Final[dict[str, SelfTest]] = {}
+
+
+def run_self_test(device: str, stopping: threading.Event | None = None, *, again: bool = False) -> SelfTest:
+    """Return the stored outcome for a device, or test it now. That takes seconds, and minutes if it compiles.
+
+    Args:
+        again: Ignore the stored outcome, and replace it.
+
+    Raises:
+        ConfigError: The device does not work, or the cache folder cannot be written.
+        ProcessFailedError: The device has crashed before the test.
+        StoppedError: `stopping` is set.
+    """
+    if device in _results and not again:
+        return _results[device]
+    fingerprint, candidates = _call_in_child(_inspect_device, device, timeout=START_SECONDS, stopping=stopping)
+    path = _kernels_folder() / f"self-test-{fingerprint}.json"
+    try:
+        result = None if again else _read_result(path)
+        if result is None:
+            with _one_at_a_time(stopping):  # Another program may be running the same test.
+                result = None if again else _read_result(path)
+                result = result or _choose_implementation(device, candidates, path, stopping=stopping)
+    except OSError as error:
+        raise ConfigError(describe_os_error(error, path)) from None
+    if result.failures:
+        log.info("The portable class on %s: %s.", device, result.describe())
+    _results[device] = result
+    return result
+
+
+def require_implementation(device: str, stopping: threading.Event | None = None) -> Implementation:
+    """Return the implementation that has passed. Raises ConfigError if none has, and the errors of `run_self_test`."""
+    result = run_self_test(device, stopping)
+    if result.implementation is None:
+        raise ConfigError(
+            f"on --device {device} the portable class is {result.describe()}; use another device or a native class"
+        )
+    return result.implementation
+
+
+def enter_implementation(device: str, implementation: Implementation) -> None:
+    """Make this process use an implementation that has passed, and compile its kernels. Call `apply_settings` first.
+
+    Each process loads or compiles the kernels anew, so they are checked again. If that fails, it uses eager ones.
+
+    Raises:
+        ConfigError: The matrix products of this process are wrong.
+    """
+    if failure := _check_products(device, implementation):
+        raise ConfigError(f"on --device {device}, {failure}; run `sentinel doctor --device {device}`")
+    if implementation.compiled and (failure := _check_kernels(device, implementation)):
+        log.warning("The portable class is slower, because %s. Deleting %s may help.", failure, _kernels_folder())
+        fusion.use_implementation(replace(implementation, compiled=False))
+    release_free_memory()
+
+
+def prepare_child(device: str) -> None:
+    """Give a child process the settings of a job's process. Raises ConfigError if the device does not work."""
+    from transformers.utils.logging import set_verbosity_error
+
+    set_verbosity_error()  # type: ignore[no-untyped-call]  # It would recommend kernels that no class may use.
+    reuse_freed_memory()
+    apply_settings()
+    require_device(device)
+    find_backend(device).select(device)
+
+
+def _kernels_folder() -> Path:
+    return cache_folder() / "kernels"
+
+
+def _read_result(path: Path) -> SelfTest | None:
+    try:
+        return _STORED_RESULT.validate_json(path.read_bytes(), strict=True)
+    except (FileNotFoundError, ValidationError):
+        return None
+
+
+@contextmanager
+def _one_at_a_time(stopping: threading.Event | None) -> Iterator[None]:
+    _kernels_folder().mkdir(parents=True, exist_ok=True)
+    stopping = stopping or threading.Event()
+    is_waiting = False
+    with (_kernels_folder() / "self-test.lock").open("w") as lock:
+        while True:
+            with suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            if not is_waiting:
+                log.warning("Waiting for the self-test of another program on this machine.")
+                is_waiting = True
+            if stopping.wait(_LOCK_POLL_SECONDS):
+                raise StoppedError("the program is stopping")
+        yield
+
+
+def _choose_implementation(
+    device: str, candidates: Sequence[Implementation], path: Path, *, stopping: threading.Event | None
+) -> SelfTest:
+    """Return the first candidate that passes. The outcome is stored, unless a child has failed, as on a busy GPU."""
+    if not candidates:
+        return SelfTest(None, ("the device flushes subnormal numbers to zero",))
+    if candidates[0].compiled:
+        log.warning("Compiling and testing the kernels of the portable class on %s. This takes minutes, once.", device)
+    chosen, is_lasting = None, True
+    failures = []
+    for candidate in candidates:
+        timeout = COMPILE_SECONDS if candidate.compiled else START_SECONDS
+        try:
+            failure = _call_in_child(_test_implementation, device, candidate, timeout=timeout, stopping=stopping)
+        except ProcessFailedError as error:
+            failure, is_lasting = f"the test of {SelfTest(candidate).describe()} has failed: {error}", False
+        if failure is None:
+            chosen = candidate
+            break
+        failures.append(failure)
+    result = SelfTest(chosen, tuple(dict.fromkeys(failures)))
+    if is_lasting:
+        write_atomically(path, _STORED_RESULT.dump_json(result))
+    else:
+        path.unlink(missing_ok=True)
+    return result
+
+
+def _call_in_child(function: Callable[..., T], *args: object, timeout: float, stopping: threading.Event | None) -> T:
+    with closing(ChildProcess(stopping=stopping)) as child:
+        return call_all([child], function, *args, timeout=timeout, stopping=stopping)[0]
+
+
+def _inspect_device(device: str) -> tuple[str, list[Implementation]]:
+    """In a child, return the digest of all that decides the outcome, and the candidates with the fastest first."""
+    prepare_child(device)
+    backend = find_backend(device)
+    products = (True, False) if backend.has_tensor_cores(device) else (False,)
+    kernels = (False,) if os.environ.get("TORCH_COMPILE_DISABLE") == "1" else (True, False)
+    candidates = [Implementation(tensor_cores, compiled) for tensor_cores in products for compiled in kernels]
+    if backend.flushes_subnormals:
+        candidates = []
+    facts = [
+        class_fields(device) | {"threads": ""},  # They change no bit in the portable class.
+        backend.identify_unit(device),
+        portable_class().id,
+        [__version__, sys.version, metadata.version("numpy"), repr(candidates)],
+        _identify_compiler(device),
+    ]
+    return blake3.blake3(json.dumps(facts, sort_keys=True).encode()).hexdigest(16), candidates
+
+
+def _identify_compiler(device: str) -> list[object]:
+    """Return facts that change when the compiler or Python's headers are installed, upgraded or replaced."""
+    # Inductor compiles C++ for a CPU, and Triton builds its launchers in C.
+    variable, defaults = ("CXX", ["g++", "clang++"]) if is_cpu(device) else ("CC", ["gcc", "clang"])
+    facts: list[object] = [Path(sysconfig.get_path("include"), "Python.h").exists()]
+    for name in [os.environ[variable]] if variable in os.environ else defaults:
+        if found := shutil.which(name):
+            program = Path(found).resolve()
+            facts.append([str(program), program.stat().st_size, program.stat().st_mtime_ns])
+    return facts
+
+
+def _test_implementation(device: str, implementation: Implementation) -> str | None:
+    """In a child, return the first reason against an implementation, or None if it passes."""
+    prepare_child(device)
+    if failure := _check_products(device, implementation):
+        return failure
+    if implementation.compiled and (failure := _check_kernels(device, implementation)):
+        return failure
+    known = load_vectors()["digests"]
+    with temporary_store():
+        for name, digest in compute_digests(_TESTED_VECTORS, device):
+            if digest != known[name]:
+                return f"{SelfTest(implementation).describe()} give wrong bits in {name}"
+    return None
+
+
+def _check_products(device: str, implementation: Implementation) -> str | None:
+    """Compare the bare matrix product with integer arithmetic, in shapes for which BLAS has different kernels.
+
+    Afterwards, the process uses the implementation's products, with eager kernels.
+    """
+    fusion.use_implementation(replace(implementation, compiled=False))
+    for length in _SUM_LENGTHS:
+        codes = worst_case_codes(length)
+        exact = (codes @ codes.T).float()
+        everything = torch.arange(len(codes)).repeat(_COPIES_OF_CODES)
+        single = everything[: len(codes), None]
+        # Each of these has the indices of the codes in a batch of matrices.
+        for rows, columns in ((everything[None],) * 2, (single, single.T.expand(len(codes), -1)), (single, single)):
+            a, b = (codes.float()[indices].to(device) for indices in (rows, columns))
+            expected = exact[rows.unsqueeze(2), columns.unsqueeze(1)]
+            if not all(torch.equal(integer_matmul(a, form).cpu(), expected) for form in (b.mT, b.mT.contiguous())):
+                unit = "the tensor cores" if implementation.tensor_cores else "the fp32 products"
+                return f"{unit} give wrong sums of {length:,} integers"
+    return None
+
+
+def worst_case_codes(length: int) -> Tensor:
+    """Return rows of codes at the limits of the portable class: int64, shape [n, length].
+
+    Each row's product with itself is 2^24 - 1, and with its neighbours large terms cancel. The odd codes above 256
+    do not fit bf16, and the ones after the largest codes are lost by an accumulator with too few bits.
+    """
+    free = length - _FILLING_CODES
+    largest = min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM // free))
+    flat = [(largest - 1) | 1] * free
+    peaked = [_MAX_CODE] * 4 + [1] * (free - 4)
+    mixed = [257 + 14 * index for index in range(min(free, 40))]
+    positions = torch.arange(length)
+    negated = (positions < 0, positions % 2 == 1, positions >= free // 2, normals("signs", length) < 0)
+    rows = []
+    for magnitudes in (flat, peaked, mixed + [0] * (free - len(mixed))):
+        while len(magnitudes) < length:
+            magnitudes.append(min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM - sum(code * code for code in magnitudes))))
+        row = torch.tensor(magnitudes)
+        rows += [torch.where(mask, -form, form) for form in (row, row.flip(0)) for mask in negated]
+    return torch.stack(rows)
+
+
+def _check_kernels(device: str, implementation: Implementation) -> str | None:
+    """Compile each graph, and compare it with its eager form. This stops at the first that differs.
+
+    Afterwards, the process uses the compiled kernels.
+    """
+    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+
+    # Importing torch's compiler sets this variable to a temporary folder, which a reboot empties.
+    if os.environ.get("TORCHINDUCTOR_CACHE_DIR", default_cache_dir()) == default_cache_dir():
+        os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(_kernels_folder() / "inductor")
+    fusion.use_implementation(replace(implementation, compiled=False))
+    expected = {
+        name: [_run_kernel(kernel, example) for example in kernel.examples(device)]
+        for name, kernel in fusion.KERNELS.items()
+    }
+    fusion.use_implementation(implementation, device)
+    for name, kernel in reversed(fusion.KERNELS.items()):  # Those of attention are the likeliest to differ.
+        for example, digest in zip(kernel.examples(device), expected[name], strict=True):
+            try:
+                kernel.compile(example)
+            except fusion.CompileError as error:
+                return str(error)
+            if _run_kernel(kernel, example) != digest:
+                return f"the compiled kernel {name} gives wrong bits"
+    return None
+
+
+def _run_kernel(kernel: fusion.Kernel[..., Any], example: Sequence[Tensor | None]) -> str:
+    """Return the digest of a kernel's results. All NaNs count as equal."""
+    hasher = blake3.blake3()
+    results = kernel(*example)
+    for result in results if isinstance(results, tuple) else [results]:
+        if result is not None:
+            hasher.update(result.masked_fill(result.isnan(), math.nan).cpu().numpy().tobytes())
+    return hasher.hexdigest()

@@ -1,0 +1,136 @@
+"""The interface through which a step uses a pipeline stage, wherever that stage computes.
+
+`model.StageModel` implements it in this process, and `node.job_process.RemoteStage` in a job's child process.
+All tensors that cross it are on the CPU.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput, clip_gradient, present_tensors
+from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
+from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.models.layout import ParameterSpec
+
+
+class StageLayout:
+    """The trained parameters of a stage. That is all that the optimizer needs, so it holds no base model.
+
+    Trained weights and gradients are flat vectors, in which each parameter starts a new block of the quantizer.
+
+    Attributes:
+        specs: The name, shape and offset of each trained parameter.
+        size: N, the length of the flat vectors.
+    """
+
+    def __init__(self, section: ModelSection, stage: int, num_stages: int, specs: Sequence[ParameterSpec]) -> None:
+        self.section = section
+        self.stage = stage
+        self.num_stages = num_stages
+        self.is_first = stage == 0
+        self.is_last = stage == num_stages - 1
+        self.specs = tuple(specs)
+        self.size = specs[-1].offset + specs[-1].padded_size
+
+    @cached_property
+    def decay_mask(self) -> Tensor:
+        """bool, shape [N]. It is true where weight decay applies."""
+        mask = torch.zeros(self.size, dtype=torch.bool)
+        for spec in self.specs:
+            spec.view(mask).fill_(spec.decay)
+        return mask
+
+    @cached_property
+    def padding_mask(self) -> Tensor:
+        """bool, shape [N]. It is true between the parameters, where weights and gradients are zero."""
+        mask = torch.ones(self.size, dtype=torch.bool)
+        for spec in self.specs:
+            spec.view(mask).fill_(False)
+        return mask
+
+    def initial_weights(self, seed: int) -> Tensor:
+        """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
+        return make_initial_weights(self.section, self.stage, self.num_stages, seed)
+
+
+class Stage(StageLayout, ABC):
+    """A range of consecutive layers, which is the whole model by default. One thread at a time may use it.
+
+    Attributes:
+        parallel_microbatches: How many microbatches `compute_outputs` should get at once.
+    """
+
+    parallel_microbatches = 1
+
+    def compute_outputs(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        """Run microbatches forward and backward, and accumulate the gradient of the weights.
+
+        A stage before the last runs only forward while the microbatches lack their output gradients. They may come
+        again with those, in the same order and the same groups. The stage then reuses the graphs that it has kept.
+
+        Args:
+            num_targets: The number of losses (target tokens or preference pairs) in the whole step. With None only the
+                forward pass runs.
+
+        Raises:
+            NonFiniteError: An output contains NaN or Inf.
+        """
+        outputs = self.run_microbatches(microbatches, config, num_targets)
+        if not all(is_finite(tensor) for output in outputs for tensor in present_tensors(output).values()):
+            raise NonFiniteError(f"an output of stage {self.stage} contains NaN or Inf")
+        return outputs
+
+    def compute_completions(self, prompts: Prompts, config: TrainingConfig, *, greedy: bool = False) -> Completions:
+        """Sample a group of completions for each prompt, or with `greedy` the likeliest one, and grade them.
+
+        Raises:
+            NonFiniteError: A probability is NaN or Inf.
+        """
+        assert config.sampling is not None
+        tokens, probabilities = self.sample(prompts.rows(), config, None if greedy else prompts.index)
+        if not is_finite(probabilities):
+            raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
+        return Completions(tokens, probabilities, grade_completions(prompts, tokens, config.sampling))
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        """Return the accumulated gradient, clipped: fp32, shape [N]. Raises NonFiniteError."""
+        return clip_gradient(self.accumulated_gradient(), config.clipping_bound(self.num_stages))
+
+    @abstractmethod
+    def load_weights(self, weights: Tensor) -> None:
+        """Load the trained weights (fp32, shape [N]), and zero the gradient. Every computation starts with this."""
+
+    @abstractmethod
+    def load_reference(self, weights: Tensor) -> None:
+        """Give the reference model these trained weights (fp32, shape [N]) until the next `load_weights`."""
+
+    @abstractmethod
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        """Do the work of `compute_outputs`, without checking the outputs."""
+
+    @abstractmethod
+    def sample(
+        self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+    ) -> tuple[Tensor, Tensor]:
+        """Run `sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
+
+    @abstractmethod
+    def accumulated_gradient(self) -> Tensor:
+        """Return the sum of the microbatches' gradients since `load_weights`: fp32, shape [N].
+
+        The sum starts at +0 and adds them in their order, however many devices have computed them.
+        """

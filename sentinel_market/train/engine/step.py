@@ -1,0 +1,237 @@
+"""One training step from top to bottom, and the held-out loss.
+
+Workers and local runs call `train_step`, which is `compute_update` and the optimizer. Verifiers and judges call
+`compute_update` to replay a step, so all run the same operations. The batches and outputs of these functions hold the
+tensors between pipeline stages as codes; see `codecs.boundaries`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
+from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
+from sentinel_market.train.engine.objectives.grpo import evaluate_reward
+from sentinel_market.train.engine.pipeline import (
+    PipelineLink,
+    decode_inputs,
+    encode_output,
+    group_microbatches,
+    run_schedule,
+)
+from sentinel_market.train.engine.stage import Stage
+
+
+@dataclass(frozen=True)
+class Update:
+    """What a worker publishes: the outputs of each microbatch, and the gradient of the step.
+
+    The gradient is None where a pipeline stage hands on the outputs of a microbatch before its step is complete.
+    A step that samples has `completions` in place of outputs.
+    """
+
+    outputs: tuple[MicrobatchOutput, ...]
+    gradient: QuantizedGradient | None
+    completions: Completions | None = None
+
+
+@dataclass(frozen=True)
+class Metrics:
+    """The mean loss on a batch in nats, and the accuracy from 0 to 1 if the objective defines one.
+
+    For an objective that samples, the accuracy is the mean reward, and the loss is 1 minus that.
+    """
+
+    loss: float
+    accuracy: float | None
+
+
+def compute_update(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+) -> Update:
+    """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
+
+    Args:
+        weights: fp32, shape [N].
+        link: Where a pipeline stage gets its neighbours' tensors. Without one, the batch must hold their codes.
+
+    Raises:
+        NonFiniteError: An output or the gradient contains NaN or Inf.
+    """
+    _load(model, weights, batch)
+    batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config)
+    outputs = _run_loaded(model, batch, config, link)
+    gradient = quantize_gradient(model.compute_gradient(config), config.bits)
+    # The losses of sampled tokens follow from the rewards, so they are not published.
+    return Update(outputs if completions is None else (), gradient, completions)
+
+
+def compute_gradient(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+) -> tuple[tuple[MicrobatchOutput, ...], Tensor]:
+    """Run a batch's microbatches, and return their outputs with the gradient before quantization: fp32, [N]."""
+    outputs = run_passes(model, weights, batch, config=config, link=link)
+    return outputs, model.compute_gradient(config)
+
+
+def run_passes(
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+) -> tuple[MicrobatchOutput, ...]:
+    """Run the passes of all microbatches, and return their outputs. Raises NonFiniteError.
+
+    Without a link, a stage before the last runs only forward if the batch has no gradients for it.
+    """
+    _load(model, weights, batch)
+    return _run_loaded(model, batch, config, link)
+
+
+def _run_loaded(
+    model: Stage, batch: Batch, config: TrainingConfig, link: PipelineLink | None
+) -> tuple[MicrobatchOutput, ...]:
+    if link is not None and model.num_stages > 1:
+        run_schedule(model, batch, config, link)
+        return link.flush()
+    outputs = []
+    for group in group_microbatches(model, batch):
+        inputs = [decode_inputs(model, batch.microbatches[index], config) for index in group]
+        outputs += [
+            encode_output(output, config) for output in model.compute_outputs(inputs, config, batch.num_targets)
+        ]
+    return tuple(outputs)
+
+
+def _load(model: Stage, weights: Tensor, batch: Batch) -> None:
+    model.load_weights(weights)
+    if batch.reference_adapter is not None:
+        model.load_reference(batch.reference_adapter)
+
+
+def train_step(
+    model: Stage,
+    checkpoint: Checkpoint,
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    position: int,
+    link: PipelineLink | None = None,
+) -> tuple[Checkpoint, Update]:
+    """Return the state after one step, and the update to publish.
+
+    The optimizer applies the quantized gradient, so that everybody who reads the update reaches the same state.
+
+    Args:
+        position: The step's place in the learning rate schedule.
+        link: As in `compute_update`.
+
+    Raises:
+        NonFiniteError: Training has diverged.
+    """
+    update = compute_update(model, checkpoint.weights, batch, config=config, link=link)
+    assert update.gradient is not None
+    return apply_gradient(model, checkpoint, update.gradient, config=config, position=position), update
+
+
+def train_pipeline_step(
+    stages: Sequence[Stage],
+    checkpoints: Sequence[Checkpoint],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    position: int,
+) -> tuple[list[Checkpoint], Update]:
+    """Run one step through all stages in this process. Return the state of each after it, and the last one's update.
+
+    Raises:
+        NonFiniteError: Training has diverged.
+    """
+    # First run forward to get the input of each stage.
+    stage_batches = [batch]
+    for model in stages[:-1]:
+        activations = forward_stage(model, checkpoints[model.stage].weights, stage_batches[-1], config=config)
+        stage_batches.append(with_activations(batch, activations))
+
+    # Then train the stages from the last to the first. Each needs the gradient that the stage after it sends back.
+    next_checkpoints: list[Checkpoint] = []
+    updates: list[Update] = []
+    for model in reversed(stages):
+        stage_batch = stage_batches[model.stage]
+        if not model.is_last:
+            stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
+        checkpoint, update = train_step(model, checkpoints[model.stage], stage_batch, config=config, position=position)
+        next_checkpoints.insert(0, checkpoint)
+        updates.insert(0, update)
+    return next_checkpoints, updates[-1]
+
+
+def forward_stage(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> list[Tensor]:
+    """Run a stage other than the last forward, and return the codes of each microbatch's activation.
+
+    Args:
+        weights: fp32, shape [N].
+
+    Raises:
+        NonFiniteError: An activation contains NaN or Inf.
+    """
+    outputs = run_passes(model, weights, batch, config=config)
+    return [output.activation for output in outputs if output.activation is not None]
+
+
+def with_activations(batch: Batch, activations: Sequence[Tensor]) -> Batch:
+    """Return the batch with the codes of the previous stage's activation in each microbatch."""
+    pairs = zip(batch.microbatches, activations, strict=True)
+    microbatches = [replace(microbatch, activation=activation) for microbatch, activation in pairs]
+    return replace(batch, microbatches=tuple(microbatches))
+
+
+def with_output_gradients(batch: Batch, next_stage_outputs: Sequence[MicrobatchOutput]) -> Batch:
+    """Return the batch with the gradient that the next stage sends back for each microbatch."""
+    pairs = zip(batch.microbatches, next_stage_outputs, strict=True)
+    microbatches = [replace(microbatch, output_gradient=output.input_gradient) for microbatch, output in pairs]
+    return replace(batch, microbatches=tuple(microbatches))
+
+
+def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
+    """Return the mean loss in nats over all targets in the outputs of a last stage. The sum is exact."""
+    losses = torch.cat([output.losses for output in outputs if output.losses is not None])
+    return math.fsum(losses.tolist()) / len(losses)
+
+
+def step_loss(update: Update) -> float:
+    """Return the number that the curves show for the update of a last stage. Lower is better.
+
+    For a step that samples it is 1 minus the mean reward, because the loss of GRPO stays near 0 while it learns.
+    """
+    return mean_loss(update.outputs) if update.completions is None else 1 - update.completions.mean_reward()
+
+
+def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Metrics:
+    """Measure a model on a batch in the job's precision, without quantizing what passes between its stages.
+
+    Args:
+        weights: The trained weights of each stage: fp32, shape [N].
+
+    Raises:
+        NonFiniteError: An output contains NaN or Inf.
+    """
+    for model, stage_weights in zip(stages, weights, strict=True):
+        _load(model, stage_weights, batch)
+    if batch.prompts is not None:
+        reward = evaluate_reward(stages[0], batch.prompts, config)
+        return Metrics(1 - reward, reward)
+    outputs = [MicrobatchOutput()] * len(batch.microbatches)
+    for model in stages:
+        for group in group_microbatches(model, batch):
+            inputs = [replace(batch.microbatches[index], activation=outputs[index].activation) for index in group]
+            outputs[group.start : group.stop] = model.compute_outputs(inputs, config, None)
+    losses = torch.cat([output.losses for output in outputs if output.losses is not None])
+    return Metrics(mean_loss(outputs), TRAINING_OBJECTIVES[config.objective].compute_accuracy(losses))

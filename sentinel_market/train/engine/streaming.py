@@ -1,0 +1,348 @@
+"""Layer streaming: a stage whose device holds only two of its frozen layers at a time.
+
+All microbatches of a group go through one layer before the next, and each layer's inputs wait on the host. The backward
+pass takes the layers in reverse, and computes each of them again. Each microbatch meets the same kernels as in a
+resident `StageModel`, and gradients are added in the same order. So streaming changes no bit, and a job does not know
+whether a machine streams.
+
+Source: Pudipeddi et al., "Training Large Neural Networks with Constant Memory using a New Execution Algorithm",
+arXiv 2002.05645.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, MutableMapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from itertools import groupby
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from sentinel_market.train.compute.portable import portable_arithmetic
+from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.spec import ModelSection, Precision
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.precision import autocast
+from sentinel_market.train.models.architecture import get_layers, get_meta_model
+from sentinel_market.utils.memory import populate_pages, release_free_memory
+
+
+@dataclass
+class _Pass:
+    """One microbatch on its way through the layers. Its tensors are on the device, unless stated.
+
+    Attributes:
+        first_input: The input of the first layer, with the graph that has computed it.
+        arguments: The other arguments of each layer, such as the attention mask, by the layer's index.
+        hidden: The output of the newest layer, as a leaf.
+        inputs: The input of each layer, on the host, for the backward pass.
+        gradients: The gradients so far of the tensors that the backward pass has not reached yet.
+    """
+
+    microbatch: Microbatch
+    first_input: Tensor
+    arguments: dict[int, tuple[tuple[Any, ...], dict[str, Any]]]
+    hidden: Tensor
+    inputs: dict[int, Tensor] = field(default_factory=dict)
+    gradients: dict[Tensor, Tensor] = field(default_factory=dict)
+
+    def shared_states(self, index: int) -> MutableMapping[str, tuple[Tensor, ...]]:
+        """Return the keys and values that some layers of Gemma 4 leave for later ones."""
+        states: MutableMapping[str, tuple[Tensor, ...]] = self.arguments[index][1].get("shared_kv_states", {})
+        return states
+
+
+class StreamedStage(StageModel):
+    """A stage with adapters that loads each frozen layer while the one before it computes.
+
+    The adapters, the embedding and the head stay on the device. The model's own forward pass runs with stand-ins for
+    the layers: once to learn their arguments, and once more to turn the last layer's output into the stage's.
+
+    Args:
+        group_size: The most microbatches that share one load of the layers. `StageModel` has the other arguments.
+
+    Attributes:
+        loaded_bytes: The size of all layers that it has loaded so far.
+    """
+
+    def __init__(
+        self,
+        section: ModelSection,
+        stage: int = 0,
+        num_stages: int = 1,
+        *,
+        group_size: int,
+        device: str = "cpu",
+        precision: Precision = "fp32",
+        portable: bool = False,
+    ) -> None:
+        super().__init__(section, stage, num_stages, device=device, precision=precision, portable=portable)
+        self.parallel_microbatches = group_size
+        self.loaded_bytes = 0
+        self._precision = precision
+        self._kept: list[_Pass] = []
+        self._copy_stream: torch.cuda.Stream | None = None
+        if self.device.type == "cuda":
+            self._copy_stream = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
+        self._loader = ThreadPoolExecutor(1, thread_name_prefix="layer loader")
+        self._layer_forwards: dict[int, Callable[..., Tensor]] = {}
+        self._stand_in: Callable[..., Tensor]
+        for index in self._own_layers:
+            layer = get_layers(self.transformer)[index]
+            self._layer_forwards[index] = layer.forward
+            layer.forward = partial(self._call_stand_in, index)
+
+    def _load_frozen(self, name: str, precision: Precision) -> Tensor:
+        """Return an empty tensor for a parameter of a layer. Its file is mapped now, so a missing one shows early."""
+        weight = super()._load_frozen(name, precision)
+        return torch.empty(0) if name.startswith(self._layers_prefix) else weight
+
+    @cached_property
+    def _layers_prefix(self) -> str:
+        """What the names of all layers' parameters start with, such as `model.layers.`."""
+        template = get_meta_model(self.section)
+        return next(f"{name}." for name, module in template.named_modules() if module is get_layers(template))
+
+    def _load_layer(self, index: int) -> dict[Tensor, Tensor]:
+        """In the loader's thread, return the value of each frozen parameter of a layer, on the device."""
+        values: dict[Tensor, Tensor] = {}
+        for name, parameter in get_layers(self.transformer)[index].named_parameters(f"{self._layers_prefix}{index}"):
+            if parameter.requires_grad:
+                continue
+            weight = super()._load_frozen(name, self._precision)
+            self.loaded_bytes += weight.nbytes
+            if self._copy_stream is None:
+                _prefetch(weight)
+                values[parameter] = weight.to(self.device)
+            else:
+                with torch.cuda.device(self.device), torch.cuda.stream(self._copy_stream):
+                    values[parameter] = weight.pin_memory().to(self.device, non_blocking=True)
+        if self._copy_stream is not None:
+            self._copy_stream.synchronize()
+        return values
+
+    def load_weights(self, weights: Tensor) -> None:
+        self._kept = []
+        super().load_weights(weights)
+
+    def run_microbatches(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        outputs = []
+        size = self.parallel_microbatches
+        with portable_arithmetic() if self.portable else nullcontext(), torch.set_grad_enabled(num_targets is not None):
+            for _, run in groupby(microbatches, lambda microbatch: microbatch.output_gradient is None):
+                alike = list(run)
+                for start in range(0, len(alike), size):
+                    outputs += self._run_group(alike[start : start + size], config, num_targets)
+        return outputs
+
+    def _run_group(
+        self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    ) -> list[MicrobatchOutput]:
+        """Run microbatches of which all or none have a backward pass.
+
+        A pipeline stage gets a group first without the gradients of its outputs. The host has room for one group's
+        layer inputs, so one such group is kept, and any other runs forward again.
+        """
+        inputs, start_gradients = zip(*(self._prepare(microbatch, num_targets) for microbatch in group), strict=True)
+        runs_backward = start_gradients[0] is not None
+        keeps = num_targets is not None and not runs_backward and not self._kept
+
+        references: Sequence[Tensor | None] = [None] * len(group)
+        if OBJECTIVES[config.objective].uses_reference_model:
+            with self.as_reference():
+                references = [state.hidden for state in self._forward_layers(inputs, config, saves_inputs=False)]
+        passes = self._take_kept(inputs) if runs_backward else []
+        passes = passes or self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps)
+        results = [
+            self._run_head(state, reference, start_gradient, config=config)
+            for state, reference, start_gradient in zip(passes, references, start_gradients, strict=True)
+        ]
+        if runs_backward:
+            self._backward_layers(passes, config)
+        elif keeps:
+            self._kept = passes
+        return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
+
+    def _take_kept(self, microbatches: Sequence[Microbatch]) -> list[_Pass]:
+        """Return the kept passes if they are those of these microbatches. Otherwise drop them, to make room."""
+        kept, self._kept = self._kept, []
+        is_same = len(kept) == len(microbatches) and all(map(_has_inputs, kept, microbatches))
+        return kept if is_same else []
+
+    def _forward_layers(
+        self, microbatches: Sequence[Microbatch], config: TrainingConfig, *, saves_inputs: bool
+    ) -> list[_Pass]:
+        """Run all microbatches through each layer in turn."""
+        passes = [self._record_arguments(microbatch, config) for microbatch in microbatches]
+        with closing(self._stream(self._own_layers)) as layers:
+            for index in layers:
+                for state in passes:
+                    if saves_inputs:
+                        state.inputs[index] = self._offload(state.hidden, config)
+                    # The graph is built only to be dropped, because torch may choose other kernels without one.
+                    state.hidden = _as_leaf(self._run_layer(index, state, state.hidden, config))
+                    shared = state.shared_states(index)
+                    for name, tensors in shared.items():
+                        if any(tensor.grad_fn is not None for tensor in tensors):
+                            shared[name] = tuple(map(_as_leaf, tensors))
+        return passes
+
+    def _offload(self, hidden: Tensor, config: TrainingConfig) -> Tensor:
+        """Return a layer's input [B, T, ...] as a leaf on the host. A GPU copies it without making Python wait."""
+        if self._copy_stream is None:
+            return _move(hidden, "cpu")
+        # torch never frees pinned memory, and reuses a block only for the same size. So all inputs get the largest.
+        num_tokens = min(config.microbatch_size, config.batch_size) * self.section.seq_len
+        size = max(hidden.numel(), num_tokens * hidden[0, 0].numel())
+        pinned = torch.empty(size, dtype=hidden.dtype, pin_memory=True)[: hidden.numel()].view(hidden.shape)
+        return pinned.copy_(hidden.detach(), non_blocking=True).requires_grad_(hidden.requires_grad)
+
+    def _record_arguments(self, microbatch: Microbatch, config: TrainingConfig) -> _Pass:
+        """Run all that comes before the layers."""
+        layer_inputs = []
+        arguments = {}
+
+        def record(index: int, hidden: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+            layer_inputs.append(hidden)
+            arguments[index] = (args, kwargs)
+            return hidden
+
+        self._call_with(record, partial(self, microbatch.tokens, microbatch.activation), config)
+        return _Pass(microbatch, layer_inputs[0], arguments, hidden=_as_leaf(layer_inputs[0]))
+
+    def _run_head(
+        self, state: _Pass, reference: Tensor | None, start_gradient: Tensor | None, *, config: TrainingConfig
+    ) -> Tensor:
+        """Run all that comes after the layers, forward and backward. Return the losses or the activation."""
+
+        def recall(index: int, hidden: Tensor, *_args: Any, **_kwargs: Any) -> Tensor:
+            if index != self._own_layers[-1]:
+                return hidden
+            return reference if reference is not None and self.is_reference else state.hidden.clone()
+
+        result = self._call_with(recall, partial(self._compute_result, state.microbatch, config), config)
+        if start_gradient is not None:
+            # A tied embedding gets the head's gradient and its own as one sum for each microbatch. So this one waits.
+            in_layers = set(get_layers(self.transformer).parameters())
+            sources = [state.hidden, *(weight for weight in self.trained_parameters if weight not in in_layers)]
+            state.gradients = _differentiate({result: start_gradient.expand_as(result)}, sources)
+        return result.detach()
+
+    def _backward_layers(self, passes: Sequence[_Pass], config: TrainingConfig) -> None:
+        """Run all microbatches backward through each layer in turn, and then through all that comes before."""
+        with closing(self._stream(self._own_layers[::-1])) as layers:
+            for index in layers:
+                for state in passes:
+                    self._backward_layer(index, state, config)
+        for state in passes:
+            if state.hidden.requires_grad:
+                state.gradients[state.first_input] = state.gradients.pop(state.hidden)
+            if state.gradients:
+                torch.autograd.backward(list(state.gradients), list(state.gradients.values()))
+
+    def _backward_layer(self, index: int, state: _Pass, config: TrainingConfig) -> None:
+        """Compute a layer again, and turn the gradients of its outputs into those of its inputs and adapters."""
+        hidden = _move(state.inputs.pop(index), self.device, non_blocking=self._copy_stream is not None)
+        shared = state.shared_states(index)
+        earlier = dict(shared)
+        output = self._run_layer(index, state, hidden, config)
+        outputs = {}
+        if output.requires_grad:
+            outputs[output] = state.gradients.pop(state.hidden)
+        for name, leaves in earlier.items():
+            for leaf, tensor in zip(leaves, shared[name], strict=True):
+                if tensor is not leaf and leaf in state.gradients:
+                    outputs[tensor] = state.gradients.pop(leaf)
+        shared.update(earlier)
+
+        weights = list(get_layers(self.transformer)[index].parameters())
+        others = [value for value in tree_leaves((state.arguments[index], earlier)) if isinstance(value, Tensor)]
+        gradients = _differentiate(outputs, [hidden, *others, *weights])
+        for weight in weights:
+            if (gradient := gradients.pop(weight, None)) is not None:
+                weight.grad = gradient if weight.grad is None else weight.grad + gradient
+        for tensor, gradient in gradients.items():
+            state.gradients[tensor] = state.gradients[tensor] + gradient if tensor in state.gradients else gradient
+        state.hidden = hidden
+
+    def _run_layer(self, index: int, state: _Pass, hidden: Tensor, config: TrainingConfig) -> Tensor:
+        args, kwargs = state.arguments[index]
+        with autocast(self.device, config.precision):
+            # Autocast shares one cast among the uses of a leaf, and a resident layer never gets a leaf.
+            return self._layer_forwards[index](hidden.clone(), *args, **kwargs)
+
+    def _call_with(
+        self, stand_in: Callable[..., Tensor], function: Callable[[], Tensor], config: TrainingConfig
+    ) -> Tensor:
+        """Call a function in which `stand_in` replaces each layer. It gets the layer's index and its arguments."""
+        self._stand_in = stand_in
+        try:
+            with autocast(self.device, config.precision):
+                return function()
+        finally:
+            del self._stand_in
+
+    def _call_stand_in(self, index: int, *args: Any, **kwargs: Any) -> Tensor:
+        return self._stand_in(index, *args, **kwargs)
+
+    def _stream(self, indices: Sequence[int]) -> Generator[int]:
+        """Yield each index while that layer's weights are on the device, and load the next layer meanwhile."""
+        loading = self._loader.submit(self._load_layer, indices[0])
+        for position, index in enumerate(indices):
+            values = loading.result()
+            if position + 1 < len(indices):
+                loading = self._loader.submit(self._load_layer, indices[position + 1])
+            for parameter in values:
+                parameter.data = values[parameter]
+            try:
+                yield index
+            finally:
+                if self._copy_stream is not None:  # The copy stream may reuse this memory as soon as it is free.
+                    torch.cuda.current_stream(self.device).synchronize()
+                for parameter in values:
+                    parameter.data = torch.empty(0, device=self.device)
+                values.clear()
+                if self.device.type == "cpu":
+                    release_free_memory()
+
+
+def _has_inputs(state: _Pass, microbatch: Microbatch) -> bool:
+    own = state.microbatch
+    if own.activation is None or microbatch.activation is None:
+        return torch.equal(own.tokens, microbatch.tokens)
+    same_bits = torch.equal(own.activation.view(torch.int32), microbatch.activation.view(torch.int32))
+    return same_bits and torch.equal(own.tokens, microbatch.tokens)
+
+
+def _as_leaf(tensor: Tensor) -> Tensor:
+    """Return a tensor without its graph. It needs a gradient if the original does."""
+    return tensor.detach().requires_grad_(tensor.requires_grad)
+
+
+def _move(tensor: Tensor, device: torch.device | str, *, non_blocking: bool = False) -> Tensor:
+    """Like `_as_leaf`, on another device."""
+    return tensor.detach().to(device, non_blocking=non_blocking).requires_grad_(tensor.requires_grad)
+
+
+def _differentiate(outputs: Mapping[Tensor, Tensor], sources: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+    """Return the gradient of each source that has one. `outputs` maps each output to its gradient."""
+    sources = [source for source in sources if source.requires_grad]
+    if not outputs or not sources:
+        return {}
+    gradients = torch.autograd.grad(list(outputs), sources, list(outputs.values()), allow_unused=True)
+    return {source: gradient for source, gradient in zip(sources, gradients, strict=True) if gradient is not None}
+
+
+def _prefetch(weight: Tensor) -> None:
+    """Read a mapped tensor from the disk."""
+    populate_pages(weight.data_ptr(), weight.nbytes)

@@ -1,0 +1,40 @@
+"""Trainable tokens: a few trained rows that replace those of the frozen embedding and head.
+
+It computes what `trainable_token_indices` of `peft` computes, without a copy of the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from sentinel_market.train.models.adapters import TOKEN_ROWS
+
+
+def use_token_rows(network: Any, tokens: Sequence[int]) -> None:
+    """Make the embedding and the head of a model use their trained rows for these token ids."""
+    if tokens:
+        network.get_input_embeddings().register_forward_hook(partial(_replace_embeddings, tokens))
+        network.get_output_embeddings().register_forward_hook(partial(_replace_logits, tokens))
+
+
+def _replace_embeddings(tokens: Sequence[int], layer: Any, args: tuple[Tensor], embeddings: Tensor) -> Tensor:
+    if getattr(layer, "_disable_adapters", False):
+        return embeddings
+    rows = getattr(layer, TOKEN_ROWS) * getattr(layer, "embed_scale", 1.0)  # Gemma scales its embeddings.
+    for token, row in zip(tokens, rows, strict=True):
+        embeddings = torch.where((args[0] == token).unsqueeze(-1), row, embeddings)
+    return embeddings
+
+
+def _replace_logits(tokens: Sequence[int], layer: Any, args: tuple[Tensor], logits: Tensor) -> Tensor:
+    if getattr(layer, "_disable_adapters", False):
+        return logits
+    ids = torch.tensor(tokens, device=logits.device)
+    bias = None if layer.bias is None else layer.bias[ids]
+    return logits.index_copy(-1, ids, functional.linear(args[0], getattr(layer, TOKEN_ROWS), bias))

@@ -1,0 +1,287 @@
+"""Loads tokenizers, and generates text with a base model or a trained result.
+
+A model directory is untrusted, so `load_tokenizer` validates its files and runs none of its code.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import torch
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.receipt import JobSources, read_receipt
+from sentinel_market.train.compute.device import free_device_memory, is_cpu, require_device
+from sentinel_market.train.config.spec import ModelSection, Precision
+from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.precision import autocast
+from sentinel_market.train.models.architecture import max_seq_len
+from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.models.folder import read_json, require_file
+from sentinel_market.train.models.hub import TOKENIZER_FILES
+from sentinel_market.train.output.weights import ADAPTER_FILE, FULL_MODEL_FILES, flatten_tensors, read_tensors
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.text import format_gigabytes
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_BATCH_TOKENS: Final = 8192
+"""The most tokens in a batch of prompts with their answers. A batch has fewer if memory is short."""
+_MAX_LENGTH_RATIO: Final = 1.5
+_PROBE: Final = "the first word"
+"""A working tokenizer must encode and decode this text without loss."""
+
+
+def load_tokenizer(folder: Path, chat_template: str = "") -> PreTrainedTokenizerBase:
+    """Load a folder's tokenizer, and run none of its code. `chat_template` replaces its own. Raises ConfigError."""
+    from transformers import AutoTokenizer
+
+    # Check the files first: transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
+    for pattern in TOKENIZER_FILES:
+        for path in folder.glob(f"{pattern}*"):  # Only a pattern with a wildcard finds broken links.
+            if path.match(pattern) and path.name != "tokenizer.model":
+                require_file(path, str(folder))
+    settings_path = folder / "tokenizer_config.json"
+    if settings_path.exists() and read_json(settings_path, str(folder)).get("auto_map"):
+        raise ConfigError(
+            f"tokenizer_config.json of {folder} has auto_map, which asks for custom code; "
+            "remove that setting if the tokenizer works without its code"
+        )
+    problem = ConfigError(f"{folder} has no tokenizer that can be read; put the model's tokenizer.json there")
+    if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
+        raise problem  # transformers would make an empty tokenizer.
+    try:
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
+    except Exception as error:  # The tokenizers library raises plain Exception.
+        raise problem from error
+    if not tokenizer.is_fast:
+        raise problem
+    if _PROBE not in round_trip:
+        raise ConfigError(
+            f"the tokenizer of {folder} loses parts of the text {_PROBE!r} as a {type(tokenizer).__name__}; "
+            "put all of the model's own tokenizer files there, tokenizer_config.json too"
+        )
+    tokenizer.chat_template = chat_template or tokenizer.chat_template
+    if isinstance(tokenizer.chat_template, dict):
+        names = sorted(map(str, tokenizer.chat_template))
+        if "default" not in names or not all(re.fullmatch(r"[\w-]+", name) for name in names):
+            raise ConfigError(
+                f"the chat templates of {folder} are named {names!r:.100}; "
+                "call the usual template default, and use only letters, digits, _ and - in names"
+            )
+    return tokenizer
+
+
+def saved_stop_ids(folder: Path) -> list[int]:
+    """Return the end tokens in a folder's `generation_config.json`. Like transformers, ignore a damaged file."""
+    try:
+        saved = read_json(folder / "generation_config.json", str(folder)).get("eos_token_id")
+    except ConfigError:
+        return []
+    tokens = saved if isinstance(saved, list) else [saved]
+    return [token for token in tokens if type(token) is int and token >= 0]
+
+
+def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int], *, chat: bool) -> dict[str, Any]:
+    """Return settings that decode greedily, up to any of `stop_ids` or the token that ended an answer in training."""
+    encoder = Encoder(tokenizer)
+    ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
+    return {"do_sample": False, "eos_token_id": sorted({*ends, *stop_ids}), "pad_token_id": encoder.end_id}
+
+
+class Answer(NamedTuple):
+    """A generated text, and whether the model ended it before the limit on its tokens."""
+
+    text: str
+    finished: bool
+
+
+def plan_batches(
+    lengths: Sequence[int], max_tokens: int, max_length: int, batch_tokens: int = _BATCH_TOKENS
+) -> list[list[int]]:
+    """Group the indices of prompts of similar length, because a batch is padded to its longest prompt.
+
+    Near the model's `max_length` each prompt runs alone, because a long one would cut the answers of the others.
+    """
+    batches: list[list[int]] = []
+    for index in sorted(range(len(lengths)), key=lengths.__getitem__):
+        batch = batches[-1] if batches else []
+        total = lengths[index] + max_tokens
+        fits = total <= max_length and (len(batch) + 1) * total <= batch_tokens
+        if batch and fits and total <= _MAX_LENGTH_RATIO * (lengths[batch[0]] + max_tokens):
+            batch.append(index)
+        else:
+            batches.append([index])
+    return batches
+
+
+def choose_precision(spec: JobSpec, device: str) -> Precision:
+    """Return the precision in which a device generates: that of a job that was trained on a GPU, or else its own."""
+    if is_cpu(device):
+        return "fp32"
+    return spec.training.precision if spec.compute_class.is_gpu else "bf16"
+
+
+class GenerationPlan(NamedTuple):
+    """The indices of the prompts in each batch, and the peak memory of the device in bytes."""
+
+    batches: list[list[int]]
+    device_bytes: int
+
+
+def plan_generation(
+    model: ModelSection, lengths: Sequence[int], max_tokens: int, *, device: str, precision: Precision
+) -> GenerationPlan:
+    """Return the largest batches of prompts of these lengths that fit the memory that is free now.
+
+    Raises:
+        ConfigError: The device does not work. The subclass InsufficientMemoryError means that a prompt does not fit.
+    """
+    require_device(device)
+    free_on_gpu = free_device_memory(device)
+    # The estimate includes the libraries and the CUDA context, which this process has loaded already.
+    available = free_memory() + memory.PROGRAM_BYTES if free_on_gpu is None else free_on_gpu + memory.GPU_RUNTIME_BYTES
+    max_length, device_type = max_seq_len(model), torch.device(device).type
+
+    def estimate(batch: Sequence[int]) -> int:
+        length = min(max_length, lengths[batch[-1]] + max_tokens)
+        return memory.generation_bytes(
+            model, rows=len(batch), length=length, precision=precision, device_type=device_type
+        )
+
+    for halvings in range(_BATCH_TOKENS.bit_length()):
+        batches = plan_batches(lengths, max_tokens, max_length, _BATCH_TOKENS >> halvings)
+        needed = max(map(estimate, batches), default=0)
+        if needed <= available:
+            return GenerationPlan(batches, needed)
+    way_out = "use `sentinel model export` and llama.cpp" if is_cpu(device) else "use --device cpu"
+    if model.method == "lora" and model.quantization == "none":
+        way_out += ", or train with --quantization nf4"
+    raise InsufficientMemoryError(
+        f"generating text needs {format_gigabytes(needed)} on {device}, which has {format_gigabytes(available)} free; "
+        + way_out
+    )
+
+
+class TextGenerator:
+    """A model with its tokenizer. It is loaded like a stage, and takes the device's memory only during `generate`.
+
+    Args:
+        weights: All trained parameters as one flat vector, with the whole model as a single pipeline stage.
+        source: Whether the data were chats, and their system message.
+        stop_ids: More tokens that end an answer, besides the tokenizer's own.
+        precision: See `choose_precision`.
+    """
+
+    def __init__(
+        self,
+        model: ModelSection,
+        tokenizer: PreTrainedTokenizerBase,
+        weights: torch.Tensor,
+        *,
+        source: JobSources,
+        stop_ids: Sequence[int] = (),
+        device: str = "cpu",
+        precision: Precision = "fp32",
+    ) -> None:
+        self.tokenizer = tokenizer
+        self.source = source
+        self._settings = generation_config(tokenizer, stop_ids, chat=source.chat)
+        self._strips_answers = source.chat and not Encoder(tokenizer).template.is_raw
+        self._max_length = max_seq_len(model)
+        self._section = model
+        self._weights = weights
+        self._device = device
+        self._precision = precision
+
+    @classmethod
+    def from_result(cls, folder: Path, *, device: str = "cpu") -> TextGenerator:
+        """Return the model in a result's folder. An adapter's base is downloaded if it is missing. Raises UserError."""
+        receipt = read_receipt(folder)
+        model = receipt.model
+        if receipt.merged:
+            model = replace(model, method="full", quantization="none", target_modules=(), trainable_tokens=())
+        precision = choose_precision(receipt.spec, device)
+        plan_generation(model, [1], 1, device=device, precision=precision)  # Fail before a long download.
+        if model.method == "lora":
+            require_base_model(model)
+        weights = flatten_tensors(
+            model, read_tensors(folder, ADAPTER_FILE if model.method == "lora" else FULL_MODEL_FILES)
+        )
+        stop_ids = saved_stop_ids(folder)
+        return cls(
+            model,
+            load_tokenizer(folder),
+            weights,
+            source=receipt.source,
+            stop_ids=stop_ids,
+            device=device,
+            precision=precision,
+        )
+
+    @property
+    def default_temperature(self) -> float:
+        """Chats are decoded greedily. Texts are sampled, because a greedy text soon repeats itself."""
+        return 0.0 if self.source.chat else 0.7
+
+    def prompt(self, text: str) -> list[int]:
+        """Return the tokens of a prompt, in the format of the training data. Raises ConfigError."""
+        return prompt_tokens(self.tokenizer, text, self.source.chat, self.source.system)
+
+    def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
+        """Return the texts of `generate`."""
+        return [answer.text for answer in self.generate(prompts, max_tokens, temperature)]
+
+    def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Answer]:
+        """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
+
+        Raises:
+            ConfigError: A prompt is empty or too long, or see `plan_generation`.
+        """
+        for prompt in prompts:
+            if not 0 < len(prompt) < self._max_length:
+                raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
+        lengths = list(map(len, prompts))
+        plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
+        model = StageModel(self._section, device=self._device, precision=self._precision)
+        model.load_weights(self._weights)
+        answers: dict[int, Answer] = {}
+        for batch in plan.batches:
+            generated = self._answer_batch(model, [prompts[index] for index in batch], max_tokens, temperature)
+            answers.update(zip(batch, generated, strict=True))
+        del model
+        gc.collect()  # Its modules are reference cycles.
+        return [answers[index] for index in range(len(prompts))]
+
+    def _answer_batch(
+        self, model: StageModel, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float
+    ) -> list[Answer]:
+        settings = self._settings | ({"do_sample": True, "temperature": temperature} if temperature else {})
+        length = max(map(len, prompts))
+        # Prompts are padded on the left. The padding is -1 until the attention mask has been made from it.
+        rows = [[-1] * (length - len(prompt)) + list(prompt) for prompt in prompts]
+        padded = torch.tensor(rows, device=model.device)
+        with autocast(model.device, self._precision):
+            generated = model.transformer.generate(
+                padded.clamp(min=0),
+                attention_mask=(padded >= 0).long(),
+                max_new_tokens=min(max_tokens, self._max_length - length),
+                use_cache=True,
+                **settings,
+            )
+        answers = []
+        for tokens in generated[:, length:].tolist():
+            text = str(self.tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
+            finished = not set(tokens).isdisjoint(settings["eos_token_id"])
+            answers.append(Answer(text.strip() if self._strips_answers else text, finished))
+        return answers

@@ -1,0 +1,118 @@
+"""Sends a job's curves to TensorBoard or to Weights & Biases.
+
+This implements `--report-to`. While the command line follows a job, it passes the points from `read_curves` to a
+`CurveReporter`.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.records import HeldOutPoint
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+
+log = logging.getLogger(__name__)
+
+TENSORBOARD_FOLDER: Final = Path("runs")
+CurvePoint = tuple[str, int]
+"""The name of a curve, and the number of steps after which it was measured."""
+
+
+@dataclass(frozen=True)
+class _Tracker:
+    """An open TensorBoard writer or wandb run. `write` takes the curve's name, the value and the step."""
+
+    write: Callable[[str, float, int], object]
+    close: Callable[[], object]
+
+
+def require_trackers(names: Collection[str]) -> None:
+    """Raise ConfigError if the package of a tracker is missing."""
+    for name in names:
+        if importlib.util.find_spec(name) is None:
+            raise ConfigError(f"--report-to {name} needs a package that is not installed; run `pip install {name}`")
+
+
+def read_curves(
+    spec: JobSpec, losses: Mapping[int, float], held_out: Iterable[HeldOutPoint]
+) -> dict[CurvePoint, float]:
+    """Return the known losses and accuracies, or GRPO's rewards. Steps include those of earlier jobs."""
+    steps_before = spec.start.steps
+    points = {("train/loss", steps_before + position + 1): loss for position, loss in losses.items()}
+    for measured in held_out:
+        points["eval/loss", steps_before + measured.steps] = measured.loss
+        if measured.accuracy is not None:
+            points["eval/accuracy", steps_before + measured.steps] = measured.accuracy
+    if spec.training.sampling is None:
+        return points
+    losses_only = {point: loss for point, loss in points.items() if point[0].endswith("loss")}
+    return {(curve.replace("loss", "reward"), step): 1 - loss for (curve, step), loss in losses_only.items()}
+
+
+class CurveReporter:
+    """Writes each point once to each tracker. Once the trackers have started, their errors are only logged.
+
+    Args:
+        names: Any of "tensorboard" and "wandb".
+
+    Raises:
+        ConfigError: A tracker cannot start.
+    """
+
+    def __init__(self, names: Collection[str], spec: JobSpec, *, run_name: str) -> None:
+        self._trackers: dict[str, _Tracker] = {}
+        self._written: set[CurvePoint] = set()
+        for name in dict.fromkeys(names):
+            try:
+                self._trackers[name] = _open_wandb(spec, run_name) if name == "wandb" else _open_tensorboard(run_name)
+            except Exception as error:  # noqa: BLE001 - The libraries have many errors of their own.
+                self.close()
+                reason = escape_controls(str(error))
+                raise ConfigError(f"{name} cannot start ({reason}); fix that, or remove --report-to") from None
+
+    def report(self, points: Mapping[CurvePoint, float]) -> None:
+        """Write the points that are new. A tracker that fails gets no more."""
+        new_points = sorted(points.keys() - self._written)
+        self._written.update(new_points)
+        for name, tracker in list(self._trackers.items()):
+            try:
+                for curve, step in new_points:
+                    tracker.write(curve, points[curve, step], step)
+            except Exception as error:  # noqa: BLE001 - The model matters more than its curves.
+                log.warning("Logging to %s has stopped: %s. Training continues.", name, escape_controls(str(error)))
+                with suppress(Exception):
+                    self._trackers.pop(name).close()
+
+    def close(self) -> None:
+        """Flush and close all trackers."""
+        while self._trackers:
+            name, tracker = self._trackers.popitem()
+            try:
+                tracker.close()
+            except Exception as error:  # noqa: BLE001 - The model matters more than its curves.
+                log.warning("%s may be missing the last values: %s.", name, escape_controls(str(error)))
+
+
+def _open_tensorboard(run_name: str) -> _Tracker:
+    from torch.utils.tensorboard import SummaryWriter
+
+    writer = SummaryWriter(str(TENSORBOARD_FOLDER / run_name), flush_secs=10)
+    return _Tracker(writer.add_scalar, writer.close)
+
+
+def _open_wandb(spec: JobSpec, run_name: str) -> _Tracker:
+    import wandb
+
+    # By default wandb uploads the terminal's output, which shows samples of the data.
+    settings = wandb.Settings(console="off", x_disable_stats=True, x_disable_meta=True)
+    run = wandb.init(name=run_name, config={"model": spec.model.name, **asdict(spec.training)}, settings=settings)
+    run.define_metric("*", step_metric="step")  # Held-out losses arrive late, and wandb's own step cannot go back.
+    return _Tracker(lambda curve, value, step: run.log({curve: value, "step": step}), run.finish)

@@ -1,0 +1,119 @@
+"""Which parameters a pipeline stage holds, and where the trainable ones lie in its flat vector.
+
+A stage's trainable parameters are concatenated, with padding, into one flat vector of N elements. Weights, AdamW's
+moments and gradients all have this layout. Names and order are those of `transformers` and `peft`. In shapes, V is the
+vocabulary size and D the hidden size.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from torch import Tensor
+
+from sentinel_market.train.config.spec import ModelSection, TrainSpec, layers_per_stage
+from sentinel_market.train.models.architecture import get_layers, get_meta_model
+
+ALIGNMENT: Final = 256
+"""Gradients are quantized in blocks of this size. Each parameter starts a new block, so that no two share a scale.
+
+The padding between the parameters stays zero.
+"""
+
+
+class ParameterSpec(NamedTuple):
+    """A trained parameter. `offset` is its first element in the flat vector, and `decay` says if AdamW decays it."""
+
+    name: str
+    shape: tuple[int, ...]
+    offset: int
+    decay: bool
+
+    @property
+    def size(self) -> int:
+        """The number of elements, without padding."""
+        return math.prod(self.shape)
+
+    @property
+    def padded_size(self) -> int:
+        """The number of elements up to the next parameter."""
+        return self.size + -self.size % ALIGNMENT
+
+    def view(self, flat: Tensor) -> Tensor:
+        """Return the view of a flat vector [N] that holds this parameter, in the parameter's shape."""
+        return flat[self.offset : self.offset + self.size].view(self.shape)
+
+
+def stage_layers(model: ModelSection, stage: int, num_stages: int) -> range:
+    """Return the indices of a stage's layers.
+
+    Raises:
+        ValueError: The model has no such stage.
+    """
+    if not 0 <= stage < num_stages <= model.num_layers:
+        raise ValueError(f"a model of {model.num_layers} layers has no stage {stage} of {num_stages}")
+    counts = layers_per_stage(model.num_layers, num_stages)
+    return range(sum(counts[:stage]), sum(counts[: stage + 1]))
+
+
+def has_frozen_embedding(spec: TrainSpec) -> bool:
+    """Return whether full training leaves out the embedding, because it is tied to the head in another stage."""
+    if spec.model.method != "full" or spec.parallelism.stages == 1:
+        return False
+    embedding, head = embedding_and_head_names(spec.model)
+    return embedding == head
+
+
+@lru_cache(maxsize=16)
+def embedding_and_head_names(model: ModelSection) -> tuple[str, str]:
+    """Return the names of the embedding [V, D] and of the head [V, D]. They are equal if the two are tied."""
+    network = get_meta_model(model)
+    names = {id(parameter): name for name, parameter in network.named_parameters()}
+    return names[id(network.get_input_embeddings().weight)], names[id(network.get_output_embeddings().weight)]
+
+
+@lru_cache(maxsize=256)
+def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> dict[str, Tensor]:
+    """Return all parameters of a stage, trained or frozen, by name and without values.
+
+    What comes before the layers belongs to the first stage, and what comes after them to the last.
+    """
+    network = get_meta_model(model)
+    own_layers = stage_layers(model, stage, num_stages)
+    layer_indices = {
+        id(parameter): number for number, layer in enumerate(get_layers(network)) for parameter in layer.parameters()
+    }
+    head = embedding_and_head_names(model)[1]
+    parameters = {}
+    layer_index = 0
+    for name, parameter in network.named_parameters():
+        # A parameter outside the layers goes with the layer before it, or with layer 0.
+        layer_index = layer_indices.get(id(parameter), layer_index)
+        if layer_index in own_layers or (name == head and stage == num_stages - 1):
+            parameters[name] = parameter
+    return parameters
+
+
+@lru_cache(maxsize=256)
+def get_parameter_specs(model: ModelSection, stage: int, num_stages: int) -> tuple[ParameterSpec, ...]:
+    """Return the trained parameters of a stage, with their offsets.
+
+    Each stage is updated by itself. So a tied embedding that lies in two stages is frozen: its copies would diverge.
+    """
+    embedding, head = embedding_and_head_names(model)
+    specs = []
+    offset = 0
+    for name, parameter in get_stage_parameters(model, stage, num_stages).items():
+        is_in_two_stages = name == embedding == head and num_stages > 1
+        if parameter.requires_grad and not is_in_two_stages:
+            specs.append(ParameterSpec(name, tuple(parameter.shape), offset, decay=parameter.ndim >= 2))
+            offset += specs[-1].padded_size
+    return tuple(specs)
+
+
+def flat_size(model: ModelSection, stage: int, num_stages: int) -> int:
+    """Return N, the length of a stage's flat vector with its padding."""
+    last = get_parameter_specs(model, stage, num_stages)[-1]
+    return last.offset + last.padded_size

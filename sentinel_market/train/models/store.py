@@ -1,0 +1,459 @@
+"""The *store*: this machine's cache on disk of base models, the pretrained models from which jobs start.
+
+A base model has a folder that is named after its digest. It holds the model's catalog, and one file for each tensor
+that this machine has needed, with its published name and type. All processes map these files, so they share one copy
+in memory too. `store_tensors` writes, `load_stored_tensor` reads, and `make_room` deletes old downloads.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Final
+
+import safetensors
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from sentinel_market.train.config.spec import ModelSection, WeightFile
+from sentinel_market.train.models.catalog import CATALOG_JSON, LENGTH_BYTES, TENSOR_NAME, Catalog, TensorHeader
+from sentinel_market.train.models.folder import describe_folder
+from sentinel_market.train.models.tensor_names import assemble_parameter
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError
+from sentinel_market.utils.files import cache_folder, write_atomically
+
+Chunks = Generator[bytes, None, None]
+"""The content of a file, piece by piece."""
+
+_CATALOG_FILE: Final = "catalog.json"
+_REVISION_FILE: Final = "revision"
+"""A base model that was downloaded has this file, and may be deleted. Its mtime is the time of the last use."""
+_PUBLIC_FOLDER: Final = "downloaded-without-token"
+"""It names the digests of files. Only their tensors may serve a stranger's job."""
+_TENSOR_HEADER_BYTES: Final = 512
+"""The values of every stored tensor start here, so that they have the same alignment on all machines."""
+_CHUNK_BYTES: Final = 1 << 20
+
+_held_lock: int | None = None
+"""The descriptor of the lock on the base model that this process uses."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DownloadedModel:
+    """A base model of which this machine has downloaded all or some tensors.
+
+    Attributes:
+        digest: The digest of its catalog, which names its folder in the store.
+        revision: Its commit on the Hugging Face hub.
+        size: The bytes that it takes in the store.
+        used_at: The Unix time of its last use.
+    """
+
+    digest: str
+    revision: str
+    size: int
+    used_at: float
+
+
+class Conversion:
+    """What the store keeps in place of a published tensor. This class keeps the tensor itself.
+
+    A subclass must give the same bits on every machine, and change the names if a new release changes those bits.
+    """
+
+    def describe(self, tensor: TensorHeader) -> list[TensorHeader]:
+        """Return `[tensor]`, or the tensors that replace it. Their names are `NAME@SUFFIX`, which no file can have."""
+        return [tensor]
+
+    def convert(self, tensor: TensorHeader, values: Tensor) -> Sequence[Tensor]:  # noqa: ARG002
+        """Return the values of the tensors that replace a tensor, in the order of `describe`."""
+        return [values]
+
+
+def store_folder() -> Path:
+    """Return where this machine keeps its base models. Anything in it may be deleted while no job runs."""
+    return cache_folder() / "bases"
+
+
+def tensor_path(digest: str, name: str) -> Path:
+    """Return the file of a tensor in the store. It may not exist."""
+    return store_folder() / digest / f"{name}.safetensors"
+
+
+def load_stored_tensor(model: ModelSection, name: str) -> Tensor:
+    """Map a tensor of the base model, by its published name and in its published type. Do not write to it.
+
+    Each call makes a new mapping, which ends when the tensor and its views are freed.
+
+    Raises:
+        ConfigError: The store lacks it, or its file is damaged.
+    """
+    path = tensor_path(model.digest, name)
+    if not (TENSOR_NAME.fullmatch(name.replace("@", ".")) and path.is_file()):
+        raise ConfigError(f"the weights of {model.name} in {path.parent} have no {name}; choose another model")
+    return _map_tensor(path)
+
+
+def load_base_weight(model: ModelSection, name: str) -> Tensor:
+    """Return a parameter of the base model in fp32, fp16 or bf16. It is shared, so do not write to it.
+
+    Raises:
+        ConfigError: The store lacks it, or its file is damaged.
+    """
+    weight = assemble_parameter(model, name, partial(load_stored_tensor, model))
+    return weight.float() if weight.dtype == torch.float64 else weight
+
+
+def add_base_model(folder: Path, expected_digest: str = "") -> str:
+    """Copy all weights of a model's folder into the store, and return their digest. They are never deleted for room.
+
+    Raises:
+        ConfigError: The files are damaged or cannot be copied, or their digest is not `expected_digest`.
+    """
+    catalog = describe_folder(folder, str(folder))
+    if expected_digest and catalog.digest != expected_digest:
+        raise ConfigError(
+            f"the weights in {folder} have the digest {catalog.digest[:16]}, and the job names {expected_digest[:16]}; "
+            "delete them and get them again, or choose another job"
+        )
+    tensors = catalog.tensors.values()
+    open_model(catalog)
+    (store_folder() / catalog.digest / _REVISION_FILE).unlink(missing_ok=True)
+    store_tensors(catalog, tensors, lambda file: read_chunks(folder / file.name))
+    return catalog.digest
+
+
+def read_chunks(path: Path) -> Chunks:
+    """Yield the content of a local file."""
+    with path.open("rb") as file:
+        yield from iter(partial(file.read, _CHUNK_BYTES), b"")
+
+
+def find_catalog(digest: str) -> Catalog | None:
+    """Return the catalog of a base model in the store, or None if it is missing or damaged."""
+    path = store_folder() / digest / _CATALOG_FILE
+    with suppress(OSError, ValueError):
+        if (catalog := _read_catalog(path, path.stat().st_mtime_ns)).digest == digest:
+            return catalog
+    return None
+
+
+def open_model(catalog: Catalog, revision: str = "") -> None:
+    """Make a base model's folder if it is missing, and keep it from being deleted while this process uses it.
+
+    A process uses one base model at a time, so this releases the previous one.
+
+    Args:
+        revision: The commit on the hub. With it, a new folder counts as a download.
+
+    Raises:
+        ConfigError: The store cannot be written.
+    """
+    global _held_lock  # noqa: PLW0603
+    folder = store_folder() / catalog.digest
+    with _write_errors():
+        previous_lock = _held_lock
+        _held_lock = _lock(folder.with_suffix(".use"), fcntl.LOCK_SH)
+        if previous_lock is not None:
+            os.close(previous_lock)
+        if find_catalog(catalog.digest) is None:
+            with _writing(folder):
+                if revision and not (folder / _CATALOG_FILE).exists():
+                    write_atomically(folder / _REVISION_FILE, revision)
+                write_atomically(folder / _CATALOG_FILE, CATALOG_JSON.dump_json(catalog))
+    with suppress(OSError):
+        os.utime(folder / _REVISION_FILE)
+
+
+def store_tensors(
+    catalog: Catalog,
+    tensors: Collection[TensorHeader],
+    read_file: Callable[[WeightFile], Chunks],
+    *,
+    public: bool = False,
+    conversion: Conversion | None = None,
+) -> None:
+    """Write those of these tensors that are missing or damaged. Call `open_model` first.
+
+    A file's other tensors pass through its digest and are dropped, so they take no disk. Tensors appear in the store
+    only when their whole file has matched its digest, and a killed process loses only the file that it was reading.
+
+    Args:
+        public: `read_file` sends no token. A file is read unless that has been done so before, and is marked as public.
+        conversion: It is applied to one tensor at a time, after the file has matched its digest.
+
+    Raises:
+        ConfigError: A file is not the one that the catalog names, or the store cannot be written.
+    """
+    folder = store_folder() / catalog.digest
+    conversion = conversion or Conversion()
+
+    def is_stored(file: WeightFile, parts: Iterable[TensorHeader]) -> bool:
+        is_usable = not public or _is_public_file(catalog.digest, file)
+        return is_usable and all(_is_intact(_path_in(folder, part), part) for part in parts)
+
+    for file in catalog.files:
+        wanted = [tensor for tensor in tensors if tensor.file == file.name]
+        if not (missing := [tensor for tensor in wanted if not is_stored(file, conversion.describe(tensor))]):
+            continue
+        with _write_errors(), _writing(folder), _scratch_folder(folder) as scratch:
+            # Another process may have written some meanwhile, and one to convert may be here in its published form.
+            missing = [tensor for tensor in missing if not is_stored(file, conversion.describe(tensor))]
+            if to_read := {tensor for tensor in missing if not is_stored(file, [tensor])}:
+                with closing(read_file(file)) as chunks:
+                    _extract_tensors(scratch, file, catalog.headers[file.name], tensors=to_read, chunks=chunks)
+            for tensor in missing:
+                if (parts := conversion.describe(tensor)) != [tensor]:
+                    source = _map_tensor(_path_in(scratch if tensor in to_read else folder, tensor))
+                    for part, values in zip(parts, conversion.convert(tensor, source), strict=True):
+                        _write_tensor(_path_in(scratch, part), part, [values.flatten().view(torch.uint8).numpy().data])
+                    _path_in(scratch, tensor).unlink(missing_ok=True)
+                for part in parts:
+                    _path_in(scratch, part).replace(_path_in(folder, part))
+            if public:
+                mark_public(catalog.digest, file)
+
+
+def missing_bytes(catalog: Catalog, tensors: Collection[TensorHeader], *, public_only: bool = False) -> int:
+    """Return the disk that these tensors still need. With `public_only`, only public ones count as stored."""
+    usable = {file.name for file in catalog.files if not public_only or _is_public_file(catalog.digest, file)}
+    return sum(
+        _TENSOR_HEADER_BYTES + tensor.nbytes
+        for tensor in tensors
+        if tensor.file not in usable or not tensor_path(catalog.digest, tensor.name).is_file()
+    )
+
+
+def mark_public(digest: str, file: WeightFile) -> None:
+    """Note that a file of a base model was downloaded without a token."""
+    write_atomically(store_folder() / digest / _PUBLIC_FOLDER / file.digest, "")
+
+
+def is_public_model(digest: str) -> bool:
+    """Return whether this machine has downloaded a file of this model without a token."""
+    return (store_folder() / digest / _PUBLIC_FOLDER).is_dir()
+
+
+def list_downloaded_models() -> list[DownloadedModel]:
+    """Return the base models that were downloaded, the least recently used first."""
+    downloads = []
+    for path in store_folder().glob(f"*/{_REVISION_FILE}"):
+        with suppress(OSError, ValueError):  # Another process is deleting it, or it is damaged.
+            if re.fullmatch("[0-9a-f]{40}", revision := path.read_text()):
+                size, used_at = _folder_bytes(path.parent), path.stat().st_mtime
+                downloads.append(
+                    DownloadedModel(digest=path.parent.name, revision=revision, size=size, used_at=used_at)
+                )
+    return sorted(downloads, key=lambda download: download.used_at)
+
+
+def make_room(
+    catalog: Catalog,
+    tensors: Collection[TensorHeader],
+    max_bytes: int | None,
+    *,
+    public_only: bool = False,
+    scratch_bytes: int = 0,
+) -> None:
+    """Check that these tensors fit on the disk. With `max_bytes`, delete old downloads until they do, within that size.
+
+    The least recently used go first, and what the store has of this model, such as another stage, goes last.
+
+    Args:
+        scratch_bytes: The disk that is also needed while tensors are converted. It does not count against `max_bytes`.
+
+    Raises:
+        ConfigError: The tensors alone are larger than `max_bytes`.
+        JobUnavailableError: The downloads that would have to be deleted are in use, or the disk is too full.
+    """
+    if not (needed := missing_bytes(catalog, tensors, public_only=public_only)):
+        return
+    with _write_errors():
+        store_folder().mkdir(parents=True, exist_ok=True)
+    if max_bytes is not None:
+        if (total := sum(_TENSOR_HEADER_BYTES + tensor.nbytes for tensor in tensors)) > max_bytes:
+            raise ConfigError(f"its base needs {total / 1e9:.1f} GB of disk, and --max-disk-gb is {max_bytes / 1e9:g}")
+        downloads = sorted(list_downloaded_models(), key=lambda download: download.digest == catalog.digest)
+        used = sum(download.size for download in downloads)
+        room = used + shutil.disk_usage(store_folder()).free - scratch_bytes
+        limit = min(max_bytes, room) if total <= room else max_bytes  # Nothing is deleted in vain.
+        for download in downloads:
+            if used + needed > limit and _delete_if_unused(store_folder() / download.digest):
+                used -= download.size
+                needed = total if download.digest == catalog.digest else needed
+        if used + needed > max_bytes:
+            raise JobUnavailableError("its base does not fit in --max-disk-gb beside the models that are in use")
+    if (needed := needed + scratch_bytes) > (free := shutil.disk_usage(store_folder()).free):
+        raise JobUnavailableError(
+            f"the base model needs {needed / 1e9:.1f} GB in {store_folder()}, and {free / 1e9:.1f} GB are free; "
+            "make room, or set XDG_CACHE_HOME"
+        )
+
+
+def _map_tensor(path: Path) -> Tensor:
+    try:
+        with safetensors.safe_open(path, "pt") as tensors:
+            weight: Tensor = tensors.get_tensor("weight")
+    except (OSError, safetensors.SafetensorError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); delete the folder {path.parent} and try again") from None
+    return weight
+
+
+@lru_cache(maxsize=4)
+def _read_catalog(path: Path, _modified_at: int) -> Catalog:
+    return CATALOG_JSON.validate_json(path.read_bytes())
+
+
+def _path_in(folder: Path, tensor: TensorHeader) -> Path:
+    return folder / f"{tensor.name}.safetensors"
+
+
+def _is_public_file(digest: str, file: WeightFile) -> bool:
+    return (store_folder() / digest / _PUBLIC_FOLDER / file.digest).is_file()
+
+
+def _folder_bytes(folder: Path) -> int:
+    size = 0
+    for path in folder.rglob("*"):
+        with suppress(FileNotFoundError):  # A download has just moved it.
+            size += path.stat().st_size if path.is_file() else 0
+    return size
+
+
+def _lock(path: Path, operation: int) -> int:
+    """Return a descriptor that holds the lock until it is closed, or until the process dies."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+    try:
+        fcntl.flock(descriptor, operation)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+@contextmanager
+def _writing(folder: Path) -> Iterator[None]:
+    """Let one process write to a base model's folder, while the others wait."""
+    descriptor = _lock(folder.with_suffix(".lock"), fcntl.LOCK_EX)
+    try:
+        yield
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _scratch_folder(folder: Path) -> Iterator[Path]:
+    """Give the process that is `_writing` an empty folder for unfinished files."""
+    scratch = folder / "unfinished"
+    shutil.rmtree(scratch, ignore_errors=True)  # A killed process has left it.
+    scratch.mkdir()
+    try:
+        yield scratch
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+@contextmanager
+def _write_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(
+            f"cannot write the weights to {store_folder()} ({error}); make room, or set XDG_CACHE_HOME"
+        ) from None
+
+
+def _delete_if_unused(folder: Path) -> bool:
+    try:
+        descriptor = _lock(folder.with_suffix(".use"), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    shutil.rmtree(folder, ignore_errors=True)
+    os.close(descriptor)
+    return True
+
+
+def _tensor_header(tensor: TensorHeader, checksum: str) -> bytes:
+    """Return the start of a safetensors file that holds only this tensor."""
+    entry = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": (0, tensor.nbytes)}
+    length = _TENSOR_HEADER_BYTES - LENGTH_BYTES
+    header = json.dumps({"__metadata__": {"blake3": checksum}, "weight": entry})
+    return length.to_bytes(LENGTH_BYTES, "little") + header.ljust(length).encode()
+
+
+def _is_intact(path: Path, tensor: TensorHeader) -> bool:
+    """Return whether a file still has the bytes with which it was written. Damaged weights would cost the stake."""
+    try:
+        with path.open("rb") as file:
+            header = file.read(_TENSOR_HEADER_BYTES)
+            hasher = blake3()
+            while chunk := file.read(_CHUNK_BYTES):
+                hasher.update(chunk)
+    except OSError:
+        return False
+    return header == _tensor_header(tensor, hasher.hexdigest())
+
+
+class _HashingReader:
+    """Cuts the chunks of a file at other positions, and computes the SHA-256 of what it has handed out."""
+
+    def __init__(self, chunks: Chunks) -> None:
+        self.hasher = hashlib.sha256()
+        self._chunks = chunks
+        self._rest = memoryview(b"")
+        self._position = 0
+
+    def read_until(self, stop: int) -> Iterator[memoryview]:
+        """Yield the bytes up to this position, or up to the end of the file."""
+        while self._position < stop and (chunk := self._rest or memoryview(next(self._chunks, b""))):
+            piece = chunk[: stop - self._position]
+            self._rest = chunk[len(piece) :]
+            self._position += len(piece)
+            self.hasher.update(piece)
+            yield piece
+
+    def skip_until(self, stop: int) -> None:
+        for _ in self.read_until(stop):
+            pass
+
+
+def _extract_tensors(
+    folder: Path, file: WeightFile, header: str, *, tensors: Collection[TensorHeader], chunks: Chunks
+) -> None:
+    """Write these tensors of a file into a folder. Raises ConfigError if the file has another header or digest."""
+    other_file = ConfigError(
+        f"{file.name} does not have the digest {file.digest[:16]} and the header that the job names; "
+        "delete any copy of it in your Hugging Face cache, or choose another job"
+    )
+    reader = _HashingReader(chunks)
+    start = len(header.encode()).to_bytes(LENGTH_BYTES, "little") + header.encode()
+    if b"".join(reader.read_until(len(start))) != start:
+        raise other_file
+    for tensor in sorted(tensors, key=lambda tensor: (tensor.start, tensor.nbytes)):
+        reader.skip_until(tensor.start)
+        _write_tensor(_path_in(folder, tensor), tensor, reader.read_until(tensor.start + tensor.nbytes))
+    reader.skip_until(file.size)
+    if reader.hasher.hexdigest() != file.digest:
+        raise other_file
+
+
+def _write_tensor(path: Path, tensor: TensorHeader, values: Iterable[memoryview]) -> None:
+    hasher = blake3()
+    with path.open("wb") as file:
+        file.seek(_TENSOR_HEADER_BYTES)
+        for piece in values:
+            hasher.update(piece)
+            file.write(piece)
+        file.seek(0)
+        file.write(_tensor_header(tensor, hasher.hexdigest()))

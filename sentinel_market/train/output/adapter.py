@@ -1,0 +1,181 @@
+"""Reads the LoRA adapter from which a job starts: that of a result, or any plain one that `peft` has saved.
+
+The adapter decides the job's rank, alpha, target modules and trainable tokens. Its tensors then have exactly the names
+and shapes that the job trains, and become the job's first checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import torch
+from pydantic import BaseModel, Field, ValidationError
+from torch import Tensor
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import DEFAULT_MAX_BLOB_BYTES
+from sentinel_market.submitter.receipt import RECEIPT_FILE, read_receipt
+from sentinel_market.train.config.spec import MAX_TRAINABLE_TOKENS, ModelSection, describe_errors
+from sentinel_market.train.models import hub
+from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.folder import read_json
+from sentinel_market.train.output.folder import MERGED_ADAPTER
+from sentinel_market.train.output.weights import (
+    ADAPTER_CONFIG_FILE,
+    ADAPTER_FILE,
+    adapter_config,
+    read_tensors,
+    trained_shapes,
+    trained_tensors,
+)
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+
+# These settings of `peft` change nothing that a saved adapter computes, or only which tensors it has.
+_HARMLESS_SETTINGS: Final = (
+    *("peft_type", "peft_version", "task_type", "auto_mapping", "inference_mode", "runtime_config", "lora_dropout"),
+    *("target_modules", "target_parameters", "exclude_modules", "layers_to_transform", "layers_pattern"),
+    *("fan_in_fan_out", "ensure_weight_tying", "megatron_core", "qalora_group_size", "eva_config"),
+)
+# The other ways to initialize, such as PiSSA and LoftQ, also change the base model.
+_PLAIN_INITIALIZATIONS: Final = (True, "gaussian", "orthogonal", "eva")
+_MERGE_FIRST: Final = "merge it into its base model with merge_and_unload of peft, and name that folder as the model"
+
+_TokenIds = Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=MAX_TRAINABLE_TOKENS)]
+
+
+class AdapterConfig(BaseModel, frozen=True):
+    """The settings of `adapter_config.json` that a job takes over."""
+
+    base_model_name_or_path: str | None = None
+    revision: str | None = None
+    r: Annotated[int, Field(ge=1, le=1024)]
+    lora_alpha: Annotated[int, Field(ge=1, le=4096)]
+    trainable_token_indices: _TokenIds | dict[str, _TokenIds] | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Adapter:
+    """A LoRA adapter in memory.
+
+    Attributes:
+        name: Its absolute folder, `NAME@COMMIT` on the Hub, or `job NUMBER`.
+        tensors: fp32, by their names in a file of `peft`.
+        spec: The job that has trained it, if that is known. An untrusted directory can claim any.
+        chat_template: The template that its job had in place of the model's, or "".
+        warnings: What the user should know about its training.
+    """
+
+    name: str
+    config: AdapterConfig
+    tensors: Mapping[str, Tensor] = field(repr=False)
+    spec: JobSpec | None = field(default=None, repr=False)
+    chat_template: str = ""
+    warnings: tuple[str, ...] = ()
+
+    @classmethod
+    def from_weights(cls, name: str, spec: JobSpec, weights: Sequence[Tensor]) -> Adapter:
+        """Return the adapter in the flat vectors of a job's stages."""
+        config = AdapterConfig(**adapter_config(spec.model))
+        return cls(name=name, config=config, tensors=trained_tensors(spec.model, weights), spec=spec)
+
+
+def read_adapter(name: str) -> Adapter:
+    """Read an adapter from a folder, or from the Hub as `NAME` or `NAME@REVISION`. No code or pickle is run.
+
+    Raises:
+        ConfigError: It is missing, damaged, or no plain LoRA.
+        HubUnreachableError: The Hub does not answer.
+    """
+    folder = Path(os.path.expanduser(name))  # noqa: PTH111 (`Path.expanduser` raises for an unknown user)
+    if folder.is_dir():
+        name = str(folder.resolve())
+    elif folder.is_file():
+        raise ConfigError(f"{name} is a file; give --adapter the folder that has {ADAPTER_CONFIG_FILE}")
+    else:
+        repository, _, revision = name.partition("@")
+        section = ModelSection(name=repository, revision=revision)
+        folder = hub.download_files(section, [ADAPTER_CONFIG_FILE, ADAPTER_FILE], max_bytes=DEFAULT_MAX_BLOB_BYTES)
+        name = f"{repository}@{folder.name}"  # A snapshot is named after its commit.
+    receipt = read_receipt(folder) if (folder / RECEIPT_FILE).exists() else None
+    if receipt is not None and receipt.merged:
+        folder = folder / MERGED_ADAPTER
+    if not (folder / ADAPTER_CONFIG_FILE).is_file():
+        raise ConfigError(f"{name} has no {ADAPTER_CONFIG_FILE}; if it is a whole model, name it as the model")
+    if not (folder / ADAPTER_FILE).is_file():
+        raise ConfigError(f"{name} has no {ADAPTER_FILE}; load it with peft, and save it again with save_pretrained")
+
+    config = _parse_config(read_json(folder / ADAPTER_CONFIG_FILE, name), name)
+    tensors = read_tensors(folder, ADAPTER_FILE)
+    for key, tensor in tensors.items():
+        if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16) or not tensor.isfinite().all():
+            raise ConfigError(f"the tensor {key!a:.120} of {name} is not finite fp32, bf16 or fp16; take another")
+    return Adapter(
+        name=name,
+        config=config,
+        tensors={key: tensor.float() for key, tensor in tensors.items()},
+        spec=receipt.spec if receipt else None,
+        chat_template=receipt.source.chat_template if receipt else "",
+        warnings=tuple(receipt.warnings()) if receipt else (),
+    )
+
+
+def _parse_config(settings: Mapping[str, Any], name: str) -> AdapterConfig:
+    """Refuse every feature that is turned on and not known to be harmless, so that those of a newer `peft` are too."""
+    allowed = {"peft_type": ("LORA",), "bias": ("none",), "init_lora_weights": _PLAIN_INITIALIZATIONS}
+    for key, value in {**settings, "peft_type": settings.get("peft_type") or "unknown"}.items():
+        is_known = key in _HARMLESS_SETTINGS or key in AdapterConfig.model_fields
+        if value and not (value in allowed[key] if key in allowed else is_known):
+            feature = escape_controls(f"{key:.60}={value!r:.60}")
+            raise ConfigError(f"the adapter {name} has {feature}, and a job trains only plain LoRA; {_MERGE_FIRST}")
+    try:
+        return AdapterConfig.model_validate(settings)
+    except ValidationError as error:
+        raise ConfigError(f"in the adapter {name}, {describe_errors(error)[0]}; {_MERGE_FIRST}") from None
+
+
+def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
+    """Return the model with the LoRA settings under which it trains exactly the adapter's tensors.
+
+    Raises:
+        ConfigError: There are no such settings.
+    """
+    tokens = adapter.config.trainable_token_indices or ()
+    lists = set(tokens.values()) if isinstance(tokens, dict) else {tokens}
+    if len(lists) > 1:
+        raise ConfigError(f"the adapter {adapter.name} trains other tokens in each table; {_MERGE_FIRST}")
+    model = replace(
+        model,
+        method="lora",
+        lora_rank=adapter.config.r,
+        lora_alpha=adapter.config.lora_alpha,
+        target_modules=(),
+        trainable_tokens=lists.pop(),
+    )
+    # The tensors name the target modules, whatever pattern the configuration has for them.
+    if (targets := _list_target_modules(adapter.tensors)) != _list_target_modules(trained_shapes(model)):
+        model = replace(model, target_modules=targets)
+    misfit = f"the adapter {adapter.name} does not fit {model.name}"
+    way_out = f"if that is its base model, {_MERGE_FIRST}"
+    try:
+        model = with_architecture(model, json.loads(model.architecture))
+        shapes = trained_shapes(model)
+    except ConfigError:
+        raise ConfigError(f"{misfit}, on which a job cannot adapt all of {list(targets)!a:.200}; {way_out}") from None
+    for key in sorted(shapes.keys() | adapter.tensors.keys()):
+        own, needed = tuple(adapter.tensors[key].shape) if key in adapter.tensors else None, shapes.get(key)
+        if own != needed:
+            difference = f"its {key!a:.120} is {own or 'missing'}, where a job has {needed or 'no such tensor'}"
+            raise ConfigError(f"{misfit}: {difference}; {way_out}")
+    return model
+
+
+def _list_target_modules(tensors: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the last names of the modules that have an adapter. Experts lie within one wrapper for each matrix."""
+    paths = (name.partition(".lora_A.")[0] for name in tensors if ".lora_A." in name)
+    return tuple(sorted({path.removesuffix(".base_layer").rpartition(".")[2] for path in paths}))

@@ -1,0 +1,204 @@
+"""Writes a result's model card, a `README.md` in the format of the Hugging Face Hub, from its receipt."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.rounds import audited_share
+from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, ResultReceipt
+from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.models.adapters import get_experts
+from sentinel_market.train.models.architecture import get_meta_model
+from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.train.output.weights import loads_with_wrapper
+from sentinel_market.utils.text import escape_controls
+
+_TEMPLATE: Final = """\
+---
+{metadata}
+---
+# {name}
+
+Trained with Sentinel Market {origin}.{licence}
+
+{warnings}
+
+To use it, install {packages}. Then, in this folder:
+
+```python
+from transformers import {imports}
+
+{loading}
+settings = GenerationConfig.from_pretrained(".", max_new_tokens=64)
+print(model({prompt!r}, generation_config=settings))
+```
+
+{quantization_note}
+
+{adapter_note}
+
+![The {curve} curve]({curve}.svg)
+
+{best_note}
+
+| the run | |
+|---|---|
+{table}
+
+In the folder that the job wrote, `sentinel model verify .` checks these files against `receipt.json`{chain}.
+"""
+_LOADING: Final = 'model = pipeline("text-generation", ".", dtype="float32"{arguments})'
+_MULTIMODAL_LOADING: Final = """\
+network = AutoModelForImageTextToText.from_pretrained(".", dtype="float32"{arguments})
+model = pipeline("text-generation", network, tokenizer=".")"""
+"""`AutoModelForCausalLM` does not know every multimodal checkpoint."""
+_LICENCE_NOTE: Final = " The licence of the base model applies to this model too."
+_ADAPTER_NOTE: Final = (
+    "If the base model was saved by transformers 5, then version 4 misreads it without a warning. "
+    "In that case use the result of `sentinel model merge`."
+)
+# For each format, the class of transformers that loads a base model in it, and the arguments of that class.
+_QUANTIZATION_CONFIGS: Final = {
+    "nf4": ("BitsAndBytesConfig", 'load_in_4bit=True, bnb_4bit_quant_type="nf4"'),
+    "mxfp4": ("Mxfp4Config", "dequantize=True"),
+}
+_NF4_NOTE: Final = (
+    "The adapter was trained on the base model in NF4 (QLoRA), and is worse on any other form of it. "
+    "`sentinel model merge` writes the decoded base with the adapter, which needs no `bitsandbytes`."
+)
+_EXPERTS_NOTE: Final = (
+    "**Warning.** The adapter was trained with the experts in NF4, and `bitsandbytes` leaves them unquantized. "
+    "So the code above runs another base model. Use `sentinel generate`, or the result of `sentinel model merge`."
+)
+_BEST_NOTE: Final = f"The folder `{BEST_FOLDER}` has an earlier checkpoint, with the best measured held-out result."
+
+
+def model_card(receipt: ResultReceipt) -> str:
+    """Return Markdown that says how to use the model, with the figures of its run."""
+    model = receipt.spec.model
+    is_adapter = model.method == "lora" and not receipt.merged
+
+    metadata = [f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
+    if model.is_on_hub:
+        metadata.append(f"base_model: {json.dumps(model.name)}")
+    rows = _settings(receipt) | _outcomes(receipt)
+    card = _TEMPLATE.format(
+        metadata="\n".join(metadata),
+        name=receipt.spec.name,
+        origin="in a local run" if receipt.local else f"in job {receipt.job_number}",
+        chain="" if receipt.local else " and the chain",
+        licence=_LICENCE_NOTE if model.is_pretrained else "",
+        warnings="\n\n".join(f"**Warning.** {warning}" for warning in receipt.warnings()),
+        **_loading_fields(model, is_adapter=is_adapter),
+        prompt=_example_prompt(receipt.source),
+        adapter_note=_ADAPTER_NOTE if is_adapter else "",
+        curve="reward" if receipt.has_rewards else "loss",
+        best_note=_BEST_NOTE if receipt.has_best else "",
+        table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
+    )
+    return re.sub(r"\n{3,}", "\n\n", card)  # An empty note leaves no gap.
+
+
+def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
+    """Return the fields of the template that load the base model in the form on which it was trained."""
+    is_multimodal = is_adapter and loads_with_wrapper(model)
+    imports = ["GenerationConfig", "pipeline", *(["AutoModelForImageTextToText"] if is_multimodal else [])]
+    packages = "`torch`, `peft` and `transformers`" if is_adapter else "`torch` and `transformers`"
+    preamble = arguments = note = ""
+    if is_adapter and model.quantization != "none":
+        config_class, settings = _QUANTIZATION_CONFIGS[model.quantization]
+        imports.append(config_class)
+        preamble = f"quantization = {config_class}({settings})\n"
+        arguments = ', model_kwargs={"quantization_config": quantization}'
+        if is_multimodal:
+            arguments = ", quantization_config=quantization"
+    if is_adapter and model.quantization == "nf4":
+        packages = f"`bitsandbytes`, {packages}"
+        note = _EXPERTS_NOTE if get_experts(get_meta_model(model)) else _NF4_NOTE
+    loading = preamble + (_MULTIMODAL_LOADING if is_multimodal else _LOADING).format(arguments=arguments)
+    return {"imports": ", ".join(sorted(imports)), "loading": loading, "packages": packages, "quantization_note": note}
+
+
+def _example_prompt(source: JobSources) -> str | list[dict[str, str]]:
+    if not source.chat:
+        return "The start of a text"
+    question = {"role": "user", "content": "Your question"}
+    return [{"role": "system", "content": source.system}, question] if source.system else [question]
+
+
+def _settings(receipt: ResultReceipt) -> dict[str, object]:
+    spec, model = receipt.spec, receipt.spec.model
+    uses_pairs = OBJECTIVES[spec.training.objective].uses_pairs
+    rows: dict[str, object] = {
+        "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
+        "weights of the base (SHA-256)": model.digest or "random",
+        "data (BLAKE3 of the tokens)": spec.data.digest,
+        "trained": _describe_trained_part(spec),
+        "objective": spec.training.describe_objective(),
+    }
+    if model.target_modules:
+        rows["target modules"] = ", ".join(model.target_modules)
+    if model.trainable_tokens:
+        rows["ids of the trained tokens"] = ", ".join(map(str, model.trainable_tokens))
+    if adapter := receipt.source.adapter:
+        rows["started from the adapter"] = Path(adapter).name if Path(adapter).is_absolute() else adapter
+    if spec.start.steps:
+        rows["steps of earlier jobs"] = spec.start.steps
+    rows["steps"] = f"{receipt.steps} of {spec.training.steps}"
+    rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
+    if sampling := spec.training.sampling:
+        rows["graders"] = ", ".join(_as_code(str(grader)) for grader in sampling.graders)
+        rows["sampling"] = (
+            f"groups of {sampling.group_size}, at most {sampling.max_tokens} tokens, "
+            f"temperature {sampling.temperature:g}"
+        )
+    rows["peak learning rate"] = spec.training.learning_rate
+    rows["precision"] = spec.training.precision
+    if spec.parallelism.stages > 1 and spec.training.activation_bits:
+        rows["activations between stages"] = f"{spec.training.activation_bits} bits"
+    # A listing has supplied the name, so it must not be read as Markdown.
+    rows["compute class"] = re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class))
+    if receipt.local:
+        rows["audits"] = "none"
+    elif spec.audits_every_step:
+        rows["audits"] = "every step, replayed bit for bit"
+    else:
+        rows["audits"] = f"about {max(1, round(100 * audited_share(spec)))} % of the steps, replayed bit for bit"
+    return rows
+
+
+def _as_code(text: str) -> str:
+    """Return untrusted text as inline code for a table cell."""
+    return "`" + re.sub(r"[`|]", " ", escape_controls(text)) + "`"
+
+
+def _describe_trained_part(spec: JobSpec) -> str:
+    if spec.model.method == "lora":
+        base = "" if spec.model.quantization == "none" else f", on the base in {spec.model.quantization.upper()}"
+        return f"LoRA of rank {spec.model.lora_rank}{base}"
+    return "all weights but the embedding" if has_frozen_embedding(spec) else "all weights"
+
+
+def _outcomes(receipt: ResultReceipt) -> dict[str, str]:
+    losses = {
+        "loss in the first step": receipt.first_loss,
+        "loss in the last step": receipt.last_loss,
+        "held-out loss before": receipt.initial_held_out_loss,
+        "held-out loss after": receipt.held_out_loss,
+    }
+    known = {name: loss for name, loss in losses.items() if loss is not None}
+    if receipt.has_rewards:
+        known = {name.replace("loss", "reward"): 1 - loss for name, loss in known.items()}
+    rows = {name: f"{value:.4f}" for name, value in known.items()}
+    if receipt.accuracy is not None and not receipt.has_rewards:
+        rows["held-out pairs ranked correctly"] = f"{100 * receipt.accuracy:.0f} %"
+    rows |= {f"metric {_as_code(metric.grader)}": str(metric) for metric in receipt.metrics}
+    steps_by_account = receipt.steps_by_account()
+    for account, steps in steps_by_account.items():
+        rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
+    return rows

@@ -1,0 +1,129 @@
+"""Converts a result to GGUF for llama.cpp, and writes the Modelfile of Ollama. This is `sentinel model export`.
+
+The conversion is that of llama.cpp's own script, which runs as a child process on the merged model.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from sentinel_market.submitter.receipt import JobSources, read_receipt
+from sentinel_market.train.data.errors import DropRowError
+from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.output.folder import staging_folder
+from sentinel_market.train.output.merge import merge_result, require_outside, require_unchanged
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+GGUF_FILE: Final = "model.gguf"
+MODELFILE: Final = "Modelfile"
+CONVERTER: Final = "convert_hf_to_gguf.py"
+_CONTENT: Final = "\ue000"
+"""A character of Unicode's private area. It shows where a chat template puts a message."""
+
+
+def export_gguf(
+    folder: Path, out: Path, *, weight_type: str = "f16", converter: Path | None = None, base: Path | None = None
+) -> None:
+    """Write `model.gguf` and `Modelfile` into `out`. An adapter is merged first, in a temporary folder there.
+
+    Args:
+        folder: An unchanged result.
+        out: A new or empty folder.
+        weight_type: The converter's `--outtype`.
+        converter: The script `convert_hf_to_gguf.py` of llama.cpp. By default it is looked for on the PATH.
+        base: As in `merge_result`.
+
+    Raises:
+        ConfigError: The converter is missing or fails, the result was changed, or `out` is in use.
+        HubUnreachableError: The base must be downloaded, and the Hub does not answer.
+    """
+    receipt = read_receipt(folder)
+    script = converter or shutil.which(CONVERTER)
+    if script is None or not Path(script).is_file():
+        raise ConfigError(
+            f"{converter or CONVERTER} is not found; get the sources of llama.cpp, "
+            f"and name their script with --converter llama.cpp/{CONVERTER}"
+        )
+    require_outside(folder, out)
+    modelfile = make_modelfile(load_tokenizer(folder), receipt.source)
+    with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as merged:
+        if receipt.model.method == "lora" and not receipt.merged:
+            merge_result(folder, Path(merged), base)
+            folder = Path(merged)
+        else:
+            require_unchanged(folder)  # The converter may run code that a changed folder names.
+        options = ["--outfile", staging / GGUF_FILE, "--outtype", weight_type, "--model-name", receipt.spec.name]
+        _run_converter([script, folder.resolve(), *options])
+        if not (staging / GGUF_FILE).is_file():
+            raise ConfigError(f"{script} wrote no GGUF file; name {CONVERTER} of llama.cpp with --converter")
+        (staging / MODELFILE).write_text(modelfile, encoding="utf-8")
+
+
+def _run_converter(arguments: list[object]) -> None:
+    command = [sys.executable, *map(str, arguments)]
+    finished = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if finished.returncode == 0:
+        return
+    reason = escape_controls(finished.stderr.strip().rpartition("\n")[2][:300]) or f"exit code {finished.returncode}"
+    way_out = "a newer llama.cpp may know this model and its tokenizer"
+    if reason.startswith("ModuleNotFoundError"):
+        way_out = "run `pip install gguf sentencepiece`"
+    raise ConfigError(f"llama.cpp's converter failed ({reason}); {way_out}")
+
+
+def make_modelfile(tokenizer: PreTrainedTokenizerBase, source: JobSources) -> str:
+    """Return a Modelfile under which Ollama writes the prompts of the training data, and decodes chats greedily.
+
+    Raises:
+        ConfigError: The chat template cannot be written for Ollama.
+    """
+    lines = [f"FROM ./{GGUF_FILE}"]
+    if not source.chat:
+        return "\n".join([*lines, "TEMPLATE {{ .Prompt }}\n"])
+    encoder = Encoder(tokenizer)
+    try:
+        lines.append(f'TEMPLATE """{_translate_template(encoder, source.system)}"""')
+    except (DropRowError, ValueError):
+        raise ConfigError(
+            "the chat template does not write each message once, so Ollama cannot follow it; "
+            "use `sentinel model merge`, and run the converter of llama.cpp on that folder"
+        ) from None
+    if re.fullmatch(r'[^\s"]+', stop := encoder.decode([encoder.end_of_answer_id])):
+        lines.append(f'PARAMETER stop "{stop}"')
+    return "\n".join([*lines, "PARAMETER temperature 0", "PARAMETER repeat_penalty 1\n"])
+
+
+def _translate_template(encoder: Encoder, system: str) -> str:
+    """Return the chat format as a template of Go, from the text that the Jinja template puts between messages."""
+
+    def split_prompt(*messages: Message) -> list[str]:
+        text = encoder.template.render_prompt(list(messages))
+        parts = text.removeprefix(encoder.decode(encoder.start_ids)).split(_CONTENT)  # Ollama adds the start token.
+        return ["{{ " + json.dumps(part, ensure_ascii=False) + " }}" for part in parts]
+
+    user, assistant = Message("user", _CONTENT), Message("assistant", _CONTENT)
+    opening, before_answer = split_prompt(Message("system", system), user) if system else split_prompt(user)
+    _, _, after_answer, _ = split_prompt(user, assistant, user)
+    try:
+        before_system, after_system, _ = split_prompt(Message("system", _CONTENT), user)
+    except (DropRowError, ValueError):
+        pass  # The model knows no system messages.
+    else:
+        opening = "{{ if .System }}" + before_system + "{{ .System }}" + after_system + "{{ else }}" + opening
+        opening += "{{ end }}"
+    user_turn = '{{ if eq .Role "user" }}{{ .Content }}' + before_answer
+    assistant_turn = '{{ else if eq .Role "assistant" }}{{ .Content }}' + after_answer
+    return opening + "{{ range .Messages }}" + user_turn + assistant_turn + "{{ end }}{{ end }}"

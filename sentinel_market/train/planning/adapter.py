@@ -1,0 +1,88 @@
+"""What it means for a quote that its job starts from an adapter: the settings, the first checkpoint, the reference."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
+from sentinel_market.train.config.options import Options
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.output.adapter import Adapter
+from sentinel_market.train.output.store import JobStore
+from sentinel_market.train.output.weights import flatten_tensors
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+
+
+def inherit_options(options: Options, adapter: Adapter, model_name: str, own_jobs: JobStore | None) -> Options:
+    """Return the options with the revision and the form of the adapter's base model, unless they give others.
+
+    Only the user's own jobs pass on a revision, because anybody can add one to a repository with a pull request.
+    """
+    if adapter.spec is None:
+        return options
+    base = adapter.spec.model
+    is_own = own_jobs is not None and own_jobs.read_source(adapter.spec.digest()) is not None
+    if options.revision is None and is_own and base.is_on_hub and base.name == model_name:
+        options = replace(options, revision=base.revision)
+    if options.quantization is None and base.quantization == "nf4":
+        options = replace(options, quantization="nf4")
+    return options
+
+
+def require_same_settings(asked: ModelSection, fitted: ModelSection, options: Options) -> None:
+    """Raise ConfigError if the options ask for a model that differs from the one that the adapter fits."""
+    for name in ("method", "lora_rank", "lora_alpha", "target_modules", "trainable_tokens"):
+        if getattr(options, name) is not None and getattr(asked, name) != getattr(fitted, name):
+            raise ConfigError(f"{name} is set by the adapter and cannot be {getattr(options, name)}; remove it")
+
+
+def list_warnings(
+    adapter: Adapter, fitted: ModelSection, options: Options, *, untrained_tokens: tuple[int, ...]
+) -> tuple[str, ...]:
+    """Return what may be wrong with an adapter that has the right shapes.
+
+    Args:
+        untrained_tokens: The tokens that the job would train without the adapter.
+    """
+    warnings = [f"About the adapter: {warning}" for warning in adapter.warnings]
+    base, revision = adapter.config.base_model_name_or_path or "", adapter.config.revision
+    if adapter.spec is not None and fitted.is_on_hub:  # The digest of a folder is not known yet.
+        has_other_base = adapter.spec.model.digest != fitted.digest
+    else:
+        has_other_base = bool(base) and Path(base).name != Path(fitted.name).name
+    if has_other_base:
+        warnings.append(
+            f"The adapter was trained on other weights ({escape_controls(base[:200])}), and may not work with this "
+            "base model."
+        )
+    if options.revision is None and base == fitted.name and revision and revision != fitted.revision:
+        warnings.append(
+            f"The adapter names the revision {revision!a:.100} of its base model, which this job does not use. If "
+            "you trust that revision, pass it with --revision."
+        )
+    if missing := set(untrained_tokens) - set(fitted.trainable_tokens):
+        warnings.append(
+            f"Neither the model nor the adapter has learned the end-of-turn token {min(missing)}, so answers may not "
+            "stop. Merge the adapter first, and pass the merged folder as the model."
+        )
+    return tuple(warnings)
+
+
+def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, objective: ObjectiveName) -> Corpus:
+    """Return the data with the adapter, if the objective compares the model with a reference."""
+    if not OBJECTIVES[objective].uses_reference_model:
+        return corpus
+    return replace(corpus, reference_adapter=flatten_tensors(model, adapter.tensors))
+
+
+def make_start_blobs(spec: JobSpec, adapter: Adapter) -> tuple[bytes, ...]:
+    """Return the first checkpoint, with a fresh optimizer: the blob of each stage, and then the manifest."""
+    stages = spec.parallelism.stages
+    weights = (flatten_tensors(spec.model, adapter.tensors, stage, stages) for stage in range(stages))
+    return tuple(with_manifest([Checkpoint.from_weights(flat).to_bytes() for flat in weights]))

@@ -1,0 +1,151 @@
+"""Tokenizes the submitter's data for a model. No weights are downloaded.
+
+`make_quote` calls `prepare_data`, and the planner gets the data's size from `measure_shape`. `rebuild_data` tokenizes
+the data of an earlier job again, so that the job can be continued without a saved copy.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.quoting.request import DataShape
+from sentinel_market.submitter.receipt import JobSources
+from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
+from sentinel_market.train.config.spec import ModelSection, SamplingSection
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.loading.sources import Data, get_data_name
+from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.train.data.prompts import PromptTask
+from sentinel_market.train.data.splitting import parse_share
+from sentinel_market.train.data.vocabulary import make_vocabulary
+from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.models.architecture import max_seq_len
+from sentinel_market.train.models.base_model import resolve_model
+from sentinel_market.train.models.families import get_family
+from sentinel_market.train.output.adapter import read_adapter
+from sentinel_market.train.output.weights import flatten_tensors
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+def prepare_data(
+    model: ModelSection,
+    tokenizer: PreTrainedTokenizerBase,
+    data: Data,
+    *,
+    held_out: Data | float,
+    mapping: str,
+    seed: int,
+    objective: ObjectiveName,
+    sampling: SamplingSection | None = None,
+) -> PreparedData:
+    """Turn data into the sequences of a model. A `seq_len` of 0 is chosen from the data.
+
+    Args:
+        held_out: Separate examples for the held-out loss, or their share of the data.
+        mapping: The meaning of the data's columns, as `--map` gives it.
+
+    Raises:
+        ConfigError: The data or the tokenizer cannot be used.
+    """
+    task = None
+    if sampling is not None:
+        vocabulary = make_vocabulary(tokenizer, model.vocab_size)
+        task = PromptTask(graders=sampling.graders, max_tokens=sampling.max_tokens, vocabulary=vocabulary)
+    prepared = prepare(
+        data,
+        tokenizer,
+        mapping=mapping,
+        seq_len=model.seq_len,
+        max_seq_len=max_seq_len(model),
+        held_out=held_out,
+        seed=seed,
+        pairs=OBJECTIVES[objective].uses_pairs,
+        packing=not get_family(model).is_recurrent,
+        task=task,
+    )
+    tokenizer_size = max(tokenizer.get_vocab().values()) + 1
+    if tokenizer_size > model.vocab_size:
+        # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has
+        # an id that the model lacks, which `Corpus.from_bytes` checks.
+        try:
+            Corpus.from_bytes(prepared.corpus.to_bytes(), seq_len=prepared.corpus.seq_len, vocab_size=model.vocab_size)
+        except ConfigError:
+            raise ConfigError(
+                f"the tokenizer of {model.name} has {tokenizer_size} tokens, and the model only {model.vocab_size}; "
+                "use the model's own tokenizer"
+            ) from None
+    return prepared
+
+
+def rebuild_data(spec: JobSpec, source: JobSources) -> bytes:
+    """Return the file of tokens of an earlier job from its sources. Raises ConfigError if they have changed."""
+    reference = None
+    if source.adapter and OBJECTIVES[spec.training.objective].uses_reference_model:
+        try:
+            reference = flatten_tensors(spec.model, read_adapter(source.adapter).tensors)
+        except ConfigError:
+            raise ConfigError(
+                f"the earlier job's reference model, the adapter of {escape_controls(source.adapter)}, is not on this "
+                "machine; continue where the job was posted, or by its number"
+            ) from None
+    return prepare_again(spec, source, reference_adapter=reference).corpus.to_bytes()
+
+
+def prepare_again(spec: JobSpec, source: JobSources, *, reference_adapter: Tensor | None) -> PreparedData:
+    """Like `rebuild_data`, but also return the held-out samples. `reference_adapter` is that of the job's corpus."""
+    model, folder = resolve_model(spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model))
+    try:
+        prepared = prepare_data(
+            model,
+            load_tokenizer(folder, source.chat_template),
+            source.data,
+            held_out=source.held_out,
+            mapping=source.map,
+            seed=spec.seed,
+            objective=spec.training.objective,
+            sampling=spec.training.sampling,
+        )
+        prepared = replace(prepared, corpus=replace(prepared.corpus, reference_adapter=reference_adapter))
+        inputs = source.data if reference_adapter is None else f"{source.data} or {source.adapter}"
+        problem = "" if prepared.corpus.digest == spec.data.digest else f"{inputs} has changed"
+    except ConfigError as error:
+        problem = str(error)
+    if problem:
+        raise ConfigError(
+            f"the data of the earlier job is not on this machine ({escape_controls(problem)}); "
+            "put it back, or continue where the job was posted"
+        )
+    return prepared
+
+
+def measure_shape(corpus: Corpus, objective: ObjectiveName) -> DataShape:
+    """Count the sequences and the examples."""
+    train = corpus.train
+    # In a packed sequence, the first token of each further example is stored as a negative number.
+    packed_examples = 0 if OBJECTIVES[objective].uses_pairs else int((train.tokens < 0).sum())
+    return DataShape(
+        sequences=len(train),
+        examples=len(train) + packed_examples,
+        mean_length=corpus.mean_length(),
+        held_out_sequences=len(corpus.validation),
+    )
+
+
+def held_out_name(held_out: Data) -> str:
+    """Return the option `held_out` as a text that means the same in any folder."""
+    return absolute_name(held_out) if parse_share(held_out) is None else str(held_out)
+
+
+def absolute_name(data: Data) -> str:
+    """Return a name by which the data can be found from any folder, if it is a file or a folder."""
+    name = get_data_name(data)
+    return str(Path(name).resolve()) if name and Path(name).exists() else name

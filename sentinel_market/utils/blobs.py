@@ -1,0 +1,33 @@
+"""Content addressing, and the base class of data that is stored or sent as JSON."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from blake3 import blake3
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from sentinel_market.utils.errors import MalformedError
+
+
+def digest_blob(data: bytes) -> str:
+    """Return the name of a blob: its BLAKE3 digest as 64 hex digits."""
+    return blake3(data).hexdigest()
+
+
+class JsonModel(BaseModel):
+    """Frozen data that travels as JSON."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
+
+    def to_bytes(self) -> bytes:
+        """Return the JSON. Equal values give equal bytes."""
+        return self.model_dump_json().encode()
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Self:
+        """Parse untrusted JSON. Raises MalformedError."""
+        try:
+            return cls.model_validate_json(data)
+        except ValidationError:
+            raise MalformedError(f"the bytes are not a valid {cls.__name__}") from None

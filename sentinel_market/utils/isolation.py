@@ -1,0 +1,312 @@
+"""Child processes that compute for a program, so that nothing a job does can end the program itself.
+
+A program holds the keys and the connections. It sends a `ChildProcess` module-level functions to call, each with a time
+limit. Children are forked by a *launcher*, which has imported torch once, and has never computed or opened a key.
+When the program ends, the launcher and all children end too.
+
+`multiprocessing` does not fit, because its fork server runs the user's script again in each child.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import gc
+import io
+import os
+import pickle
+import resource
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, NoReturn, TypeVar
+
+import psutil
+import torch
+
+from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.settings import environment_without_settings
+from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
+from sentinel_market.utils.text import escape_controls
+
+T = TypeVar("T")
+
+_MODEL_LIBRARIES: Final = (
+    "torch.fx.experimental.symbolic_shapes",  # The first backward pass would import this.
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "sentinel_market.protocol.messages",
+    "sentinel_market.node.rank",
+)
+START_SECONDS: Final = 600.0
+"""The time limit for starting a child, and for any call that is short on a healthy machine."""
+_POLL_SECONDS: Final = 0.2
+_EXIT_SECONDS: Final = 5.0
+_WITH_MODEL_LIBRARIES: Final = b"m"
+_WITH_TORCH_ONLY: Final = b"t"
+_NEW_INTERPRETER: Final = b"n"
+"""On macOS, a forked process cannot use Metal or other system frameworks until it has called exec."""
+
+_launcher_lock = threading.Lock()
+_launcher: socket.socket | None = None
+
+
+class ChildProcess:
+    """A child that calls functions for this process. Close it to kill it. One thread at a time may use it.
+
+    It gets this process's environment without the SENTINEL_* variables, because those can hold secrets.
+    """
+
+    def __init__(self, *, builds_models: bool = True, stopping: threading.Event | None = None) -> None:
+        self._socket, child_end = socket.socketpair()
+        self._socket.settimeout(START_SECONDS)
+        self._process: psutil.Process | None = None
+        kind = _WITH_MODEL_LIBRARIES if builds_models else _WITH_TORCH_ONLY
+        with child_end:
+            _request_child(child_end, _NEW_INTERPRETER if psutil.MACOS else kind)
+        environment = with_deterministic_settings(environment_without_settings())
+        (pid,) = call_all([self], _initialize_child, environment, sys.path, timeout=START_SECONDS, stopping=stopping)
+        with suppress(psutil.NoSuchProcess):
+            self._process = psutil.Process(pid)
+
+    def close(self) -> None:
+        """Kill the child, and wait until its memory is free."""
+        self._socket.close()
+        if self._process is not None:
+            with suppress(psutil.NoSuchProcess, psutil.TimeoutExpired):
+                self._process.kill()
+                self._process.wait(_EXIT_SECONDS)
+
+
+def call_all(
+    children: Sequence[ChildProcess],
+    function: Callable[..., T],
+    *args: object,
+    timeout: float,
+    stopping: threading.Event | None = None,
+) -> list[T]:
+    """Call a function in all children at once, and return their results. After any error, all children are closed.
+
+    Args:
+        timeout: The limit in seconds.
+        stopping: The call is abandoned when this is set.
+
+    Raises:
+        SentinelError: The function has raised this error.
+        ProcessFailedError: It has raised any other exception, its process has died, or the time is over.
+        StoppedError: `stopping` is set.
+    """
+    deadline = time.monotonic() + timeout
+    sockets = [child._socket for child in children]
+    results: dict[socket.socket, T] = {}
+    try:
+        for connection in sockets:
+            _send(connection, (function, args))
+        while waiting := [connection for connection in sockets if connection not in results]:
+            if stopping is not None and stopping.is_set():
+                raise StoppedError("the program is stopping")
+            if time.monotonic() > deadline:
+                raise ProcessFailedError(f"its process has not answered within {timeout:.0f} s")
+            for connection in _readable(waiting):
+                error_class, result = _receive(connection)
+                if error_class is not None:
+                    raise error_class.__new__(error_class, result)  # Some errors' `__init__` takes other arguments.
+                results[connection] = result
+    except BaseException as error:
+        for child in children:
+            child.close()
+        if isinstance(error, OSError | EOFError):
+            raise ProcessFailedError("its process has crashed, or was killed") from None
+        raise
+    return [results[connection] for connection in sockets]
+
+
+def run_isolated(function: Callable[..., T], *args: object, timeout: float, builds_models: bool = True) -> T:
+    """Call a function in a fresh child, and return its result. See `call_all` for the errors."""
+    with closing(ChildProcess(builds_models=builds_models)) as child:
+        return call_all([child], function, *args, timeout=timeout)[0]
+
+
+def limit_memory() -> None:
+    """In a child, make allocations fail beyond the memory that is free now. CUDA reserves too much to allow this."""
+    if not psutil.LINUX:  # macOS does not enforce the limit.
+        return
+    limit = psutil.Process().memory_info().data + free_memory()
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+    if hard_limit == resource.RLIM_INFINITY or limit < hard_limit:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, hard_limit))
+
+
+def load_model_libraries() -> None:
+    """Import what every child that builds a model needs, so that its forks need not."""
+    for name in _MODEL_LIBRARIES:
+        import_module(name)
+    # peft would build this table of transformers with the first adapter.
+    import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("llama")
+
+
+def fork_launcher() -> None:
+    """Fork the launcher from this process, which saves importing the libraries again.
+
+    This process must have a single thread, must not have computed yet, and must have been started with the environment
+    of `with_deterministic_settings`. Without this call, the launcher is started when the first child is needed.
+    """
+    global _launcher
+    _launcher, requests = socket.socketpair()
+    if os.fork() == 0:
+        _launcher.close()
+        os.setsid()
+        _run_launcher(requests)
+    requests.close()
+
+
+def _request_child(connection: socket.socket, kind: bytes) -> None:
+    """Ask the launcher for a child that serves this connection. Start the launcher if it is not running."""
+    global _launcher
+    with _launcher_lock:
+        if _launcher is not None:
+            with suppress(OSError):
+                socket.send_fds(_launcher, [kind], [connection.fileno()])
+                return
+        _launcher, requests = socket.socketpair()
+        with requests:
+            process = subprocess.Popen(
+                _module_command("_run_launcher", requests),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                env=with_deterministic_settings(environment_without_settings()),
+                pass_fds=[requests.fileno()],
+                start_new_session=True,  # Ctrl-C reaches only the program.
+            )
+            threading.Thread(target=process.wait, daemon=True).start()
+            socket.send_fds(_launcher, [kind], [connection.fileno()])
+
+
+def _module_command(function: str, connection: socket.socket) -> list[str]:
+    """Return the command that calls a function of this module. With -P, a file of the user's hides no package."""
+    return [sys.executable, "-P", "-m", __name__, function, str(connection.fileno())]
+
+
+def _run_launcher(requests: socket.socket) -> NoReturn:
+    """Fork a child for each connection that arrives. When the program is gone, kill the process group."""
+    try:
+        signal.signal(signal.SIGCHLD, _reap_children)
+        speed_up_imports()
+        while True:
+            kind, descriptors, _, _ = socket.recv_fds(requests, 1, 1)
+            if not kind:
+                break
+            if kind == _WITH_MODEL_LIBRARIES:
+                load_model_libraries()
+            gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
+            # A failed fork only closes this connection, so the children of other jobs live on.
+            with socket.socket(fileno=descriptors[0]) as connection, suppress(OSError):
+                if os.fork() == 0:
+                    requests.close()
+                    if kind == _NEW_INTERPRETER:
+                        connection.set_inheritable(True)
+                        os.execv(sys.executable, _module_command("_run_child", connection))
+                    _run_child(connection)
+    except Exception:  # noqa: BLE001 (nothing runs after the signal below)
+        sys.excepthook(*sys.exc_info())
+    os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
+    os._exit(1)
+
+
+def _reap_children(*_: object) -> None:
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
+def _run_child(connection: socket.socket) -> NoReturn:
+    """Call functions until the program closes the connection. A reply is an error class or None, and a value."""
+    try:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        end_startup()
+        connection.settimeout(None)
+        while True:
+            _send(connection, _call(*_receive(connection)))
+    finally:
+        os._exit(0)
+
+
+def _call(function: Callable[..., object], args: Sequence[object]) -> tuple[type[SentinelError] | None, object]:
+    try:
+        return None, function(*args)
+    except SentinelError as error:
+        return type(error), str(error)
+    except BaseException as error:  # noqa: BLE001 (a job can cause any exception)
+        reason = escape_controls(str(error).partition("\n")[0][:200])
+        return ProcessFailedError, f"its process has raised {type(error).__name__}({reason})"
+
+
+def _initialize_child(environment: Mapping[str, str], path: list[str]) -> int:
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.path[:] = path
+    faulthandler.enable(sys.__stderr__ or 2)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    with suppress(OSError):  # When the machine runs out of memory, Linux kills this process first.
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    return os.getpid()
+
+
+class _TensorPickler(pickle.Pickler):
+    """Passes CPU tensors as numpy arrays, whose memory pickle does not copy."""
+
+    def reducer_override(self, value: object) -> Any:
+        if isinstance(value, torch.Tensor):
+            return torch.from_numpy, (value.detach().contiguous().numpy(),)
+        return NotImplemented
+
+
+def _send(connection: socket.socket, value: object) -> None:
+    """Send the number of parts, and then each part after its size. The first part is the pickle."""
+    stream = io.BytesIO()
+    buffers: list[pickle.PickleBuffer] = []
+    _TensorPickler(stream, protocol=5, buffer_callback=buffers.append).dump(value)
+    parts = [stream.getbuffer(), *(buffer.raw() for buffer in buffers)]
+    connection.sendall(len(parts).to_bytes(8))
+    for part in parts:
+        connection.sendall(part.nbytes.to_bytes(8))
+        connection.sendall(part)
+
+
+def _receive(connection: socket.socket) -> Any:
+    """Receive a value from `_send`. Both ends are our own code, which is why pickle is safe here. Raises EOFError."""
+    num_parts = int.from_bytes(_read(connection, 8))
+    data, *buffers = (_read(connection, int.from_bytes(_read(connection, 8))) for _ in range(num_parts))
+    return pickle.loads(data, buffers=buffers)
+
+
+def _read(connection: socket.socket, size: int) -> bytearray:
+    data = bytearray(size)
+    missing = memoryview(data)
+    while missing:
+        if not (count := connection.recv_into(missing)):
+            raise EOFError
+        missing = missing[count:]
+    return data
+
+
+def _readable(connections: Sequence[socket.socket]) -> list[socket.socket]:
+    """Wait a moment for data. `select.select` would fail on descriptors above 1023."""
+    poller = select.poll()
+    for connection in connections:
+        poller.register(connection, select.POLLIN)
+    ready = {descriptor for descriptor, _ in poller.poll(1000 * _POLL_SECONDS)}
+    return [connection for connection in connections if connection.fileno() in ready]
+
+
+if __name__ == "__main__":
+    # Children unpickle this module's functions by its real name, so the launcher runs from there too.
+    getattr(import_module("sentinel_market.utils.isolation"), sys.argv[1])(socket.socket(fileno=int(sys.argv[2])))

@@ -1,0 +1,110 @@
+"""What the shared network's test chain keeps, and whom the test chains obey."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from http.client import HTTPConnection
+from pathlib import Path
+
+import psutil
+import pytest
+
+from sentinel_market.network.testnet import anvil as anvil_module
+from sentinel_market.network.testnet.anvil import Anvil
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
+from sentinel_market.utils.settings import host_of
+from tests.support.jobs_on_chain import close_round, post_job
+from tests.support.localnet import UNIT, LocalNet, TestNetwork, new_key
+
+pytestmark = pytest.mark.chain
+FIRST_WELL_KNOWN_ACCOUNT = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
+
+
+@pytest.fixture
+def anvil(tmp_path: Path) -> Iterator[Anvil]:
+    node = Anvil(tmp_path / "chain.json.gz", chain_id=7_000_000_001, log_file=tmp_path / "chain.log")
+    node.start()
+    yield node
+    node.stop()
+
+
+def deploy(anvil: Anvil) -> TestNetwork:
+    chain, key = LocalChain([anvil.url]), new_key()
+    chain.give_gas(key.address)
+    return TestNetwork(chain, chain.deploy(min_stake=2 * UNIT, coordinator_account=key.address, owner=key.address), key)
+
+
+def crash_and_start_again(anvil: Anvil) -> None:
+    for child in psutil.Process().children(recursive=True):
+        if "--prune-history" in child.cmdline():
+            child.kill()
+    for _ in range(600):
+        time.sleep(0.05)
+        with suppress(ChainUnavailableError):  # It takes a moment until the end of the process shows.
+            anvil.tick()
+            return
+
+
+def test_no_well_known_account_has_money(anvil: Anvil) -> None:
+    chain = LocalChain([anvil.url])
+    assert chain.accounts == []
+    assert chain.rpc("eth_getBalance", FIRST_WELL_KNOWN_ACCOUNT, "latest") == "0x0"
+
+
+def test_old_empty_blocks_go_and_records_and_the_clock_stay(anvil: Anvil, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anvil_module, "COMPACTION_BLOCKS", 100)
+    net = deploy(anvil)
+    worker, verifier = net.party(5 * UNIT), net.party()
+    job_id = post_job(net, net.party(), [verifier])
+    record = close_round(job_id, [verifier], worker.chain.market.claim_slot(job_id, 0, worker.account), 3)
+    empty_block = net.reader.block_number() + 1
+    net.chain.rpc("anvil_mine", hex(100), "0x0")
+    earlier = net.reader.head_time()
+    anvil.tick()
+
+    with pytest.raises(ChainUnavailableError):
+        net.chain.rpc("eth_getBlockByNumber", hex(empty_block), False)
+    assert net.reader.head_time() >= earlier
+    assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == [record]
+
+
+def test_a_running_member_sends_again_what_a_crash_has_undone(anvil: Anvil) -> None:
+    net = deploy(anvil)
+    member = net.party(UNIT)
+    anvil.save()
+    net.chain.rpc("anvil_mine", hex(30), "0x0")
+    member.cold_chain.vault.deposit(2 * UNIT)
+    member.cold_chain.stop_waiting()
+    crash_and_start_again(anvil)
+
+    assert member.cold_chain.vault.get_account(member.account).free_stake == UNIT
+    member.cold_chain.vault.deposit(4 * UNIT)
+    assert member.cold_chain.vault.get_account(member.account).free_stake == 7 * UNIT
+
+
+def test_a_damaged_state_is_named_and_not_replaced(tmp_path: Path) -> None:
+    (tmp_path / "chain.json.gz").write_bytes(b"half")
+    with pytest.raises(ConfigError, match="restore it from a backup"):
+        Anvil(tmp_path / "chain.json.gz", chain_id=1, log_file=tmp_path / "chain.log").start()
+    assert (tmp_path / "chain.json.gz").read_bytes() == b"half"
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Content-Type": "text/plain"},
+        {"Content-Type": "application/json", "Host": "rebound.example"},
+        {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"},
+    ],
+)
+def test_hardhat_obeys_no_web_page(localnet: LocalNet, headers: dict[str, str]) -> None:
+    account = new_key().address
+    body = f'{{"jsonrpc": "2.0", "id": 1, "method": "hardhat_setBalance", "params": ["{account}", "0x1"]}}'
+    connection = HTTPConnection(host_of(localnet.url), timeout=30)
+    connection.request("GET" if "Upgrade" in headers else "POST", "/", body, headers | {"Origin": "null"})
+    assert connection.getresponse().status == 403
+    connection.close()
+    assert localnet.chain.rpc("eth_getBalance", account, "latest") == "0x0"

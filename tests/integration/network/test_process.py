@@ -1,0 +1,112 @@
+"""Child processes end with their parent, and a local node that cannot start says why."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+import pytest
+
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
+from sentinel_market.network.testnet.local_chain import LocalChain
+from sentinel_market.network.testnet.process import HOST, ChildProcess, wait_until_ready
+from sentinel_market.utils.errors import ChainMismatchError, ConfigError
+from tests.support.localnet import LocalNet
+
+PARENT = """
+import sys, time
+from pathlib import Path
+from sentinel_market.network.testnet.process import ChildProcess
+child = ChildProcess([sys.executable, "-c", sys.argv[2]], log_file=Path(sys.argv[1]))
+print("ready", flush=True)
+time.sleep(600)
+"""
+GRANDCHILD = (
+    "import subprocess, sys, time; p = subprocess.Popen(['sleep', '601']); print(p.pid, flush=True); time.sleep(600)"
+)
+
+
+def has_ended(pid: int) -> bool:
+    try:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
+
+
+def wait_for(condition: Callable[[], object], seconds: float = 60.0) -> bool:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        if condition():
+            return True
+        time.sleep(0.02)
+    return False
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_children_and_grandchildren_end_with_the_parent(tmp_path: Path, number: signal.Signals) -> None:
+    log = tmp_path / "log"
+    with subprocess.Popen(
+        [sys.executable, "-c", PARENT, str(log), GRANDCHILD], stdout=subprocess.PIPE, text=True
+    ) as parent:
+        assert parent.stdout is not None
+        assert parent.stdout.readline() == "ready\n"
+        assert wait_for(lambda: log.exists() and log.read_text().strip())
+        grandchild = int(log.read_text())
+        assert not has_ended(grandchild)
+        parent.send_signal(number)
+    assert wait_for(lambda: has_ended(grandchild))
+
+
+def test_stop_ends_the_group_and_tail_tells_the_end(tmp_path: Path) -> None:
+    with ChildProcess([sys.executable, "-c", GRANDCHILD], log_file=tmp_path / "log") as child:
+        assert wait_for(child.tail)
+        grandchild = int(child.tail())
+        assert child.alive()
+    assert not child.alive()
+    assert wait_for(lambda: has_ended(grandchild))
+
+
+def test_a_child_gets_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_PASSWORD", "hunter2")
+    with ChildProcess(["env"], log_file=tmp_path / "log") as child:
+        assert wait_for(lambda: not child.alive())
+    assert "PATH=" in child.log_file.read_text() and "hunter2" not in child.log_file.read_text()
+
+
+def test_a_child_that_dies_is_quoted(tmp_path: Path) -> None:
+    with (
+        ChildProcess([sys.executable, "-c", "raise SystemExit('out of luck')"], log_file=tmp_path / "log") as child,
+        pytest.raises(ConfigError, match="the thing did not start: out of luck"),
+    ):
+        wait_until_ready(child, lambda: False, "the thing")
+
+
+def test_a_port_in_use_is_named(tmp_path: Path) -> None:
+    with socket.socket() as taken:
+        taken.bind((HOST, 0))
+        taken.listen()
+        port = taken.getsockname()[1]
+        with pytest.raises(ConfigError, match=f"port {port} of 127.0.0.1: Address already in use.*--rpc-port"):
+            start_hardhat_node(port, tmp_path / "log")
+    assert not (tmp_path / "log").exists()
+
+
+@pytest.mark.chain
+def test_only_a_test_node_gives_play_money(localnet: LocalNet, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert len(localnet.chain.accounts) == 20
+    monkeypatch.setattr("sentinel_market.network.chain.rpc.FallbackProvider.request", lambda *_: "Geth/v1.15")
+    with pytest.raises(ChainMismatchError, match="local test chain"):
+        LocalChain([localnet.url])
+
+
+@pytest.mark.chain
+def test_the_node_runs_in_its_own_group(localnet: LocalNet) -> None:
+    assert localnet.node.alive()
+    assert os.getpgid(localnet.node.pid) != os.getpgid(0)

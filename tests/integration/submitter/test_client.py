@@ -1,0 +1,319 @@
+"""The client and its commands on a real chain and coordinator. Most jobs get no worker; whole runs are in tests/e2e."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from sentinel_market.cli.main import cli
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.listing import Listing
+from sentinel_market.protocol.status import Status
+from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
+from sentinel_market.submitter.books import acceptance_fees
+from sentinel_market.submitter.quoting.quote import EarlierJob
+from sentinel_market.submitter.quoting.request import LOCAL_RULES, NetworkRules
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError
+from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.text import short_address
+from tests.support.coordinator import RunningCoordinator
+from tests.support.jobs_on_chain import accept_job
+from tests.support.localnet import UNIT, LocalNet, Party
+from tests.support.market import Market, run_market
+from tests.unit.submitter.support import chat_rows, listing, write_rows
+
+pytestmark = pytest.mark.chain
+FUNDS = 5 * UNIT
+TUNE = ("tune", "some/model", "rows.jsonl", "--offline", "--yes", "--out", "model")
+PRICES = {"gas_price": 3 * UNIT // 100, "storage_price": UNIT // 1000}
+
+
+@dataclass(frozen=True)
+class Submitter:
+    """A funded identity on a network with one admitted verifier, whose program does not run."""
+
+    market: Market
+    verifier: Party
+    client: Client
+
+    @property
+    def coordinator(self) -> RunningCoordinator:
+        return self.market.coordinator
+
+    def quote(self, options: Options | None = None) -> Quote:
+        return self.client.quote(tiny_model(), "rows.jsonl", options)
+
+    def post(self, quote: Quote | None = None) -> int:
+        return self.client.tune(quote or self.quote(), wait=False)
+
+    def wallet(self) -> int:
+        return self.market.chain.token.balance_of(self.client.identity.account)
+
+    def use_network(self, *, local: bool) -> None:
+        network = replace(self.market.net.network, coordinator=self.coordinator.url, local=local)
+        network.save(load_settings().network_file)
+        self.client.close()
+
+
+@pytest.fixture
+def sam(
+    localnet: LocalNet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> Iterator[Submitter]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("SENTINEL_PASSWORD", "secret")
+    write_rows(Path("rows.jsonl"), chat_rows(40))
+    account = Keystore(load_settings().keys_dir).create("sam", "secret", light=True).account
+    deployment = {"min_stake": UNIT, **PRICES, **getattr(request, "param", {})}
+    with run_market(localnet, tmp_path / "market", **deployment) as market, Client() as client:
+        market.net.chain.fund(market.net.network, gas=[account], amounts={account: FUNDS})
+        submitter = Submitter(market, market.verifier(), client)
+        submitter.use_network(local=True)
+        yield submitter
+
+
+@pytest.fixture
+def interrupted(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
+    """Return a function that runs a command which gets Ctrl-C as soon as it follows its job."""
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    def run(*arguments: str, code: int = 130) -> str:
+        with monkeypatch.context() as patch:
+            patch.setattr(Client, "follow", interrupt)
+            return sentinel(*arguments, code=code)
+
+    return run
+
+
+def sentinel(*arguments: str, code: int = 0) -> str:
+    result = CliRunner().invoke(cli, arguments)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_deadline(sam: Submitter) -> None:
+    chain = sam.market.chain
+    assert NetworkRules.from_network(chain.network, chain.deployment) == replace(LOCAL_RULES, **PRICES)
+    verifiers = [sam.verifier, sam.market.verifier()]
+    quote = sam.quote(Options(num_verifiers=2, highest_price="0.0123456789", stages=2, deadline_hours=0.2))
+    number = sam.post(quote)
+    assert sam.wallet() == FUNDS - quote.budget
+    accept_job(sam.client.history(number).job.id, verifiers)
+    sam.market.net.advance_time(720)
+    with pytest.raises(FatalError, match="ended after 0 of"):
+        list(sam.client.follow(number, interval=0.1))
+    assert acceptance_fees(quote.terms) < FUNDS - sam.wallet() == sam.client.cost(number) < quote.cost
+
+
+def test_a_job_that_nobody_accepts_is_refunded_in_full(sam: Submitter) -> None:
+    number = sam.post()
+    sam.market.net.advance_time(sam.market.chain.deployment.acceptance_period)
+    with pytest.raises(JobRefusedError, match=re.escape(short_address(sam.verifier.account))):
+        list(sam.client.follow(number, interval=0.1))
+    assert sam.wallet() == FUNDS
+
+
+def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(sam: Submitter) -> None:
+    sam.market.start_verifier(sam.verifier, policy=JobPolicy(machine=listing(1).machine))  # It has another class.
+    output = " ".join(sentinel(*TUNE, code=2).split())
+    job = sam.client.history(1).job
+    (seen,) = sam.client.coordinator.get_statuses(job.id)
+    assert seen.status.state == "refused" and f"refused it ({seen.status.reason})" in output
+    assert "job continue" not in output
+    assert sam.wallet() == FUNDS
+    assert job.closes_at < job.posted_at + sam.market.chain.deployment.acceptance_period
+
+
+def test_a_repeated_command_pays_once_although_other_machines_are_online(
+    sam: Submitter, interrupted: Callable[..., str]
+) -> None:
+    def publish(party: Party, offer: Listing) -> None:
+        with sam.market.connect(party) as client:
+            client.put_listing(offer.model_copy(update={"account": party.account}))
+
+    sam.use_network(local=False)
+    worker = sam.market.party()
+    publish(sam.verifier, listing(1, role="verifier"))
+    publish(worker, listing(2, uplink=10**6))
+    interrupted(*TUNE)
+    posted, wallet = sam.client.history(1).spec, sam.wallet()
+
+    publish(worker, listing(2, uplink=10**10))
+    sam.market.wait_until(lambda: sam.quote().spec.training != posted.training)
+    assert "sentinel job watch 1" in interrupted(*TUNE, code=2)
+    assert (sam.market.chain.market.job_count(), sam.wallet()) == (1, wallet)
+    interrupted(*TUNE, "--steps", "5")
+    assert sam.market.chain.market.job_count() == 2
+
+
+def test_a_newly_admitted_verifier_is_chosen_without_being_named(sam: Submitter) -> None:
+    sam.post()
+    newcomer = sam.market.verifier()
+    assert newcomer.account in sentinel("network", "verifiers")
+    number = sam.post(sam.quote(Options(name="second")))
+    assert sam.client.history(number).job.terms.verifiers == (newcomer.account,)
+    sam.market.net.remove(newcomer)
+    assert newcomer.account not in sentinel("network", "verifiers")
+    with pytest.raises(FatalError, match="sentinel job continue 2"):
+        list(sam.client.follow(number, interval=0.1))
+    assert sam.quote().terms.verifiers == (sam.verifier.account,)
+
+
+def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submitter) -> None:
+    job = sam.client.history(sam.post()).job
+    assert short_address(sam.verifier.account) in sentinel("job", "watch", "1", "--once")
+    accept_job(job.id, [sam.verifier])
+    worker = sam.market.party()
+    with sam.market.connect(sam.verifier) as verifier_client, sam.market.connect(worker) as worker_client:
+        verifier_client.put_status(job.id, Status(role="verifier", account=sam.verifier.account, state="accepted"))
+        skipping = Status(role="worker", account=worker.account, state="skipping", reason="my disk is full")
+        worker_client.put_status(job.id, skipping)
+    assert "my disk is full" in sentinel("job", "watch", "1", "--once")
+
+
+@pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
+@pytest.mark.slow
+def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter) -> None:
+    market, first = sam.market, sam.market.start_verifier(sam.verifier)
+    number = sam.client.tune(sam.quote(Options(steps=20, num_audits=0)))
+    job_id = sam.client.history(number).job.id
+    assert market.job(job_id).is_accepted
+    market.start_worker()
+    market.wait_for_steps(job_id, 1)
+    first.stop()
+    second = market.start_verifier()
+    waits = (progress.wait or "" for progress in sam.client.follow(number, interval=0.5))
+    assert short_address(sam.verifier.account) in next(wait for wait in waits if "sentinel job continue 1" in wait)
+
+    output = sentinel("job", "continue", "1", "--yes", "--out", "model")
+    earlier, receipt = market.job(job_id), read_receipt(Path("model"))
+    assert receipt.verifiers == (second.party.account,)
+    assert 0 < earlier.recorded_steps == receipt.spec.start.steps == 20 - receipt.steps
+    assert earlier.is_closed and "sentinel job close 1" in " ".join(output.split())
+    market.net.advance_time(market.chain.deployment.grace_period)
+    sentinel("job", "close", "1")
+    assert sam.wallet() == FUNDS - sam.client.cost(1) - sam.client.cost(2)
+
+
+def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
+    quote = sam.quote(Options(steps=100, highest_price="0.04"))
+    sam.coordinator.stop()
+    with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError, match="Run the same command again"):
+        patch.setattr("sentinel_market.submitter.transfers._UPLOAD_ATTEMPTS", 1)
+        sam.post(quote)
+    sam.coordinator.start()
+    sam.client.require_startable(quote)
+    assert sam.post(quote) == 1
+    assert sam.client.coordinator.get_job_file(sam.client.history(1).job) == quote.spec
+    with pytest.raises(ConfigError, match="sentinel job watch"):
+        sam.post(quote)
+    assert sam.wallet() == FUNDS - quote.budget < quote.budget
+
+
+def test_a_follower_leaves_the_upload_of_a_continuation_to_the_next_try(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, checkpoint = sam.quote(Options(steps=100)), b"a checkpoint"
+    start = StartSection(checkpoint=digest_blob(checkpoint), steps=2, sequences=6)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=(checkpoint,))
+    quote = sam.client.quote_continuation(earlier)
+    sam.coordinator.stop()
+    with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError):
+        patch.setattr("sentinel_market.submitter.transfers._UPLOAD_ATTEMPTS", 1)
+        sam.post(quote)
+    sam.coordinator.start()
+
+    with Client() as follower:
+        assert "upload of job 1" in (next(follower.follow(1)).wait or "")
+    assert sam.post(quote) == 1
+    assert sam.client.coordinator.has_blob(sam.client.history(1).job.id, start.checkpoint)
+
+
+def test_a_job_whose_data_is_refused_is_closed_and_refunded(sam: Submitter) -> None:
+    sam.coordinator.stop()
+    sam.coordinator.settings = replace(sam.coordinator.settings, max_blob_bytes=1000)
+    sam.coordinator.start()
+    with pytest.raises(ConfigError, match="Job 1 is closed and refunded"):
+        sam.post()
+    assert sam.wallet() == FUNDS
+
+
+def test_a_follower_uploads_what_the_coordinator_has_lost(sam: Submitter) -> None:
+    quote = sam.quote()
+    number = sam.post(quote)
+    sam.coordinator.stop()
+    with Client() as follower:
+        progress = follower.follow(number, interval=0.1)
+        assert "unavailable" in (next(progress).wait or "")
+        sam.coordinator.lose_storage()
+        sam.coordinator.start()
+        next(now for now in progress if "to accept" in (now.wait or ""))
+        job_id = follower.history(number).job.id
+        assert follower.coordinator.get_blob(job_id, quote.spec.data.digest, max_bytes=10**6) == quote.data
+
+
+def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: Callable[..., str]) -> None:
+    assert "run `sentinel network faucet sam`" in sentinel(*TUNE, "--steps", "100000", code=2)
+    assert "no jobs yet" in sentinel("job", "list")
+    output = interrupted(*TUNE)
+    for command in ("watch 1", "pull 1 model", "close 1"):
+        assert f"sentinel job {command} --key sam\n" in output
+    repeated = sentinel(*(word for word in TUNE if word != "--yes"), code=2)
+    assert "sentinel job watch 1" in repeated and "Start?" not in repeated
+    assert "job 1 is closed" in " ".join(sentinel("job", "continue", "1", "--dry-run").split())
+    assert "no checkpoint yet" in sentinel("job", "pull", "1", "model", code=2)
+    assert "there is no job 2" in sentinel("job", "show", "2", code=2)
+    assert "1, waiting" in sentinel("job", "show", "1")
+    checks = json.loads(CliRunner().invoke(cli, ["doctor", "--job", "1", "--json"]).stdout)["checks"]
+    assert [check["fix"] for check in checks if check["name"] == "compute class"] == [""]
+    assert "has returned" in sentinel("job", "close", "1")
+    assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["ended"]
+    assert sam.wallet() == FUNDS
+    assert sam.post() == 2
+    Keystore(load_settings().keys_dir).create("eve", "secret", light=True)
+    assert "only the parties" in sentinel("job", "watch", "2", "--key", "eve", code=2)
+    assert "only its submitter" in sentinel("job", "close", "2", "--key", "eve", code=2)
+
+
+def test_list_show_and_close_do_not_import_torch(sam: Submitter) -> None:
+    sam.post()
+    sam.client.close()
+    program = """
+import contextlib, sys
+from sentinel_market.cli.main import cli
+for arguments in (["list"], ["show", "1"], ["close", "1"]):
+    with contextlib.suppress(SystemExit):
+        cli.main(["job", *arguments])
+print("torch" in sys.modules)
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=120)
+    assert "1, waiting" in output and "has returned" in output
+    assert output.endswith("False\n")
+
+
+@pytest.mark.soak
+def test_a_job_without_held_out_data_ends_and_is_pulled_with_its_template(sam: Submitter) -> None:
+    sam.market.start_verifier(sam.verifier)
+    sam.market.start_worker()
+    sentinel(*TUNE, "--steps", "4", "--held-out", "0", "--chat-template", "none")
+    receipt = read_receipt(Path("model"))
+    assert (receipt.steps, receipt.held_out) == (4, ())
+    shutil.rmtree(load_settings().home / "jobs")
+    sentinel("job", "pull", "1", "pulled", "--chat-template", "none", "--base", receipt.source.model)
+    assert Path("pulled/chat_template.jinja").read_text() == Path("model/chat_template.jinja").read_text()

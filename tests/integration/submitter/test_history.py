@@ -1,0 +1,257 @@
+"""A history against parties that lie and a coordinator that forgets. The test signs every message itself."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.demo.report import write_report
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.messages import (
+    DIVERGED_REASON,
+    MICRONATS,
+    ClaimDigests,
+    FindingMessage,
+    HeldOutLossMessage,
+    Message,
+    UpdateMessage,
+    VoteMessage,
+    sign_message,
+)
+from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.pull import pull_result
+from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, read_receipt
+from sentinel_market.submitter.verify import verify_result
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.output.blobs import read_start
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.text import short_address
+from tests.support.jobs_on_chain import accept_job, close_round, make_record
+from tests.support.localnet import Party
+from tests.support.market import Market, make_spec
+from tests.support.models import chats
+
+pytestmark = pytest.mark.chain
+
+CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, "00" * 32))
+
+
+class ScriptedJob:
+    """A job with one worker and three verifiers, after its acceptance and the record with its first roster."""
+
+    def __init__(self, market: Market, base: ModelSection) -> None:
+        self.market = market
+        self.spec = make_spec(base)
+        self.model = StageModel(base)
+        self.worker = market.party()
+        self.verifiers = [market.net.party() for _ in range(3)]
+        self.job_id = market.post(self.spec, self.verifiers)
+        accept_job(self.job_id, self.verifiers)
+        self.lease = self.worker.chain.market.claim_slot(self.job_id, 0, self.worker.account)
+        self.checkpoints: list[str] = []
+        first = self.record(0, work=())
+        self.run = plan_round(self.job_id, self.spec, first, market.job(self.job_id).newest_record).replicas[0].run
+        self.history = JobHistory(market.chain, market.client, self.job_id)
+
+    def record(self, steps: int, **changes: Any) -> RoundRecord:
+        """Close a round with a checkpoint of its own."""
+        blob = Checkpoint.initial(self.model, seed=len(self.checkpoints)).to_bytes()
+        manifest = CheckpointManifest(stages=(self.market.client.put_blob(self.job_id, blob),))
+        self.checkpoints.append(self.market.client.put_blob(self.job_id, manifest.to_bytes()))
+        return close_round(self.job_id, self.verifiers, self.lease, steps, checkpoint=self.checkpoints[-1], **changes)
+
+    def publish(self, party: Party, message: Message) -> None:
+        with self.market.connect(party) as client:
+            client.post_message(self.job_id, sign_message(party.key, message).envelope)
+
+    def update(self, cursor: int, loss: int, *, signer: Party | None = None, run: str = "") -> None:
+        message = UpdateMessage(
+            job=self.job_id,
+            worker=self.lease,
+            run=run or self.run,
+            replica=0,
+            cursor=cursor,
+            previous=self.job_id,
+            claim=CLAIM,
+            blob=self.market.client.put_blob(self.job_id, b"update"),
+            loss=loss * MICRONATS,
+            compute_ms=1,
+        )
+        self.publish(signer or self.worker, message)
+
+    def held_out(self, party: Party, record: int, steps: int, loss: int) -> None:
+        checkpoint = self.checkpoints[record - 2]
+        self.publish(
+            party, HeldOutLossMessage(job=self.job_id, checkpoint=checkpoint, steps=steps, loss=loss * MICRONATS)
+        )
+
+    def vote(self, party: Party, record: RoundRecord, *, audited: tuple[int, ...] = (), reason: str = "") -> None:
+        message = VoteMessage(
+            job=self.job_id,
+            record=record,
+            signature=party.key.sign(bytes.fromhex(self.market.chain.domain.record_digest(record))).hex(),
+            audited=tuple((0, cursor) for cursor in audited),
+            reasons=(reason,) if reason else (),
+        )
+        self.publish(party, message)
+
+    def accuse(self, party: Party, reason: str) -> None:
+        figures = {"cause": "screen", "details": "l2 is 9.1, and the threshold is 1.2", "reason": reason}
+        self.publish(
+            party,
+            FindingMessage(job=self.job_id, accused=self.lease, replica=0, cursor=4, evidence=None, **figures),
+        )
+
+
+@pytest.fixture
+def script(market: Market, base: ModelSection) -> ScriptedJob:
+    return ScriptedJob(market, base)
+
+
+def test_only_the_first_message_of_the_right_signer_counts(
+    script: ScriptedJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history, (first, second, third) = script.history, script.verifiers
+    script.update(0, 5)
+    script.update(0, 6)
+    script.update(1, 7, run="ee" * 32)
+    script.update(9, 7)
+    for verifier, loss in ((first, 900), (first, 800), (second, 3), (third, 4)):
+        script.held_out(verifier, 2, 0, loss)
+    script.held_out(first, 2, 7, 1)
+
+    # A hostile coordinator also lets these through.
+    smuggled: list[Any] = []
+    monkeypatch.setattr(script, "publish", lambda party, message: smuggled.append(sign_message(party.key, message)))
+    script.update(1, 7, signer=first)
+    script.held_out(script.worker, 2, 0, 0)
+    script.accuse(script.worker, "a worker may not say this")
+    page = script.market.client.read_feed(script.job_id)
+    monkeypatch.setattr(
+        history.coordinator, "read_feed", lambda *_, **__: replace(page, messages=smuggled + page.messages)
+    )
+
+    history.refresh()
+    assert (history.losses, history.steps_seen, history.findings) == ({0: 5.0}, 1, [])
+    assert [(point.steps, point.loss) for point in history.held_out] == [(0, 4.0)]
+    assert len(history._step_losses) == 1
+
+
+def test_a_verifier_that_names_the_hot_key_of_another_does_not_take_its_votes(script: ScriptedJob) -> None:
+    honest, *others = sorted(script.verifiers, key=lambda party: party.account.lower())
+    record = script.record(2)
+    for party in others:
+        party.cold_chain.vault.set_hot_key(honest.key.address, 0)
+    script.vote(honest, record, audited=(0,))
+    script.history.refresh()
+    assert honest.account in [vote.verifier for vote in script.history.votes]
+
+
+def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: ScriptedJob, tmp_path: Path) -> None:
+    history, (first, second, _) = script.history, script.verifiers
+    for cursor in range(4):
+        script.update(cursor, 5)
+    rival = make_record(script.market.job(script.job_id), script.lease, 1, checkpoint=script.checkpoints[0])
+    script.vote(first, rival, audited=(0, 1, 2, 3))
+    history.refresh()
+    script.vote(first, script.record(2), audited=(0, 2))
+    script.vote(second, replace(rival, parent=script.market.job(script.job_id).newest_record), audited=(2, 3))
+    script.vote(second, script.record(1), audited=(2,))
+    script.accuse(first, "<script>")
+    script.vote(first, script.record(0, work=(), dropped=(script.lease,), last=True), reason="it lied")
+
+    history.refresh()
+    assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 2)]
+    assert (list(history.losses), history.steps_seen, history.diverged) == ([0, 1, 2], 3, False)
+    name = f"worker {short_address(history.leases[script.lease].worker)}"
+    assert describe_incidents(history)[:5] == [
+        f"Step 5: the EMA check flagged {name} (l2 is 9.1, and the threshold is 1.2).",
+        f"Step 5: a verifier refused the result of {name} (<script>).",
+        f"Record 5: {name} was dropped (it lied).",
+        f"Record 5: {name} forfeited its deposit of 0.01 TEST.",
+        "Record 5: 1 earlier step is discarded with the refused one, and not paid.",
+    ]
+    write_report(history, tmp_path / "report.html")
+    assert "&lt;script&gt;" in (tmp_path / "report.html").read_text()
+    assert "<script>" not in (tmp_path / "report.html").read_text()
+
+
+def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
+    script: ScriptedJob, base: ModelSection, tmp_path: Path
+) -> None:
+    history, market, source = script.history, script.market, JobSources(model=base.name)
+    script.update(0, 5)
+    script.update(1, 4)
+    script.held_out(script.verifiers[0], 2, 0, 1)
+    history.refresh()
+    script.record(2)
+    market.coordinator.stop()
+    with pytest.raises(CoordinatorUnavailableError):
+        history.refresh()
+    assert len(history.records) == 3
+
+    market.coordinator.lose_storage()
+    market.coordinator.start()
+    with pytest.raises(CoordinatorUnavailableError, match="does not have the checkpoint"):
+        pull_result(history, tmp_path / "result", source=source)
+    market.client.put_job_file(script.job_id, script.spec.to_bytes())
+    script.update(2, 3)
+    script.vote(script.verifiers[0], script.record(1, last=True), reason=DIVERGED_REASON)
+    history.refresh()
+    assert (history.losses, history.diverged) == ({0: 5.0, 1: 4.0, 2: 3.0}, True)
+    assert pull_result(history, tmp_path / "result", source=source).best_record is None
+
+    late = JobHistory(market.chain, market.client, script.job_id)
+    late.refresh()
+    receipt = pull_result(late, tmp_path / "late", source=source)
+    assert (receipt.steps, receipt.first_loss, receipt.last_loss, receipt.held_out) == (3, None, 3.0, ())
+    market.client.put_blob(script.job_id, chats().to_bytes())
+    with pytest.raises(ConfigError, match="has lost updates"):
+        pull_result(late, tmp_path / "updates", source=source, with_updates=True)
+    assert not list((tmp_path / "updates").iterdir())
+
+
+def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
+    script.vote(script.verifiers[0], script.record(1, last=True), reason="its process keeps crashing")
+    script.history.refresh()
+    assert not script.history.diverged
+    assert describe_incidents(script.history) == ["The verifiers ended the job: its process keeps crashing."]
+
+
+def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: ModelSection, tmp_path: Path) -> None:
+    script.record(2)
+    script.record(2)
+    for record, steps, loss in ((2, 0, 5), (3, 2, 3), (4, 4, 4)):
+        script.held_out(script.verifiers[0], record, steps, loss)
+    script.history.refresh()
+    folder = tmp_path / "result"
+    receipt = pull_result(script.history, folder, source=JobSources(model=base.name))
+    best = read_receipt(folder / BEST_FOLDER)
+    assert (receipt.best_record, receipt.held_out_loss, best.steps, best.held_out_loss) == (3, 4.0, 2, 3.0)
+    assert [digest_blob(read_start(folder, best=choice)[1][-1]) for choice in (True, False)] == script.checkpoints[1:]
+    for path in (folder, folder / BEST_FOLDER):
+        assert verify_result(path, script.market.chain).confirmed_by_chain
+    (folder / "receipt.json").write_bytes(receipt.model_copy(update={"best_record": 2}).to_bytes())
+    assert verify_result(folder, None).problems == ("best is not the checkpoint of record 2",)
+
+
+@pytest.mark.parametrize("losses", [(5, 3), (3, 4, 5)], ids=["the last is not measured yet", "the first is the best"])
+def test_no_best_checkpoint_is_claimed_without_reason(
+    script: ScriptedJob, base: ModelSection, tmp_path: Path, losses: tuple[int, ...]
+) -> None:
+    script.record(2)
+    script.record(2)
+    for index, loss in enumerate(losses):
+        script.held_out(script.verifiers[0], index + 2, 2 * index, loss)
+    script.history.refresh()
+
+    assert pull_result(script.history, tmp_path / "result", source=JobSources(model=base.name)).best_record is None

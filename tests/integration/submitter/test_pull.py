@@ -1,0 +1,198 @@
+"""Results of jobs that the real programs have run."""
+
+from __future__ import annotations
+
+import csv
+from dataclasses import replace
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from torch import Tensor
+
+from lab.demo.report import write_report
+from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.protocol.status import Status
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.pull import pull_result
+from sentinel_market.submitter.receipt import RECEIPT_FILE, JobSources, read_receipt
+from sentinel_market.submitter.replay import replay_result
+from sentinel_market.submitter.updates import UPDATES_FILE
+from sentinel_market.submitter.verify import find_changes, verify_result
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.output.blobs import read_start
+from sentinel_market.utils.errors import ConfigError
+from tests.support.jobs_on_chain import accept_job
+from tests.support.market import Market, make_spec
+from verifier.replica import ReplicaTracker, StepStatus
+from worker.trainer import StageTrainer
+
+pytestmark = pytest.mark.chain
+
+
+class QuietCheat(StageTrainer):
+    """It halves its gradient from the third step on. The screen has no averages yet, so only an audit shows that."""
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        return super().compute_gradient(config) * (0.5 if (self.cursor or 0) >= 2 else 1)
+
+
+class LateCheat(StageTrainer):
+    """Its sixth gradient breaks the rule for norms."""
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        return super().compute_gradient(config) * (1000 if self.cursor == 5 else 1)
+
+
+@pytest.fixture
+def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rounds of a test are so short that their one audit would leave few steps unaudited, and by chance."""
+    monkeypatch.setattr(ReplicaTracker, "audit_before_record", lambda _: StepStatus.ACCEPTED)
+
+
+def follow(market: Market, job_id: str) -> JobHistory:
+    """Read a job while it runs, up to its last held-out loss."""
+    history = JobHistory(market.chain, market.client, job_id)
+
+    def is_done() -> bool:
+        history.refresh()
+        return any(point.steps == history.job.terms.steps for point in history.held_out)
+
+    market.wait_until(is_done)
+    return history
+
+
+def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: ModelSection, tmp_path: Path) -> None:
+    spec, verifier, folder = make_spec(base), market.start_verifier(), tmp_path / "result"
+    market.start_worker()
+    history = follow(market, market.post(spec, [verifier.party]))
+    assert (list(history.losses), history.steps_seen, describe_incidents(history)) == (list(range(10)), 10, [])
+    assert [vote.record for vote in history.votes] == list(range(1, history.job.rounds + 1))
+
+    receipt = pull_result(history, folder, source=JobSources(model=base.name), with_updates=True)
+    assert (receipt.steps, list(receipt.records)) == (10, market.records(history.job.id))
+    assert (receipt.last_loss, receipt.held_out_loss) == (history.losses[9], history.held_out[-1].loss)
+    rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
+    assert [float(row["training_loss"]) for row in rows[-10:]] == list(history.losses.values())
+    assert (float(rows[-1]["held_out_loss"]), rows[-1]["step"]) == (receipt.held_out_loss, "10")
+    assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
+    assert ElementTree.parse(folder / "loss.svg").getroot().tag.endswith("svg")
+    check = verify_result(folder, market.chain, num_audits=10)
+    assert (check.problems, check.confirmed_by_chain) == ((), True)
+    assert "audited steps 1-10," in check.sentences[-1]
+
+    start, blobs = read_start(folder)
+    second = replace(spec, start=start, training=replace(spec.training, steps=2))
+    pull_result(
+        follow(market, market.post(second, [verifier.party], blobs=blobs)),
+        tmp_path / "second",
+        source=receipt.source,
+        with_updates=True,
+    )
+    assert verify_result(tmp_path / "second", market.chain, num_audits=2).problems == ()
+    assert read_start(tmp_path / "second")[0].steps == 12
+
+    # A forger can make a receipt that agrees with itself, but not one that agrees with the chain.
+    other_rate = replace(spec, training=replace(spec.training, learning_rate=0.002))
+    other_key = (replace(receipt.signers[0], key=verifier.party.account),)
+    other_record = (*receipt.records[:-1], replace(receipt.records[-1], last=False))
+    for forged, word, replay_problem in (
+        ({"spec": other_rate}, "settings", "the checkpoint of record 3 does not follow from the updates"),
+        ({"signers": other_key}, "workers", "is missing"),
+        ({"records": other_record}, "records", ""),
+    ):
+        (folder / RECEIPT_FILE).write_bytes(receipt.model_copy(update=forged).to_bytes())
+        assert find_changes(folder) == []
+        assert verify_result(folder, market.chain).problems == (f"the job on the chain has other {word}",)
+        assert replay_problem in "".join(replay_result(folder).problems)
+
+
+def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
+    market: Market, base: ModelSection, localnet, tmp_path: Path
+) -> None:
+    spec = make_spec(base, steps=15, stages=2, replicas=2, rounds=RoundsSection(steps=2))
+    verifier = market.party()
+    job_id = market.post(spec, [verifier])
+    accept_job(job_id, [verifier])
+    for slot in range(4):
+        market.start_worker(slot=slot)
+
+    def is_staffed() -> bool:
+        client.put_status(job_id, Status(role="verifier", account=verifier.account, state="accepted"))
+        return len(market.job(job_id).holders) == 4
+
+    with market.connect(verifier) as client:
+        market.wait_until(is_staffed)
+    market.start_verifier(verifier)
+    folder = tmp_path / "result"
+    receipt = pull_result(
+        follow(market, job_id), folder, source=JobSources(model=base.name), merge=True, with_updates=True
+    )
+    assert sorted(receipt.steps_by_account().values()) == [7, 7, 8, 8]
+
+    check = verify_result(folder, localnet.deploy().reader, replay=True)
+    assert (check.problems, check.confirmed_by_chain) == ((), False)
+    assert "does not have this job" in " ".join(check.sentences)
+    with pytest.raises(ConfigError, match="cannot be audited afterwards"):
+        replay_result(folder, num_audits=1)
+    (folder / UPDATES_FILE).write_text("".join((folder / UPDATES_FILE).read_text().splitlines(keepends=True)[1:]))
+    assert replay_result(folder).problems == ("the signed update of slot 0, lease 1 for step 1 is missing",)
+
+
+@pytest.mark.usefixtures("no_audit_before_records")
+def test_the_submitters_audit_finds_a_false_step_that_was_recorded(
+    market: Market, base: ModelSection, tmp_path: Path
+) -> None:
+    verifier = market.start_verifier()
+    market.start_worker(trainer=QuietCheat)
+    job_id = market.post(make_spec(base, steps=3, num_audits=0), [verifier.party])
+    pull_result(follow(market, job_id), tmp_path / "result", source=JobSources(model=base.name), with_updates=True)
+    assert verify_result(tmp_path / "result", market.chain, replay=True).problems == ()
+    (problem,) = verify_result(tmp_path / "result", market.chain, num_audits=3).problems
+    assert problem.startswith("step 3 fails its audit")
+
+
+@pytest.mark.usefixtures("no_audit_before_records")
+def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base: ModelSection, tmp_path: Path) -> None:
+    verifier, cheat = market.start_verifier(), market.start_worker(trainer=LateCheat)
+    market.start_verifier()
+    job_id = market.post(make_spec(base, num_audits=0), [verifier.party])
+    market.wait_for_steps(job_id, 1)
+    market.start_worker()
+    history = follow(market, job_id)
+
+    def is_ruled() -> bool:
+        history.refresh()
+        return [case.outcome for case in history.cases] == ["slashed"]
+
+    market.wait_until(is_ruled)
+    (unaudited,) = history.unaudited
+    assert (unaudited.account, unaudited.record) == (cheat.party.account, 2)
+    assert unaudited.steps == ((0, 1), (0, 2), (0, 3))
+    assert (list(history.losses), history.steps_seen) == (list(range(10)), 10)
+    notes = "\n".join(describe_incidents(history))
+    for words in (
+        "Step 6: worker",
+        "broke a rule",
+        "1 earlier step is discarded",
+        "is slashed and banned",
+        "pull 1 FOLDER --record 2",
+    ):
+        assert words in notes
+
+    source = JobSources(model=base.name)
+    assert pull_result(history, tmp_path / "last", source=source).unaudited == (unaudited,)
+    assert "**Warning.** " + unaudited.describe(1, 1) in (tmp_path / "last" / "README.md").read_text()
+    assert unaudited.describe(1, 1) in verify_result(tmp_path / "last", market.chain).sentences
+    pull_result(history, tmp_path / "clean", source=source, record=unaudited.record)
+    assert (read_receipt(tmp_path / "clean").unaudited, read_start(tmp_path / "clean")[0].steps) == ((), 0)
+    assert verify_result(tmp_path / "clean", market.chain).confirmed_by_chain
+    with pytest.raises(ConfigError, match="record 99; name one from 2 to"):
+        pull_result(history, tmp_path / "none", source=source, record=99)
+
+    write_report(history, tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text()
+    for words in ("<svg", "slashed and banned", "the gradient has the norm", "upheld", "--record 2", "0.10 TEST"):
+        assert words in page

@@ -1,0 +1,44 @@
+"""The join line of a network fits the machines that show it and use it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.hosting.folder import find_join_line
+from sentinel_market.network.join import join_network
+from sentinel_market.network.manifest import network_in_use
+from sentinel_market.utils.settings import load_settings
+from tests.unit.network.chain.test_files_and_errors import NETWORK
+
+URL = "https://market.invalid"
+SHARED = replace(NETWORK, local=False, certificate=None)
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
+
+
+def test_a_members_own_settings_do_not_change_the_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_CONFIRMATIONS", "17")
+    settings = load_settings()
+    SHARED.served_at(URL).save(settings.network_file)
+    assert find_join_line(settings, network_in_use(settings)) == SHARED.join_line(URL)
+
+
+def test_another_coordinator_also_relays_the_chain_with_the_pinned_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_COORDINATOR", "https://second.invalid")
+    settings, certificate = load_settings(), leaf_certificate(make_certificate())
+    replace(SHARED, certificate=certificate).served_at(URL).save(settings.network_file)
+    assert network_in_use(settings).pinned_endpoints == {"https://second.invalid/rpc": certificate}
+
+
+def test_an_operator_with_a_public_certificate_can_use_its_own_line() -> None:
+    settings = load_settings()
+    own = replace(SHARED.served_at("https://127.0.0.1:8700"), certificate=leaf_certificate(make_certificate()))
+    own.save(settings.network_file)
+    assert join_network(settings, SHARED.join_line(URL)) == own

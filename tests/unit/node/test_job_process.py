@@ -1,0 +1,148 @@
+"""A job computes in a child process of its compute class, and nothing that happens there reaches the program."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from dataclasses import replace
+from functools import partial
+
+import psutil
+import pytest
+import torch
+
+from lab.harness.shapes import llama_spec
+from sentinel_market.node import job_process, rank
+from sentinel_market.node.job_process import JobProcess, native_class, require_working_devices
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute.classes import portable_class
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.memory import RESIDENT, streamed_bytes_per_step
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import compute_update
+from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, StoppedError
+from sentinel_market.utils.isolation import run_isolated
+from sentinel_market.verification.claims import digest_update
+from tests.support import hostile_code
+from tests.support.models import chats, cpu_class, make_job_spec
+from tests.support.streaming import stream_as_verifier
+
+
+def digest_step(model: Stage, spec: JobSpec) -> str:
+    weights = model.initial_weights(0) + 0.01 * ~model.padding_mask
+    return digest_update(compute_update(model, weights, job_batch(spec, chats(), 0, 0), config=training_config(spec)))
+
+
+@pytest.mark.parametrize(("precision", "portable"), [("fp32", False), ("bf16", False), ("fp32", True)])
+def test_the_child_gives_the_bits_of_this_process(lora: ModelSection, precision: str, portable: bool) -> None:
+    spec = make_job_spec(lora, precision=precision, batch_size=4, microbatch_size=2)
+    spec = replace(spec, compute_class=portable_class() if portable else cpu_class())
+    with JobProcess(spec, [0], Devices()) as process:
+        remote = digest_step(process.stages[0], spec)
+    assert remote == digest_step(StageModel(lora, portable=portable), spec)
+    assert (remote == digest_step(StageModel(lora), spec)) != portable
+
+
+def count_streamed_bytes() -> int:
+    return getattr(rank._stages[0], "loaded_bytes", 0)
+
+
+def test_a_child_that_streams_gives_the_same_bits(lora: ModelSection, monkeypatch: pytest.MonkeyPatch) -> None:
+    stream_as_verifier(monkeypatch)
+    spec = make_job_spec(lora, batch_size=4, microbatch_size=2)
+    with JobProcess(spec, [0], Devices()) as process:
+        assert digest_step(process.stages[0], spec) == digest_step(StageModel(lora), spec)
+        (streamed,) = process.call(count_streamed_bytes)
+    assert streamed == streamed_bytes_per_step(spec)
+
+
+@pytest.mark.parametrize("role", ["worker", "verifier"])
+@pytest.mark.parametrize(("name", "quantization", "card_bytes"), [("8B", "none", 8e9), ("70B", "nf4", 24e9)])
+def test_a_machine_streams_only_if_it_must(role: rank.Role, name: str, quantization: str, card_bytes: float) -> None:
+    spec = llama_spec(name, quantization=quantization, seq_len=2048, batch_size=8)
+    plan_for = partial(rank.plan_memory, spec, "cuda", role=role)
+    assert plan_for(host_bytes=10**12, device_bytes=10**12).group == RESIDENT
+    streamed = plan_for(host_bytes=10**11, device_bytes=int(card_bytes))
+    assert streamed.group == 4
+    assert streamed.device_bytes <= card_bytes
+    assert plan_for(host_bytes=streamed.host_bytes - 1, device_bytes=int(card_bytes)).group == 2
+    assert plan_for(host_bytes=0, device_bytes=0).group == 1
+
+
+def test_the_child_takes_the_threads_of_the_jobs_class(lora: ModelSection) -> None:
+    two_threads = native_class(Devices(), threads=2)
+    assert (two_threads.threads, native_class(Devices())) == (2, cpu_class())
+    assert two_threads.id != cpu_class().id
+    with JobProcess(replace(make_job_spec(lora), compute_class=two_threads), [0], Devices()) as process:
+        assert process.call(torch.get_num_threads) == [2]
+        assert process.call(torch.are_deterministic_algorithms_enabled) == [True]
+
+
+@pytest.mark.parametrize("change", [{"id": "ab" * 32}, {"kind": "portable"}, {"name": "H100"}, {"threads": 2}])
+def test_a_class_that_differs_in_any_field_is_refused(lora: ModelSection, change: dict[str, object]) -> None:
+    other = replace(cpu_class(), **change)
+    with pytest.raises(ConfigError, match=other.id[:8]):
+        JobProcess(replace(make_job_spec(lora), compute_class=other), [0], Devices())
+
+
+@pytest.mark.parametrize(
+    ("seed", "words"),
+    [(101, "OverflowError"), (102, "SystemExit"), (103, "crashed"), (104, "not answered"), (105, "allocate memory")],
+)
+def test_after_any_failure_the_child_is_gone_and_the_next_call_starts_another(
+    lora: ModelSection, monkeypatch: pytest.MonkeyPatch, seed: int, words: str
+) -> None:
+    spec = make_job_spec(lora)
+    with JobProcess(spec, [0], Devices()) as process:
+        expected = digest_step(process.stages[0], spec)
+        child = psutil.Process(process.call(os.getpid)[0])
+        with monkeypatch.context() as patch, pytest.raises(ProcessFailedError, match=words):
+            if seed == 104:
+                patch.setattr(job_process, "max_pass_seconds", lambda _: 1)
+            process.call(hostile_code.FAULTS[seed])
+        child.wait(30)
+        assert digest_step(process.stages[0], spec) == expected
+
+
+def test_a_stopping_program_does_not_wait_for_its_child(lora: ModelSection) -> None:
+    stopping = threading.Event()
+    with JobProcess(make_job_spec(lora), [0], Devices(), stopping=stopping) as process, pytest.raises(StoppedError):
+        threading.Timer(0.3, stopping.set).start()
+        process.call(hostile_code.hang)
+
+
+def test_a_child_sees_no_secret_and_survives_its_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_PASSWORD", "secret")
+    assert run_isolated(os.getenv, "SENTINEL_PASSWORD", timeout=60) is None
+    launcher = psutil.Process(run_isolated(os.getppid, timeout=60))
+    launcher.kill()
+    psutil.wait_procs([launcher], timeout=30)
+    assert run_isolated(os.getppid, timeout=60, builds_models=False) != launcher.pid
+
+
+def test_a_busy_child_ends_when_its_program_is_killed() -> None:
+    script = (
+        "import os, time\n"
+        "from sentinel_market.utils.isolation import ChildProcess, call_all\n"
+        "child = ChildProcess(builds_models=False)\n"
+        "print(*call_all([child], os.getpid, timeout=60), flush=True)\n"
+        "call_all([child], time.sleep, 600, timeout=600)\n"
+    )
+    with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as program:
+        child = psutil.Process(int(program.stdout.readline()))
+        program.kill()
+    _, alive = psutil.wait_procs([child], timeout=10)
+    assert all(process.status() == psutil.STATUS_ZOMBIE for process in alive)
+
+
+def test_a_device_that_fails_or_has_left_its_class_ends_the_program() -> None:
+    require_working_devices(Devices(), [cpu_class()])
+    with pytest.raises(DeviceError, match="cuda:7"):
+        require_working_devices(Devices("cuda:7"))
+    with pytest.raises(DeviceError, match=cpu_class().id[:8]):
+        require_working_devices(Devices(), [replace(cpu_class(), id="ab" * 32)])

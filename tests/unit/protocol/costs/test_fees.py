@@ -1,0 +1,71 @@
+"""The fees cover what a job costs its verifiers and the coordinator."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.job import RoundsSection
+from tests.unit.coordinator.support import make_spec
+
+GAS = {name: int(gas) for name, gas in json.loads((Path(__file__).parents[3] / "vectors/gas.json").read_text()).items()}
+"""It is measured with one slot and three verifiers."""
+UNIT_PER_GAS = 1_000_000
+"""At this gas price, an amount equals its gas."""
+DAY = 86_400
+
+
+def test_the_estimate_of_a_record_is_just_above_the_measured_gas() -> None:
+    dearest = max(gas for name, gas in GAS.items() if "record" in name or name == "acceptance")
+    assert dearest <= fees.record_cost(make_spec(), 3, UNIT_PER_GAS) <= 1.25 * dearest
+
+
+def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
+    gas = GAS["acceptance"] + GAS["first record"] + GAS["first record, with a drop and last"]
+    without_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=0)
+    assert gas <= without_set_up < fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=3600)
+
+
+@pytest.mark.parametrize(
+    ("steps", "rounds", "steps_per_record"),
+    [
+        (1000, RoundsSection(steps=1), 1),
+        (1000, RoundsSection(steps=50, step_seconds=1), 50),
+        (1000, RoundsSection(steps=50, seconds=1), 1),
+        (20, RoundsSection(steps=20, step_seconds=1), 4),
+    ],
+    ids=["rounds of one step", "long rounds", "rounds of one second", "workers wait for their pay"],
+)
+def test_a_verifiers_price_pays_for_all_records(steps: int, rounds: RoundsSection, steps_per_record: int) -> None:
+    spec = replace(make_spec(steps=steps, replicas=4), rounds=rounds)  # Three replicas may stay vacant.
+    price = fees.min_verifier_price(spec, 3, UNIT_PER_GAS, hourly_price=0, busy_seconds=1)
+    gas = math.ceil(steps / steps_per_record) * GAS["later record"]
+    assert gas <= price * steps <= 1.5 * gas
+    assert fees.min_verifier_price(spec, 3, UNIT_PER_GAS, hourly_price=3600, busy_seconds=7) == price + 7
+
+
+@pytest.mark.parametrize("days", [0, 1, 365])
+@pytest.mark.parametrize("shape", [{"steps": 1}, {"steps": 100_000, "stages": 2, "replicas": 8}])
+def test_the_storage_fee_pays_for_the_whole_quota_until_the_deadline(days: int, shape: dict[str, int]) -> None:
+    spec = make_spec(**shape)
+    one_unit_per_byte_and_day = 10**9
+    fee = fees.storage_fee(spec, 2, days * DAY, one_unit_per_byte_and_day)
+    assert fee > fees.planned_storage_bytes(spec, 2) * (days + 1)
+    assert fees.storage_fee(spec, 2, days * DAY, 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("price", "round_steps", "expected"), [(1, 4, 10), (10, 4, 36), (10, 20, 60), (10_000, 4, 250)]
+)
+def test_the_deposit_is_a_tenth_of_a_stall_within_its_bounds(price: int, round_steps: int, expected: int) -> None:
+    """The other stage and two verifiers go unpaid for a round, or for the 12 steps until the timeout."""
+    rounds = RoundsSection(steps=round_steps, step_seconds=600, timeout_seconds=120)
+    spec = replace(make_spec(stages=2, steps=100), rounds=rounds)
+    assert (
+        fees.claim_deposit(spec, 2, highest_price=price, verifier_price=price, min_deposit=10, stake=1000) == expected
+    )

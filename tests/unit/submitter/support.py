@@ -1,0 +1,103 @@
+"""Data and models for the tests of the submitter's library."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from lab.harness.machines import MACHINES
+from sentinel_market.protocol.listing import ANY_SUBMITTER, ListedRole, Listing
+from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.bids import OnlineListings
+from sentinel_market.submitter.quoting.quote import make_quote
+from sentinel_market.submitter.quoting.request import LOCAL_RULES, NetworkRules
+from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.models.architecture import get_meta_model
+from sentinel_market.train.models.base_model import resolve_model
+from sentinel_market.train.planning.tiny_model import tiny_model
+from tests.support.localnet import UNIT
+from tests.support.models import CONFIGS
+
+
+def chat_rows(count: int) -> list[dict[str, Any]]:
+    return [{"prompt": f"What is {number} + 1?", "completion": f"It is {number + 1}."} for number in range(count)]
+
+
+def write_rows(path: Path, rows: list[dict[str, Any]]) -> Path:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+def sparse_model(folder: Path, **config: Any) -> Path:
+    """Write a pretrained model whose weights are a sparse file, so that a large one takes no room."""
+    byte_tokenizer().save_pretrained(folder)
+    (folder / "config.json").write_text(json.dumps(CONFIGS["llama-3.2"] | config))
+    model, _ = resolve_model(ModelSection(name=str(folder), method="full", seq_len=16))
+    tensors, size = {}, 0
+    for name, parameter in get_meta_model(model).named_parameters():
+        start, size = size, size + 2 * parameter.numel()
+        tensors[name] = {"dtype": "BF16", "shape": parameter.shape, "data_offsets": [start, size]}
+    header = json.dumps(tensors).encode()
+    with (folder / "model.safetensors").open("wb") as file:
+        file.write(len(header).to_bytes(8, "little") + header)
+        file.truncate(file.tell() + size)
+    return folder
+
+
+ROWS = chat_rows(400)
+VERIFIERS = [f"0x{digit * 40}" for digit in "123"]
+OFFLINE, SUBMITTER = (f"0x{digit * 40}" for digit in "45")
+PORTABLE = ComputeClass(id="a" * 64, name="portable", kind="portable")
+CLASSES = {
+    "cpu": ComputeClass(id="b" * 64, name="Some CPU, 8 threads", kind="cpu", threads=8),
+    "24gb": ComputeClass(id="c" * 64, name="NVIDIA GeForce RTX 4090", kind="cuda"),
+}
+
+
+def listing(number: int, cents: int = 10, role: ListedRole = "worker", kind: str = "cpu", **changes: Any) -> Listing:
+    """Return the listing of a typical machine. `changes` are fields of the machine or of the listing."""
+    machine = MACHINES[kind]
+    figures = {name: changes.pop(name) for name in list(changes) if hasattr(machine, name)}
+    if "fp32_flops" in figures:
+        figures.setdefault("portable_flops", figures["fp32_flops"] // 2)
+    return Listing(
+        role=role,
+        account=to_checksum_address(bytes([number]) * 20),
+        machine=machine.model_copy(update={"classes": (CLASSES[kind], PORTABLE)} | figures),
+        hourly_price=cents * UNIT // 100,
+        **{"max_stake": 100 * UNIT} | changes,
+    )
+
+
+def online_rules(*listings: Listing, **changes: Any) -> NetworkRules:
+    """Return a network that has admitted the listed verifiers, in this order of load, and then `OFFLINE`."""
+    admitted = (*(item.account for item in listings if item.role == "verifier"), OFFLINE)
+    online = OnlineListings.from_listings(listings, submitter=SUBMITTER)
+    return replace(
+        LOCAL_RULES, local=False, **{"online": online, "admitted": admitted, "submitter": SUBMITTER} | changes
+    )
+
+
+def network(kind: str = "cpu", **changes: Any) -> NetworkRules:
+    """Return a network of `VERIFIERS` and eight workers with equal machines, which serve any model."""
+    changes = {"private_submitters": (ANY_SUBMITTER,), "kind": kind} | changes
+    verifiers = [listing(number, role="verifier", **changes) for number in (0x11, 0x22, 0x33)]
+    return online_rules(*verifiers, *(listing(number, **changes) for number in range(1, 9)))
+
+
+NETWORK = network()
+
+
+def quote(
+    model: Path | None = None, *, local: bool = False, rows: Any = ROWS, rules: NetworkRules = NETWORK, **options: Any
+) -> Quote:
+    return make_quote(str(model or tiny_model()), rows, Options(**options), rules=LOCAL_RULES if local else rules)
+
+
+def summary_text(quoted: Quote) -> str:
+    """Return the summary of a quote without its line breaks."""
+    return " ".join(str(quoted).split())

@@ -1,0 +1,208 @@
+"""A job that starts from an adapter: its first checkpoint, its reference model, and what is refused."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.quote import make_quote, with_base_digest
+from sentinel_market.submitter.quoting.request import LOCAL_RULES
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, require_valid_reference
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.output.store import JobStore
+from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
+from sentinel_market.train.planning.adapter import inherit_options, list_warnings
+from sentinel_market.train.planning.data import rebuild_data
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError
+from tests.support.models import write_model, write_peft_adapter
+from tests.unit.submitter.support import NETWORK, chat_rows, write_rows
+from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
+from tests.unit.train.models.test_hub import COMMIT, Hub
+from tests.unit.train.models.test_hub import hub as hub  # noqa: PLC0414
+from tests.unit.train.output.test_folder import forge_receipt, make_result
+
+TOKENS = torch.arange(16)[None]
+WORKERS = [listing.account for listing in NETWORK.online.workers]
+
+
+def write_base(folder: Path, family: str = "qwen3") -> Path:
+    byte_tokenizer().save_pretrained(write_model(folder, family))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_base(tmp_path_factory.mktemp("base"))
+
+
+def quote(base: Path, adapter: Path | str, data: Any = None, **options: Any) -> Quote:
+    settings = Options(adapter=str(adapter), **options)
+    if "stages" in options:
+        return make_quote(str(base), chat_rows(40), replace(settings, allowed_workers=WORKERS), rules=NETWORK)
+    return make_quote(str(base), data or chat_rows(40), settings, rules=LOCAL_RULES)
+
+
+def first_logits(quoted: Quote) -> torch.Tensor:
+    """Return the logits of the checkpoint from which a job starts."""
+    spec = with_base_digest(quoted).checked()
+    *blobs, manifest = quoted.start_blobs
+    assert (spec.start.checkpoint, spec.start.steps) == (digest_blob(manifest), 0)
+    assert CheckpointManifest.for_stages(manifest, spec.parallelism.stages).stages == tuple(map(digest_blob, blobs))
+    activation = None
+    for index, blob in enumerate(blobs):
+        stage = StageModel(spec.model, index, len(blobs))
+        checkpoint = Checkpoint.from_bytes(blob, size=stage.size)
+        assert checkpoint.step == 0 and not checkpoint.second_moment.any()
+        stage.load_weights(checkpoint.weights)
+        activation = stage(TOKENS, activation)
+    assert activation is not None
+    return stage.compute_logits(activation[0]).detach()
+
+
+@pytest.mark.parametrize(
+    ("family", "settings", "options"),
+    [
+        ("qwen3", {"target_modules": "all-linear", "r": 2, "lora_alpha": 7, "lora_dropout": 0.1}, {"stages": 2}),
+        ("qwen3", {"target_modules": r".*\.(q|down)_proj"}, {"lora_rank": 8}),
+        ("llama-3.2", {"trainable_token_indices": [9, 3]}, {}),
+        ("gpt-2", {}, {}),
+        ("qwen3-moe", {"target_modules": [], "target_parameters": ["experts.gate_up_proj", "experts.down_proj"]}, {}),
+    ],
+)
+def test_the_first_checkpoint_computes_what_peft_does(
+    tmp_path: Path, family: str, settings: dict[str, Any], options: dict[str, Any]
+) -> None:
+    base = write_base(tmp_path / "base", family)
+    network = write_peft_adapter(tmp_path / "adapter", base, **settings)
+    quoted = quote(base, tmp_path / "adapter", **options)
+    torch.testing.assert_close(first_logits(quoted), network(TOKENS).logits[0], atol=1e-4, rtol=1e-4)
+    assert not quoted.warnings
+
+
+@pytest.mark.parametrize(("merge", "quantized"), [(True, ""), (False, "nf4")])
+def test_a_result_continues_on_the_base_that_it_had(tmp_path: Path, merge: bool, quantized: str) -> None:
+    result = make_result(tmp_path, "llama-3.2", "lora", merge, quantized=quantized)
+    template = "{% for message in messages %}{{ message.content }}<|end|>{% endfor %}"
+    forge_receipt(result.folder, source=replace(result.receipt.source, chat_template=template))
+    quoted = quote(tmp_path / "base", result.folder)
+    assert quoted.source.chat_template == template
+    assert quoted.spec.model.quantization == result.receipt.spec.model.quantization
+    assert torch.equal(first_logits(quoted), result.logits(TOKENS)[0])
+
+
+def test_an_adapter_of_the_hub_is_named_by_its_commit(base: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_peft_adapter(hub.folder, base)
+    with monkeypatch.context() as patch, pytest.raises(ConfigError, match=ADAPTER_FILE):
+        patch.setattr("sentinel_market.train.output.adapter.DEFAULT_MAX_BLOB_BYTES", 5000)
+        quote(base, "some/adapter")
+    quoted = quote(base, "some/adapter@main")
+    assert quoted.source.adapter == f"some/adapter@{COMMIT}"
+    assert sorted(hub.downloads) == [ADAPTER_CONFIG_FILE, ADAPTER_FILE]
+
+
+def test_the_data_of_dpo_has_the_adapter_as_its_reference(base: Path, tmp_path: Path) -> None:
+    write_peft_adapter(tmp_path / "adapter", base)
+    quoted = quote(base, tmp_path / "adapter", write_rows(tmp_path / "pairs.jsonl", PAIRS), objective="dpo")
+    spec, corpus = quoted.spec, read_corpus(quoted.spec, quoted.data)
+    require_valid_reference(spec, corpus)
+    assert corpus.reference_adapter is not None
+    weights = Checkpoint.from_bytes(quoted.start_blobs[0], size=len(corpus.reference_adapter)).weights
+    for batch in (job_batch(spec, corpus, 0, 3), held_out_batch(spec, corpus)):
+        assert batch.reference_adapter is not None and torch.equal(batch.reference_adapter, weights)
+    assert rebuild_data(spec, quoted.source) == quoted.data
+
+    for wrong in (weights[:-256], weights.double(), weights / 0):
+        with pytest.raises(ConfigError):
+            require_valid_reference(spec, replace(corpus, reference_adapter=wrong))
+
+
+def test_other_weights_in_the_same_folder_are_another_request(base: Path, tmp_path: Path) -> None:
+    fingerprints = set()
+    for _ in range(2):
+        write_peft_adapter(tmp_path, base)
+        fingerprints.add(quote(base, tmp_path).fingerprint)
+    assert len(fingerprints) == 2
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"use_dora": True}, "use_dora"),
+        ({"use_rslora": True}, "use_rslora"),
+        ({"alpha_pattern": {"q_proj": 3}}, "alpha_pattern"),
+        ({"modules_to_save": ["lm_head"]}, "modules_to_save"),
+        ({"bias": "all"}, "bias"),
+        ({"lora_alpha": 0.5}, "lora_alpha"),
+        ({"layers_to_transform": [0, 1]}, r"layers\.2"),
+        ({"target_modules": ["q_proj", "lm_head"]}, "lm_head"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_what_is_no_plain_lora_is_refused(base: Path, tmp_path: Path, settings: dict[str, Any], named: str) -> None:
+    write_peft_adapter(tmp_path, base, **settings)
+    with pytest.raises(ConfigError, match=f"{named}.*merge_and_unload"):
+        quote(base, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"peft_type": "IA3"}, {"peft_type": None}, {"init_lora_weights": "pissa"}, {"use_tomorrow": True}]
+)
+def test_an_unknown_feature_is_refused(base: Path, tmp_path: Path, settings: dict[str, Any]) -> None:
+    write_peft_adapter(tmp_path, base)
+    path = tmp_path / ADAPTER_CONFIG_FILE
+    path.write_text(json.dumps(json.loads(path.read_text()) | settings))
+    with pytest.raises(ConfigError, match=next(iter(settings))):
+        quote(base, tmp_path)
+
+
+def test_mistakes_are_named(base: Path, tmp_path: Path) -> None:
+    adapter = tmp_path / "adapter"
+    write_peft_adapter(adapter, base)
+    assert str(base) in quote(write_base(tmp_path / "twin"), adapter).warnings[0]
+    with pytest.raises(ConfigError, match=r"q_proj\.lora_B"):
+        quote(write_base(tmp_path / "other", "mistral"), adapter)
+    for name, value in (("lora_rank", 4), ("method", "full"), ("target_modules", ["o_proj"])):
+        with pytest.raises(ConfigError, match=name):
+            quote(base, adapter, **{name: value})
+    with pytest.raises(ConfigError, match="nosuchuser"):
+        quote(base, "~nosuchuser/x")
+    with pytest.raises(ConfigError, match="job pull 7"):
+        quote(base, "7")
+    with pytest.raises(ConfigError, match=ADAPTER_CONFIG_FILE):
+        quote(base, base)
+    with pytest.raises(ConfigError, match=ADAPTER_CONFIG_FILE):
+        quote(base, adapter / ADAPTER_FILE)
+    save_file({name: tensor / 0 for name, tensor in load_file(adapter / ADAPTER_FILE).items()}, adapter / ADAPTER_FILE)
+    with pytest.raises(ConfigError, match="finite"):
+        quote(base, adapter)
+
+
+def test_only_an_own_job_chooses_the_revision_and_a_digest_tells_other_weights(base: Path, tmp_path: Path) -> None:
+    write_peft_adapter(tmp_path / "adapter", base)
+    quoted, store = quote(base, tmp_path / "adapter"), JobStore(tmp_path / "jobs")
+    assert quoted.adapter is not None
+    model = replace(quoted.spec.model, name="some/base", revision=COMMIT, digest="d" * 64)
+    spec = replace(quoted.spec, model=model)
+    config = quoted.adapter.config.model_copy(update={"base_model_name_or_path": model.name, "revision": "refs/pr/7"})
+    adapter = replace(quoted.adapter, config=config, spec=spec)
+
+    assert inherit_options(Options(), adapter, model.name, store).revision is None
+    (warning,) = list_warnings(adapter, model, Options(), untrained_tokens=())
+    assert "refs/pr/7" in warning
+
+    store.save(spec, quoted.source, quoted.data, fingerprint=quoted.fingerprint)
+    options = inherit_options(Options(), adapter, model.name, store)
+    assert options.revision == COMMIT
+    assert not list_warnings(adapter, replace(model, name="a/mirror"), options, untrained_tokens=())
+    assert list_warnings(adapter, replace(model, digest="e" * 64), options, untrained_tokens=())

@@ -1,0 +1,126 @@
+"""The quote of a network uses the workers and verifiers that are online."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from lab.bench.price_table import make_job_request
+from sentinel_market.node import estimates
+from sentinel_market.protocol.costs import rates
+from sentinel_market.protocol.listing import Listing
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.quote import make_quote
+from sentinel_market.submitter.quoting.request import LOCAL_RULES
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.errors import ConfigError
+from tests.support.localnet import UNIT
+from tests.unit.submitter.support import OFFLINE, chat_rows, listing, online_rules, summary_text
+
+CENT = UNIT // 100
+VERIFIER = listing(99, role="verifier")
+
+
+def quote(*listings: Listing, **options: Any) -> Quote:
+    return make_quote(str(tiny_model()), chat_rows(40), Options(**options), rules=online_rules(*listings, VERIFIER))
+
+
+def price_of(quoted: Quote, worker: Listing) -> int:
+    return rates.step_price(worker.hourly_price, estimates.worker_seconds(quoted.spec, worker.machine))
+
+
+def test_the_auction_runs_from_the_cheapest_worker_that_can_do_the_job_to_the_middle_one() -> None:
+    cheap, middle, small = listing(1, 10), listing(2, 50), listing(4, 1, host_bytes=10**6)
+    quoted = quote(listing(3, 90), middle, cheap, small)
+    assert quoted.terms.opening_price == price_of(quoted, cheap)
+    assert quoted.terms.highest_price == price_of(quoted, middle)
+    assert quoted.terms.verifiers == (VERIFIER.account,)
+    assert quoted.terms.verifier_price == rates.step_price(
+        10 * CENT, estimates.verifier_seconds(quoted.spec, VERIFIER.machine)
+    )
+    assert "3 of 4 workers online could take it, for 0.10 to 0.90 TEST an hour" in summary_text(quoted)
+    assert not quoted.warnings
+
+
+def test_each_slot_needs_a_worker_and_the_slowest_sets_the_time() -> None:
+    fast, slow = listing(1), listing(2, 11, fp32_flops=2 * 10**9)
+    pair = quote(fast, slow, replicas=2, steps=400)
+    assert pair.terms.opening_price == price_of(pair, slow)
+    assert pair.seconds > quote(fast, listing(2), replicas=2, steps=400).seconds
+    with pytest.raises(ConfigError, match="needs 2 workers, and 1 of those online could take it"):
+        quote(fast, replicas=2)
+
+
+def test_a_slow_uplink_gets_fewer_bits() -> None:
+    assert quote(listing(1, uplink=10**10)).spec.training.bits == 8
+    assert quote(listing(1, uplink=10**6)).spec.training.bits == 2
+
+
+@pytest.mark.parametrize(
+    ("workers", "options", "reason"),
+    [
+        ([], {}, "no worker is online.*--local"),
+        ([listing(1, max_stake=1)], {}, "not able to reserve a stake of .*: 1"),
+        ([listing(1)], {"allowed_workers": [listing(2).account]}, "not among --allow-workers: 1"),
+        ([listing(1)], {"highest_price": "0.000000001"}, "asking more than highest_price: 1"),
+        ([listing(1, host_bytes=10**6)], {}, "GB of free main memory: 1.*--seq-len"),
+    ],
+)
+def test_if_nobody_could_take_the_job_it_is_refused_with_the_reason(
+    workers: list[Listing], options: dict[str, Any], reason: str
+) -> None:
+    with pytest.raises(ConfigError, match=reason):
+        quote(*workers, **options)
+
+
+def test_a_busy_worker_counts_only_if_no_other_is_free() -> None:
+    busy, free = listing(1, 1, is_busy=True), listing(2, 50)
+    quoted = quote(busy, free)
+    assert quoted.terms.opening_price == price_of(quoted, free)
+    assert "are busy" in summary_text(quote(busy))
+
+
+def test_only_verifiers_that_are_online_and_would_accept_are_chosen() -> None:
+    with pytest.raises(ConfigError, match=OFFLINE):
+        quote(listing(1), verifiers=[OFFLINE])
+    with pytest.raises(ConfigError, match="verifier_price"):
+        quote(listing(1), verifier_price="0")
+
+
+def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
+    verifier = listing(99, role="verifier", kind="24gb")
+    right = listing(3, 75, kind="24gb")
+    others = [listing(1, 1, kind="24gb", gpu_bytes=10**9), listing(4, 200, kind="24gb")]
+    request = make_job_request(
+        "Llama-3.1-8B",
+    )
+    request = replace(request, rules=online_rules(*others, right, verifier))
+    match = plan_job(request).workers
+    assert match is not None and [bid.listing for bid in match.expected] == [right]
+    assert match.rejections.total() == 1
+
+
+@pytest.mark.parametrize("cents", [0, 10**9])
+def test_one_false_listing_does_not_set_the_stake(cents: int) -> None:
+    honest = [listing(number, 50, is_busy=True) for number in (1, 2)]
+    stake = quote(*honest, steps=100_000).terms.stake
+    assert stake > LOCAL_RULES.min_stake
+    assert quote(*honest, listing(3, cents), steps=100_000).terms.stake == stake
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+@pytest.mark.parametrize("cents", [0, 10**9])
+def test_one_false_listing_neither_inflates_the_budget_nor_shuts_the_honest_worker_out(
+    cents: int, is_busy: bool
+) -> None:
+    honest = listing(1, is_busy=is_busy)
+    quoted = quote(honest, listing(2, cents))
+    assert price_of(quoted, honest) <= quoted.terms.highest_price <= 2 * price_of(quoted, honest)
+
+
+def test_a_typo_among_the_allowed_workers_is_named() -> None:
+    with pytest.raises(ConfigError, match="foo"):
+        quote(listing(1), allowed_workers=["foo"])

@@ -1,0 +1,191 @@
+"""A quote names a compute class that its verifiers and workers have."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from sentinel_market.node import estimates
+from sentinel_market.protocol.costs import rates
+from sentinel_market.protocol.listing import Listing
+from sentinel_market.submitter import Client, Options, Quote
+from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
+from sentinel_market.train.compute.classes import portable_class
+from sentinel_market.train.config.spec import ComputeClass, StartSection
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError
+from tests.support.models import cpu_class
+from tests.unit.submitter.support import CLASSES, PORTABLE, chat_rows, listing, online_rules, quote, summary_text
+
+CPU, GPU = CLASSES["cpu"], CLASSES["24gb"]
+OTHER_CPU = ComputeClass(id="d" * 64, name="Other CPU", kind="cpu", threads=4)
+VERIFIER = listing(99, role="verifier")
+GPU_VERIFIER = listing(98, role="verifier", kind="24gb")
+OTHER_VERIFIER = listing(97, role="verifier", classes=(OTHER_CPU, PORTABLE))
+WORKER = listing(1)
+OTHER_WORKER = listing(2, 1, classes=(OTHER_CPU, PORTABLE))
+GPU_WORKER = listing(3, 75, kind="24gb")
+
+
+def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token: bool = True, **options: Any) -> Quote:
+    rules = online_rules(*listings, slashing_classes=slashing, test_token=test_token)
+    return make_quote(str(tiny_model()), chat_rows(40), Options(**options), rules=rules)
+
+
+@pytest.mark.parametrize(
+    ("listings", "options", "expected"),
+    [
+        ([VERIFIER, WORKER], {}, CPU),
+        ([VERIFIER, WORKER, OTHER_WORKER], {}, PORTABLE),
+        ([GPU_VERIFIER, GPU_WORKER], {}, GPU),
+        ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
+        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2}, PORTABLE),
+        ([VERIFIER, OTHER_VERIFIER, WORKER], {"num_verifiers": 2}, PORTABLE),
+        ([OTHER_VERIFIER, VERIFIER, WORKER], {}, CPU),
+        ([VERIFIER, listing(1, 10**6), OTHER_WORKER], {}, PORTABLE),
+        ([VERIFIER, WORKER], {"compute_class": "portable"}, PORTABLE),
+        ([VERIFIER, WORKER], {"compute_class": "native"}, CPU),
+        ([VERIFIER, WORKER], {"compute_class": CPU.id[:6]}, CPU),
+        ([VERIFIER, WORKER], {"compute_class": CPU.name}, CPU),
+    ],
+)
+def test_the_cheapest_class_that_can_be_served_is_chosen(
+    listings: list[Listing], options: dict[str, Any], expected: ComputeClass
+) -> None:
+    quoted = quote_online(*listings, **options)
+    assert quoted.spec.compute_class == expected and str(expected) in summary_text(quoted)
+    assert quoted.spec.training.precision == ("bf16" if expected == GPU else "fp32")
+
+
+@pytest.mark.parametrize(("listings", "other"), [([WORKER], "portable"), ([WORKER, OTHER_WORKER], "native")])
+def test_the_quote_says_what_the_other_class_would_cost(listings: list[Listing], other: str) -> None:
+    chosen, named = (quote_online(VERIFIER, *listings, compute_class=name) for name in (None, other))
+    assert chosen.cost < named.cost
+    assert f"(`--compute-class {other}`) it would cost about {show_amount(named.cost)}" in summary_text(chosen)
+    assert "would cost" not in summary_text(named)
+
+
+def test_the_quote_says_why_the_other_class_has_no_offer() -> None:
+    assert "no bf16" in summary_text(quote_online(GPU_VERIFIER, GPU_WORKER, precision="bf16"))
+    assert f"not of the compute class {CPU}" in summary_text(quote_online(VERIFIER, GPU_WORKER))
+    assert "no verifier" in summary_text(quote_online(listing(99, role="verifier", classes=(CPU,)), WORKER))
+
+
+def test_a_worker_of_another_class_makes_no_bid() -> None:
+    bids = quote_online(VERIFIER, WORKER, OTHER_WORKER, compute_class="native").plan.workers
+    assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
+    assert bids.rejections.total() == 1
+
+
+@pytest.mark.parametrize("lie", [{"name": "A faster one"}, {"kind": "portable"}, {"threads": 64}])
+def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> None:
+    liar = listing(5, 9, classes=(replace(CPU, **lie),))
+    bids = quote_online(VERIFIER, liar, WORKER).plan.workers
+    assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
+
+
+@pytest.mark.parametrize(
+    ("listings", "options", "sentence"),
+    [
+        ([VERIFIER, OTHER_WORKER], {"compute_class": "dddd"}, "'dddd'.*--compute-class"),
+        (
+            [VERIFIER, OTHER_VERIFIER, WORKER],
+            {"compute_class": "native", "num_verifiers": 2},
+            "needs 2 verifiers.*--compute-class portable",
+        ),
+        ([listing(99, role="verifier", classes=()), WORKER], {}, "no verifier .* compute class"),
+        ([VERIFIER, OTHER_WORKER], {"compute_class": "native"}, "not of the compute class.*--compute-class portable"),
+        ([VERIFIER, OTHER_WORKER], {"precision": "bf16"}, "not of the compute class.*--precision fp32"),
+        ([VERIFIER, WORKER], {"compute_class": "portable", "precision": "bf16"}, "--precision fp32"),
+    ],
+)
+def test_a_class_that_cannot_be_served_is_refused_with_the_way_out(
+    listings: list[Listing], options: dict[str, Any], sentence: str
+) -> None:
+    with pytest.raises(ConfigError, match=sentence):
+        quote_online(*listings, **options)
+
+
+@pytest.mark.parametrize("slowdown", [2, 5])
+def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slowdown: int) -> None:
+    speed = WORKER.machine.fp32_flops // slowdown
+    worker, verifier = listing(1, portable_flops=speed), listing(99, role="verifier", portable_flops=speed)
+    native = quote_online(worker, verifier, batch_size=512, steps=100)
+    portable = quote_online(worker, verifier, compute_class="portable", batch_size=512, steps=100)
+    assert portable.workload.compute_seconds(512) == pytest.approx(slowdown * native.workload.compute_seconds(512))
+    assert f"computes {speed // 10**9} GFLOP/s" in summary_text(portable)
+    terms, spec = portable.terms, portable.spec
+    assert terms.opening_price > native.terms.opening_price
+    assert terms.verifier_price > native.terms.verifier_price
+    assert terms.opening_price == rates.step_price(worker.hourly_price, estimates.worker_seconds(spec, worker.machine))
+    verifier_seconds = estimates.verifier_seconds(spec, verifier.machine)
+    assert terms.verifier_price == rates.step_price(verifier.hourly_price, verifier_seconds)
+
+
+def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> None:
+    sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in (None, "all"))
+    assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
+    assert every.cost > sample.cost
+    assert "About 11 % of the steps are audited" in summary_text(sample)
+    assert f"for {show_amount(every.cost - sample.cost)} more" in summary_text(sample)
+    assert "backdoor" not in summary_text(every)
+
+
+def test_the_quote_says_when_a_cheat_is_not_slashed() -> None:
+    gpus = (GPU_WORKER, GPU_VERIFIER, listing(95, role="verifier", kind="24gb"))
+    assert "not slashed" in summary_text(quote_online(*gpus))
+    assert "not slashed" not in summary_text(quote_online(*gpus, slashing=(GPU.id,)))
+    assert "not slashed" in summary_text(quote_online(WORKER, VERIFIER, OTHER_VERIFIER))
+    assert "not slashed" not in summary_text(quote_online(WORKER, VERIFIER, OTHER_VERIFIER, compute_class="portable"))
+
+
+def test_with_a_real_token_the_operator_must_name_the_portable_class() -> None:
+    mixed = (GPU_WORKER, VERIFIER, OTHER_VERIFIER)
+    assert "not slashed" not in summary_text(quote_online(*mixed))
+    assert "not slashed" in summary_text(quote_online(*mixed, test_token=False))
+    assert "not slashed" not in summary_text(quote_online(*mixed, test_token=False, slashing=(PORTABLE.id,)))
+    assert CPU.is_slashable((), test_token=False)
+
+
+def test_the_quote_says_what_a_slow_verifier_costs() -> None:
+    usual = quote_online(GPU_WORKER, VERIFIER, OTHER_VERIFIER, steps=100, batch_size=8)
+    training = usual.spec.training
+    speed = int(VERIFIER.machine.portable_flops * usual.workload.audit_seconds(training.batch_size) / 400)
+    verifiers = (listing(number, role="verifier", portable_flops=speed) for number in (98, 99))
+    slow = quote_online(GPU_WORKER, *verifiers, steps=100, batch_size=8)
+    assert slow.seconds > 10 * 400 > usual.seconds
+    assert all(part in summary_text(slow) for part in ("needs 7 minutes for a step", "not slashed", "3 evaluations"))
+
+
+def test_a_local_quote_is_never_posted_on_a_network() -> None:
+    with pytest.raises(ConfigError, match="local run"):
+        Client().tune(quote(local=True))
+
+
+def test_the_slots_of_a_local_job_share_the_threads() -> None:
+    assert quote(local=True).spec.compute_class == cpu_class()
+    assert quote(local=True, compute_class="portable").spec.compute_class == portable_class()
+    torch.set_num_threads(2)
+    assert [quote(local=True, replicas=count).spec.compute_class.threads for count in (1, 2, 3)] == [2, 1, 1]
+    with pytest.raises(ConfigError, match="not 'Other CPU'"):
+        quote(local=True, compute_class="Other CPU")
+
+
+def test_a_job_goes_on_in_the_class_of_today() -> None:
+    today = quote(local=True, steps=40)
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
+    before = replace(today.spec, compute_class=OTHER_CPU)
+    earlier = EarlierJob(spec=before, source=today.source, data=today.data, start=start, blobs=())
+    assert quote_continuation(earlier, Options(), rules=today.request.rules).spec.compute_class == cpu_class()
+
+
+@pytest.mark.parametrize("speed", [0, 1])
+def test_a_listing_without_a_portable_speed_does_not_offer_that_class(speed: int) -> None:
+    hostile = Listing.from_bytes(listing(5, 1, classes=(OTHER_CPU, PORTABLE), portable_flops=speed).to_bytes())
+    assert hostile.machine.classes == (OTHER_CPU,)
+    bids = quote_online(VERIFIER, OTHER_WORKER, hostile).plan.workers
+    assert bids is not None and [bid.listing for bid in bids.bids] == [OTHER_WORKER]

@@ -1,0 +1,86 @@
+"""`--batch-size`, `--held-out` and `--chat-template` reach the job, its result, and the jobs that continue it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter import Options, Quote, read_options
+from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation
+from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.engine.inputs import job_batch, read_corpus
+from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.output.folder import write_tokenizer
+from sentinel_market.train.planning.data import rebuild_data
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.submitter.support import NETWORK, ROWS, quote, summary_text, write_rows
+
+
+def continue_from(first: Quote, options: Options) -> Quote:
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=2 * first.spec.training.batch_size)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+    return quote_continuation(earlier, options, rules=NETWORK)
+
+
+def examples_in_first_step(quoted: Quote) -> int:
+    microbatches = job_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0, 0).microbatches
+    return sum(len(part.tokens) + int((part.tokens < 0).sum()) for part in microbatches)
+
+
+@pytest.mark.parametrize("seq_len", [None, 128])
+def test_the_batch_size_counts_examples_however_they_are_packed(seq_len: int | None) -> None:
+    first = quote(batch_size=16, seq_len=seq_len)
+    assert 15 <= examples_in_first_step(first) <= 17
+    assert not first.warnings
+    assert continue_from(first, Options()).spec.training.batch_size == first.spec.training.batch_size
+    assert 30 <= examples_in_first_step(continue_from(first, Options(batch_size=32))) <= 34
+
+
+def test_a_short_job_says_which_share_of_the_data_it_reads() -> None:
+    assert "2.5 %" in summary_text(quote(steps=5, batch_size=2, held_out=0))
+
+
+def test_a_batch_size_that_cannot_be_met_is_named() -> None:
+    (warning,) = quote(batch_size=2, seq_len=256).warnings
+    assert "--seq-len" in warning
+    with pytest.raises(ConfigError, match="--batch-size 5000"):
+        quote(batch_size=5000)
+
+
+def test_a_job_without_held_out_data_measures_nothing() -> None:
+    first = quote(held_out=0, eval_sequences=5)
+    spec = JobSpec.from_bytes(first.spec.to_bytes())
+    assert (spec.training.eval_sequences, len(read_corpus(spec, first.data).train)) == (0, len(ROWS))
+    assert continue_from(first, Options()).spec.training.eval_sequences == 0
+    with pytest.raises(ConfigError, match="held-out"):
+        read_corpus(replace(spec, training=replace(spec.training, eval_sequences=1)), first.data)
+
+
+def test_the_data_is_rebuilt_with_its_share_and_its_template_which_the_result_keeps(tmp_path: Path) -> None:
+    template = tmp_path / "t.jinja"
+    template.write_text("{% for m in messages %}<{{ m.content }}{% endfor %}{{ '<' if add_generation_prompt }}")
+    (tmp_path / "job.toml").write_text(f"held_out = 0.25\nchat_template = '{template}'")
+    options = read_options(tmp_path / "job.toml")
+    rows = write_rows(tmp_path / "rows.jsonl", ROWS[:40])
+    first = quote(rows=rows, held_out=options.held_out, chat_template=options.chat_template)
+    assert first.data != quote(rows=rows, held_out=0.25).data
+    text = template.read_text()
+    template.unlink()
+    assert rebuild_data(first.spec, first.source) == first.data
+    (tmp_path / "result").mkdir()
+    write_tokenizer(tmp_path / "result", Path(tiny_model()), chat=True, chat_template=first.source.chat_template)
+    assert load_tokenizer(tmp_path / "result").chat_template == text
+
+
+def test_a_continued_job_keeps_what_the_user_gave_but_not_the_defaults() -> None:
+    given = quote(steps=400, eval_steps=7, num_audits=90, microbatch_size=2, num_verifiers=3, keep_history=True)
+    second = continue_from(continue_from(given, Options(eval_steps=9)), Options())
+    spec = second.spec
+    assert (spec.training.eval_steps, spec.training.microbatch_size, spec.verification.num_audits) == (9, 2, 90)
+    assert (len(second.terms.verifiers), spec.rounds.keep_history) == (3, True)
+    assert len(continue_from(given, Options(num_verifiers=1)).terms.verifiers) == 1
+    assert continue_from(quote(steps=400), Options(steps=20)).spec.training.eval_steps <= 10

@@ -1,0 +1,153 @@
+"""The quote of a GRPO job: its data, what it refuses before the payment, and its time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
+
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
+from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.tokenization.encoder import prompt_tokens
+from sentinel_market.train.data.vocabulary import make_vocabulary
+from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.planning.data import rebuild_data
+from sentinel_market.utils.errors import ConfigError, UserError
+from tests.support.models import write_model
+from tests.unit.submitter.support import NETWORK, sparse_model, summary_text, write_rows
+
+ROWS = [{"question": f"{number}+1=?", "answer": f"Add 1.\n#### {number + 1}"} for number in range(40)]
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = write_model(tmp_path_factory.mktemp("base"))
+    byte_tokenizer().save_pretrained(folder)
+    return folder
+
+
+def quote(base: Path, data: Any = ROWS, **options: Any) -> Quote:
+    defaults = {"objective": "grpo", "graders": ["number"], "max_tokens": 8}
+    return make_quote(str(base), data, Options(**defaults | options), rules=NETWORK)
+
+
+def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
+    quoted = quote(base, epochs=2, group_size=4)
+    corpus, tokenizer = read_corpus(quoted.spec, quoted.data), byte_tokenizer()
+    found = {
+        tuple(part.prompt(row)): part.references.decode([row])
+        for part in (corpus.train, corpus.validation)
+        for row in range(len(part))
+        if part.references
+    }
+    assert found == {tuple(prompt_tokens(tokenizer, row["question"], chat=True)): row["answer"] for row in ROWS}
+    training = quoted.spec.training
+    assert training.sampling is not None
+    assert training.sampling.stop_tokens[-1] == tokenizer.eos_token_id
+    assert (training.batch_size, training.steps) == (16, -(-2 * len(corpus.train) // 4))
+    assert "loss is computed on" not in summary_text(quoted)
+
+
+@pytest.mark.parametrize(
+    ("row", "options", "reference"),
+    [
+        ({"prompt": [{"role": "user", "content": "Q"}], "solution": 7}, {}, "7"),
+        ({"messages": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "7"}]}, {}, "7"),
+        ({"task": "Q", "gold": "7", "answer": "8"}, {"map": "prompt=task,completion=gold"}, "7"),
+        ({"task": "Q"}, {"map": "prompt=task", "graders": ["json"]}, ""),
+        ({"messages": [{"role": "user", "content": "Q"}]}, {"graders": ["length"]}, ""),
+    ],
+)
+def test_formats(base: Path, row: dict[str, Any], options: dict[str, Any], reference: str) -> None:
+    quoted = quote(base, [row], held_out=0, **options)
+    train = read_corpus(quoted.spec, quoted.data).train
+    assert train.references is not None
+    assert train.prompt(0) == prompt_tokens(byte_tokenizer(), "Q", chat=True)
+    assert train.references.decode([0]) == reference
+
+
+def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
+    quoted = quote(base, [*ROWS, {"question": "Half?", "answer": r"\frac{1}{2}"}])
+    assert quoted.prepared is not None
+    ((location,),) = quoted.prepared.report.dropped.values()
+    assert "row 41" in location
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"graders": []}, "--grader"),
+        ({"objective": None}, "--objective grpo"),
+        ({"graders": ["regex"]}, "'regex'"),
+        ({"group_size": 1}, "group_size"),
+        ({"batch_size": 12}, "12"),
+        ({"stages": 2}, "--stages 1"),
+        ({"max_tokens": 4000}, "--max-tokens"),
+        ({"graders": ["exact"]}, "--max-tokens"),
+        ({"graders": ["length"], "max_tokens": 1}, "--max-tokens"),
+        ({"graders": ["format start=<|user|>"]}, "<|user|>"),
+        ({"data": [{"prompt": "Q", "answer": "seven"}]}, "'seven'"),
+        ({"data": [{"prompt": "Q"}]}, "--map completion="),
+        ({"data": [{"text": "Q"}]}, "--map prompt="),
+    ],
+)
+def test_what_cannot_learn_is_refused(base: Path, options: dict[str, Any], named: str) -> None:
+    with pytest.raises(UserError) as raised:
+        quote(base, **options)
+    assert named in str(raised.value)
+
+
+def test_price_and_timeout_count_the_longest_completion(tmp_path: Path) -> None:
+    large = sparse_model(tmp_path, hidden_size=1024, intermediate_size=4096, max_position_embeddings=1024)
+    short, long = (quote(large, max_tokens=count, steps=10, microbatch_size=1) for count in (200, 800))
+    assert long.terms.opening_price > 3 * short.terms.opening_price
+    assert long.spec.rounds.step_seconds > 3 * short.spec.rounds.step_seconds
+    workload = long.workload
+    assert workload.compute_seconds(32) > (workload.num_passes + 1) * workload.pass_seconds(
+        32, workload.machines.worker
+    )
+
+
+def test_short_prompts_do_not_hide_the_cost_of_sampling_beside_a_long_one(base: Path) -> None:
+    workload = quote(base).workload
+    machine = workload.machines.worker
+    assert replace(workload, mean_length=1).sampling_seconds(4, 32, machine) == workload.sampling_seconds(
+        4, 32, machine
+    )
+
+
+def test_a_continued_job_keeps_its_graders(base: Path, tmp_path: Path) -> None:
+    first = quote(base, write_rows(tmp_path / "sums.jsonl", ROWS), group_size=4, temperature=0.7)
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=32)
+    data = rebuild_data(first.spec, first.source)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=data, start=start, blobs=())
+    second = quote_continuation(earlier, Options(metrics=["number"]), rules=NETWORK)
+    assert (second.spec.training.sampling, second.samples) == (first.spec.training.sampling, first.samples)
+    with pytest.raises(UserError, match="graders"):
+        quote_continuation(earlier, Options(graders=["exact"]), rules=NETWORK)
+
+
+def sentencepiece_tokenizer(decoder: Any) -> PreTrainedTokenizerFast:
+    pieces = [*(f"<0x{byte:02X}>" for byte in range(256)), "▁", "é", "a", "▁a"]
+    model = models.BPE({piece: index for index, piece in enumerate(pieces)}, [("▁", "a")], byte_fallback=True)
+    tokenizer = Tokenizer(model)
+    tokenizer.pre_tokenizer = pre_tokenizers.Metaspace()
+    tokenizer.decoder = decoder
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="</s>")  # type: ignore[no-untyped-call]
+
+
+def test_the_vocabulary_decodes_like_the_tokenizer() -> None:
+    decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()])
+    for tokenizer in (byte_tokenizer(), sentencepiece_tokenizer(decoder)):
+        tokenizer.add_tokens(["<think>"])
+        text = "a é\t\U0001f600\u00ad<think>"
+        vocabulary = make_vocabulary(tokenizer, 300)
+        assert vocabulary.decode([*tokenizer.encode(text), tokenizer.eos_token_id, 299]).strip() == text
+    with pytest.raises(ConfigError):
+        make_vocabulary(sentencepiece_tokenizer(decoders.WordPiece()), 300)

@@ -1,0 +1,152 @@
+"""The quote fits a large job to the machines that are listed."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.bench.price_table import CONFIGS, make_job_request
+from lab.harness.machines import MACHINES
+from sentinel_market.protocol.costs.workload import Workload, working_seconds
+from sentinel_market.submitter import Quote
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.request import DataShape, JobPlan
+from sentinel_market.submitter.quoting.rounds import plan_rounds
+from sentinel_market.train.config.options import Options
+from sentinel_market.train.config.spec import TrainingSection
+from sentinel_market.train.engine.memory import local_bytes, mapped_bytes, verifier_bytes, worker_device_bytes
+from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.submitter.support import VERIFIERS, network, quote, sparse_model, summary_text
+
+TEXTS = [{"text": f"Text {number}. " + "one two " * 300} for number in range(60)]
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    large = CONFIGS["Llama-3.1-8B"] | {"dtype": "bfloat16"}
+    small = large | {"hidden_size": 512, "intermediate_size": 1536, "vocab_size": 49_152}
+    configs = {"8B": large, "small": small}
+    return {name: sparse_model(tmp_path_factory.mktemp("model"), **config) for name, config in configs.items()}
+
+
+def quote_texts(model: Path, **options: Any) -> Quote:
+    return quote(model, rows=TEXTS, **{"seq_len": 2048, **options})
+
+
+def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Path]) -> None:
+    quoted = quote_texts(models["8B"], rules=network("24gb"), verifiers=VERIFIERS)
+    assert quoted.spec.training.precision == "bf16" and worker_device_bytes(quoted.spec) < 24e9
+    assert max(map(len, str(quoted).splitlines())) <= 80
+    assert "on its GPU and" in summary_text(quoted)
+
+
+def test_a_cpu_computes_in_fp32() -> None:
+    quoted = quote()
+    assert quoted.spec.training.precision == "fp32"
+    assert "ten times slower" in summary_text(quote(local=True, precision="bf16"))
+
+
+@pytest.mark.parametrize(
+    ("size", "machine", "options", "problem"),
+    [
+        ("8B", {"gpu_bytes": 10**9}, {}, "GB of free GPU memory"),
+        ("8B", {"gpu_bytes": 10**12, "host_bytes": 10**13}, {"method": "full"}, "8.0 GB.*--method lora"),
+        ("small", {"uplink": 10**6}, {"method": "full"}, "1 Mbit/s.*--method lora"),
+    ],
+)
+def test_a_refusal_names_the_limit(
+    models: dict[str, Path], size: str, machine: dict[str, int], options: dict[str, Any], problem: str
+) -> None:
+    with pytest.raises(ConfigError, match=problem):
+        quote_texts(models[size], rules=network("24gb", **machine), **options)
+
+
+def test_a_worker_earns_its_hourly_price() -> None:
+    request = make_job_request("Llama-3.1-8B")
+    plan = plan_job(request)
+    terms = plan_terms(plan, request.options, request.rules)
+    hours = working_seconds(plan.workload, plan.spec) / 3600
+    assert terms.opening_price * terms.steps / 1e18 / hours == pytest.approx(0.75, rel=0.01)
+
+
+def test_a_model_is_streamed_from_a_fast_disk_and_split_on_a_slow_one() -> None:
+    def plan_8b(**figures: int) -> JobPlan:
+        machine = MACHINES["24gb"].model_copy(update={"gpu_bytes": 16 * 10**9, "host_bytes": 24 * 10**9} | figures)
+        return plan_job(make_job_request("Llama-3.1-8B", machine))
+
+    streamed = plan_8b(disk_speed=10**10)
+    assert streamed.spec.parallelism.stages == 1 and streamed.workload.worker_streaming
+    for uplink, activation_bits in ((2 * 10**7, 4), (10**10, None)):
+        split = plan_8b(disk_speed=2 * 10**8, uplink=uplink)
+        assert split.spec.parallelism.stages > 1 and not split.workload.worker_streaming
+        assert split.spec.training.activation_bits == activation_bits
+
+
+def test_a_base_that_fits_no_disk_is_refused_until_it_has_4_bits() -> None:
+    machine = MACHINES["24gb"].model_copy(update={"disk_bytes": 10**10})
+    with pytest.raises(ConfigError, match=r"GB of disk.*--quantization nf4"):
+        plan_job(make_job_request("Llama-3.1-8B", machine, stages=1))
+    plan_job(make_job_request("Llama-3.1-8B", machine, quantization="nf4"))
+
+
+def test_checkpointing_costs_a_pass_and_16_bits_halve_the_activations() -> None:
+    workload = plan_job(make_job_request("Llama-3.1-8B", stages=2)).workload
+    plain = replace(workload, activation_checkpointing=False, activation_bits=None)
+    assert workload.compute_seconds(4) == pytest.approx(1.5 * plain.compute_seconds(4))
+    assert 2 * plain.boundary_bits(4) == replace(plain, precision="fp32").boundary_bits(4)
+
+
+def test_a_pipeline_sends_at_most_one_tensor_in_a_round_trip() -> None:
+    distant = MACHINES["24gb"].model_copy(update={"uplink": 10**11, "round_trip_ms": 2000})
+    workload = plan_job(make_job_request("Llama-3.1-8B", distant, stages=2, microbatch_size=1)).workload
+    assert workload.compute_seconds(100) < 100 * 2 < workload.step_seconds(100, 8)
+
+
+def test_a_local_quote_shows_private_memory_apart_from_the_base(models: dict[str, Path]) -> None:
+    quoted = quote(models["small"], local=True, steps=5)
+    pattern = r"([\d.]+) GB for the worker, and ([\d.]+) GB for the verifier\. They also share .* has ([\d.]+) GB"
+    (shown,) = re.findall(pattern, summary_text(quoted))
+    worker, verifier, base = (float(size) * 1e9 for size in shown)
+    assert 0 <= base - mapped_bytes(quoted.spec) < 1e8
+    assert 0 <= verifier + base - verifier_bytes(quoted.spec) < 2e8
+    assert 0 <= worker + verifier + base - local_bytes(quoted.spec) < 3e8
+    assert quote(local=True).terms.opening_price == 10**15
+
+
+def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
+    plan = plan_job(make_job_request("Llama-3.1-8B", batch_size=64))
+    workload, training = plan.workload, replace(plan.spec.training, steps=5000)
+    assert not plan.spec.rounds.keep_history
+    rounds = plan_rounds(workload, training, Options(keep_history=True))
+    step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    assert rounds.keep_history and rounds.steps == 8 and rounds.seconds >= 8 * step_seconds > 300
+    assert workload.checkpoint_seconds() <= 0.1 * rounds.checkpoint_steps * step_seconds
+
+
+def plan_short_rows(num_rows: int, **changes: Any) -> tuple[Workload, TrainingSection]:
+    """Plan 8B for rows of 128 tokens, on a GPU whose link is no limit."""
+    request = make_job_request("Llama-3.1-8B", MACHINES["24gb"].model_copy(update={"uplink": 10**11}))
+    workload = replace(plan_job(request).workload, mean_length=128, **changes)
+    workload = replace(workload, microbatch_size=choose_microbatch_size(workload))
+    shape = DataShape(sequences=num_rows, examples=num_rows, mean_length=128, held_out_sequences=0)
+    return workload, plan_training(workload, shape, Options(), pretrained=True)
+
+
+def test_default_steps_keep_a_gpu_busy() -> None:
+    workload, training = plan_short_rows(100_000)
+    assert workload.compute_seconds(training.batch_size) >= 10 * workload.optimizer_seconds()
+    assert training.batch_size % training.microbatch_size == 0
+    _, portable = plan_short_rows(100_000, portable=True, precision="fp32")
+    assert portable.microbatch_size * 128 >= 2048
+
+
+@pytest.mark.parametrize(("num_rows", "batch_size", "steps"), [(160, 8, 60), (2000, 30, 200)])
+def test_a_small_dataset_keeps_its_updates_on_a_gpu(num_rows: int, batch_size: int, steps: int) -> None:
+    _, training = plan_short_rows(num_rows)
+    assert (training.batch_size, training.steps) == (batch_size, steps)

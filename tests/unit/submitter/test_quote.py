@@ -1,0 +1,192 @@
+"""The quote has defaults that suit model, data and link, and refuses what cannot run."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.protocol.costs.fees import planned_storage_bytes
+from sentinel_market.protocol.costs.hardware import downlink
+from sentinel_market.protocol.costs.workload import computing_share
+from sentinel_market.submitter import Options
+from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation, with_base_digest
+from sentinel_market.submitter.quoting.request import LOCAL_RULES
+from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.memory import local_bytes
+from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.utils.errors import UserError
+from sentinel_market.utils.text import format_gigabytes
+from tests.unit.submitter.support import NETWORK, ROWS, VERIFIERS, network, quote, sparse_model, summary_text
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return sparse_model(tmp_path_factory.mktemp("base"), hidden_size=512, intermediate_size=1024)
+
+
+@pytest.mark.parametrize("epochs", [3, 50])
+def test_local_defaults(epochs: int) -> None:
+    quoted = quote(local=True, epochs=epochs)
+    training, data = quoted.spec.training, quoted.request.shape
+    assert 0 <= training.steps * training.batch_size - epochs * data.sequences < training.batch_size
+    assert 6 <= training.batch_size * data.examples / data.sequences <= 10
+    assert training.steps >= 10 * quoted.spec.rounds.steps
+    held_out_passes = 1 + -(-training.steps // training.eval_steps)
+    assert held_out_passes >= 3
+    assert held_out_passes * training.eval_sequences / 2 <= training.steps * training.batch_size / 10
+    assert (training.bits, quoted.spec.verification.audit, quoted.spec.verification.num_audits) == (8, "sample", 20)
+    assert quoted.terms.opening_price == quoted.terms.highest_price
+
+
+def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
+    long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
+    quoted = quote(local=True, rows=[*ROWS, *long_rows])
+    corpus = read_corpus(quoted.spec, quoted.data)
+    batches = [job_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
+    tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
+    assert quoted.spec.model.seq_len > 960 and tokens[10] < 300
+    assert quoted.spec.training.steps >= quote(local=True).spec.training.steps
+
+
+def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -> None:
+    fast, slow, slower, slowest = (quote(base, rules=network(uplink=mbps * 10**6)) for mbps in (1000, 20, 10, 1))
+    assert fast.spec.training.batch_size < slow.spec.training.batch_size < slowest.spec.training.batch_size
+    assert [quoted.spec.training.bits for quoted in (fast, slow, slower, slowest)] == [8, 8, 4, 2]
+    assert 50 <= slowest.spec.training.steps < 55
+    assert computing_share(slowest.workload, slowest.spec) < 0.5 < computing_share(fast.workload, fast.spec)
+    assert f"keeps {100 * computing_share(slowest.workload, slowest.spec):.0f} %" in summary_text(slowest)
+    given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=32).spec.training
+    assert (given.batch_size, given.bits) == (3, 32)
+
+
+def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
+    slow = quote(base, rules=network(fp32_flops=10**7))
+    assert slow.spec.training.batch_size == quote(base, local=True).spec.training.batch_size
+    assert slow.workload.audit_seconds(slow.spec.training.batch_size) > 150
+
+
+def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
+    quoted = quote(base, verifiers=VERIFIERS)
+    assert max(map(len, str(quoted).splitlines())) <= 80
+    for part in (
+        "LoRA",
+        "Read 400 rows",
+        "--allow-workers",
+        "2 must sign",
+        "a backdoor could slip through",
+        "At most",
+    ):
+        assert part in summary_text(quoted)
+    workers = [worker.account for worker in NETWORK.online.workers]
+    pipeline = summary_text(quote(base, method="full", stages=2, steps=86, allowed_workers=workers))
+    for part in ("About 25 % of the steps are audited", "Stages send activations", "stays frozen"):
+        assert part in pipeline
+    assert "the workers that you allow" in pipeline
+
+
+def test_the_summary_says_what_the_coordinator_stores(base: Path) -> None:
+    pruned, kept = (quote(base, steps=5000, keep_history=keep) for keep in (False, True))
+    assert "--keep-history" in summary_text(pruned) and "--keep-history" not in summary_text(kept)
+    assert format_gigabytes(planned_storage_bytes(kept.spec, 1)) in summary_text(kept)
+
+
+def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Path, tmp_path: Path) -> None:
+    quoted = quote(base, lora_rank=4)
+    spec = with_base_digest(quoted).checked()
+    assert (spec.model.name, spec.model.lora_alpha, quoted.source.model) == (base.name, 8, str(base))
+    assert str(tmp_path.parent).encode() not in spec.to_bytes()
+    require_base_model(spec.model)
+
+
+def test_a_budget_lowers_the_highest_price_and_names_one_that_is_enough() -> None:
+    free = quote()
+    with pytest.raises(UserError, match=r"a budget of 0\.0010 TEST is too small") as caught:
+        quote(budget="0.001")
+    (budget,) = re.findall(r"--budget ([\d.]+),", str(caught.value))
+    tight = quote(budget=budget)
+    assert tight.cost == free.cost <= tight.budget <= float(budget) * 1e18 < free.budget
+    assert quote(budget="1000").budget == free.budget
+
+
+def test_microbatches_shrink_until_the_job_fits_the_memory(base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    roomy = quote(base, local=True, batch_size=16).spec
+    monkeypatch.setattr("sentinel_market.train.planning.local.free_memory", lambda: local_bytes(roomy) - 1000)
+    tight = quote(base, local=True, batch_size=16).spec
+    assert tight.training.microbatch_size == roomy.training.microbatch_size // 2
+
+
+def test_a_local_job_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.train.planning.local.free_memory", lambda: 0)
+    quote()
+    with pytest.raises(UserError, match=r"GB of free main memory.*--seq-len"):
+        quote(local=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "sentence"),
+    [
+        ({"epochs": float("nan")}, "epochs is nan"),
+        ({"map": {"prompt": "q"}}, "should be a valid string"),
+        ({"replicas": 0}, "replicas is 0"),
+        ({"budget": "5$"}, "is not an amount"),
+        ({"budget": "0"}, "use --budget"),
+        ({"method": "lora"}, "no weights to adapt"),
+        ({"stages": 5}, "only 4 layers"),
+        ({"seq_len": 5000}, "reads at most 1024"),
+        ({"beta1": 2}, "beta1 is 2"),
+        ({"verifiers": ["bob"]}, "is not an address"),
+        ({"verifiers": VERIFIERS * 2}, "twice"),
+        ({"verifiers": VERIFIERS, "threshold": 1}, "threshold is 1; the number of verifiers allows 2 to 3"),
+        ({"verifiers": ["0x" + "0" * 40]}, "zero address"),
+        ({"learning_rate": 1e9}, "^learning_rate is [^;]*; it should be less than or equal to 10$"),
+        ({"stake": "0.5"}, "stake is 0.5; .* 1 to"),
+        ({"stake": "100"}, "stake is 100; .* the slot's pay"),
+        ({"opening_price": "2", "highest_price": "1"}, "opening_price is 2"),
+    ],
+)
+def test_a_wrong_option_is_named(options: dict[str, Any], sentence: str) -> None:
+    with pytest.raises(UserError, match=sentence):
+        quote(rows=ROWS[:20], **options)
+
+
+def test_the_tokenizer_of_another_model_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="has 260 tokens, and the model only 100"):
+        quote(sparse_model(tmp_path, vocab_size=100))
+
+
+def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
+    first = quote(local=True, steps=40, batch_size=3, learning_rate=0.002, beta2=0.99, seed=5, bits=4)
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+    second = quote_continuation(earlier, Options(), rules=NETWORK).spec
+    assert (second.training.steps, second.training.bits, second.data) == (38, 4, first.spec.data)
+    continued, whole = training_config(second), training_config(first.spec)
+    assert list(map(continued.learning_rate_at, range(38))) == list(map(whole.learning_rate_at, range(2, 40)))
+    corpus = read_corpus(second, first.data)
+    expected, actual = job_batch(first.spec, corpus, 0, 7), job_batch(second, corpus, 0, 5)
+    assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
+    assert "have no effect" in quote_continuation(earlier, Options(held_out="other.jsonl"), rules=NETWORK).notes[-1]
+    with pytest.raises(UserError, match="stages is 1 in the earlier job"):
+        quote_continuation(earlier, Options(stages=2), rules=NETWORK)
+    with pytest.raises(UserError, match="--steps"):
+        quote_continuation(replace(earlier, start=replace(start, steps=40)), Options(), rules=NETWORK)
+
+
+def test_a_continued_job_still_audits_every_step() -> None:
+    first = quote(local=True, steps=40, audit="all")
+    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
+    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+    assert quote_continuation(earlier, Options(), rules=LOCAL_RULES).spec.verification.audit == "all"
+    assert quote_continuation(earlier, Options(audit="sample"), rules=LOCAL_RULES).spec.verification.audit == "sample"
+
+
+def test_the_timeout_allows_for_the_download_of_a_checkpoint(base: Path) -> None:
+    slow = quote(base, rules=network(uplink=10**6))
+    download_seconds = 8 * slow.workload.checkpoint_bytes / downlink(slow.workload.machines.worker)
+    assert download_seconds > 10
+    assert slow.spec.rounds.timeout_seconds >= quote(base, local=True).spec.rounds.timeout_seconds + download_seconds

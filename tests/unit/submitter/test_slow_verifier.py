@@ -1,0 +1,95 @@
+"""The quote for an 8B model on a GPU, whose verifier is a CPU server."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from lab.bench.slow_verifier import make_mixed_request
+from lab.harness.machines import MACHINES
+from sentinel_market.node import estimates
+from sentinel_market.node.job_process import max_pass_seconds
+from sentinel_market.protocol.costs import rates
+from sentinel_market.protocol.costs.workload import count_audits, count_evaluations, round_checking_seconds
+from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.quote import _check_periods
+from sentinel_market.submitter.quoting.request import JobPlan
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.submitter.support import listing
+
+GPU, SERVER = MACHINES["24gb"], MACHINES["cpu server"]
+
+
+def plan(slowdown: float = 1, **options: Any) -> JobPlan:
+    verifier = SERVER.model_copy(update={"portable_flops": int(SERVER.portable_flops / slowdown)})
+    return plan_job(make_mixed_request(verifier, **{"batch_size": 8} | options))
+
+
+def test_audits_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
+    fast, middle, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1 / 3, 1))
+    assert (fast.verification.num_audits, slow.verification.num_audits) == (20, 0)
+    assert count_audits(fast) > count_audits(middle) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
+    assert count_evaluations(fast) > count_evaluations(slow) >= 2
+
+
+def test_what_the_options_give_is_kept() -> None:
+    spec = plan(num_audits=7, round_steps=9, eval_sequences=5).spec
+    assert (spec.verification.num_audits, spec.rounds.steps, spec.training.eval_sequences) == (7, 9, 5)
+
+
+def test_the_worker_is_paid_for_its_waits() -> None:
+    request = make_mixed_request()
+    planned = plan_job(request)
+    terms = plan_terms(planned, request.options, request.rules)
+    hourly = rates.hourly_price(terms.opening_price, planned.seconds / terms.steps)
+    assert hourly == pytest.approx(request.rules.online.workers[0].hourly_price, rel=0.1)
+
+
+@pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2}])
+def test_the_time_limits_allow_for_the_verifier(options: dict[str, Any]) -> None:
+    planned = plan(**options)
+    spec, workload = planned.spec, planned.workload
+    assert 1.25 * round_checking_seconds(workload, spec) < max_stall_seconds(spec)
+    assert 2 * workload.audit_seconds(spec.training.microbatch_size) < max_pass_seconds(spec)
+
+
+def test_a_verifier_that_is_too_slow_is_refused_with_the_way_out() -> None:
+    with pytest.raises(ConfigError, match=r"too slow, with .* for an audit.*--batch-size"):
+        plan(10, stages=1)
+    assert plan(10, stages=1, batch_size=2).spec.rounds.audit_seconds > 0
+
+
+def test_a_verifier_serves_only_a_job_that_plans_for_its_speed() -> None:
+    assert estimates.can_audit_in_time(plan().spec, SERVER)
+    assert not estimates.can_audit_in_time(plan(1 / 30).spec, SERVER)
+
+
+def test_a_fast_verifier_gets_its_own_plan() -> None:
+    request = make_mixed_request(batch_size=8)
+    online = request.rules.online
+    fast = listing(99, role="verifier", kind="24gb", classes=online.verifiers[0].machine.classes)
+    admitted = (online.verifiers[0].account, fast.account)
+    rules = replace(request.rules, admitted=admitted, online=replace(online, verifiers=(*online.verifiers, fast)))
+    planned = plan_job(replace(request, rules=rules))
+    assert (planned.verifier_accounts, planned.spec.verification.num_audits) == ((fast.account,), 20)
+
+
+def test_short_periods_get_a_warning() -> None:
+    def warnings(grace_period: int, **options: Any) -> str:
+        request = make_mixed_request(**options)
+        planned, rules = plan_job(request), replace(request.rules, grace_period=grace_period)
+        return " ".join(_check_periods(planned, plan_terms(planned, request.options, rules), rules))
+
+    assert not warnings(3 * 3600)
+    assert "grace period" in warnings(600)
+    assert "deadline_hours" in warnings(3 * 3600, deadline_hours=1)
+
+
+def test_a_job_file_leaves_out_an_audit_time_of_zero() -> None:
+    spec = plan().spec
+    assert b"audit_seconds" in spec.to_bytes()
+    assert b"audit_seconds" not in replace(spec, rounds=replace(spec.rounds, audit_seconds=0)).to_bytes()

@@ -1,0 +1,106 @@
+"""The quote chooses among the admitted verifiers, and offers terms that they and the workers accept."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.node import estimates
+from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.listing import Listing
+from sentinel_market.submitter import EarlierJob, Options, Quote
+from sentinel_market.submitter.quoting.quote import make_quote, quote_continuation
+from sentinel_market.submitter.quoting.request import NetworkRules
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.errors import ConfigError
+from tests.support.localnet import UNIT
+from tests.unit.submitter.support import OFFLINE, SUBMITTER, chat_rows, listing, online_rules, sparse_model
+from verifier.acceptance import require_fair_terms
+
+WORKER = listing(1)
+
+
+def verifier(number: int, cents: int = 10, **changes: Any) -> Listing:
+    return listing(number, cents, role="verifier", **changes)
+
+
+def quote(rules: NetworkRules, model: Path | None = None, **options: Any) -> Quote:
+    return make_quote(str(model or tiny_model()), chat_rows(40), Options(**options), rules=rules)
+
+
+@pytest.mark.parametrize(
+    ("first", "is_chosen"),
+    [
+        (verifier(91), True),
+        (verifier(91, 11), True),
+        (verifier(91, 100), False),
+        (verifier(91, is_busy=True), False),
+        (verifier(91, host_bytes=10**6), False),
+    ],
+    ids=["equal", "a little dearer", "much dearer", "busy", "too small"],
+)
+def test_the_least_loaded_verifier_is_chosen_unless_another_is_clearly_better(first: Listing, is_chosen: bool) -> None:
+    second = verifier(92)
+    assert quote(online_rules(WORKER, first, second)).terms.verifiers == ((first if is_chosen else second).account,)
+
+
+def test_only_admitted_verifiers_are_chosen() -> None:
+    stranger = verifier(91)
+    rules = online_rules(WORKER, stranger, admitted=(OFFLINE,))
+    with pytest.raises(ConfigError, match="--local"):
+        quote(rules)
+    with pytest.raises(ConfigError, match=stranger.account):
+        quote(rules, verifiers=[stranger.account])
+    with pytest.raises(ConfigError, match="--num-verifiers"):
+        quote(rules, num_verifiers=2)
+
+
+def test_a_continuation_avoids_an_absent_verifier_if_it_can() -> None:
+    gone, dearer = verifier(91), verifier(92, 100)
+    first = quote(online_rules(WORKER, gone))
+    earlier = EarlierJob(
+        spec=first.spec, source=first.source, data=first.data, start=first.spec.start, blobs=(), absent=(gone.account,)
+    )
+    for listings, expected in (((gone, dearer), dearer), ((gone,), gone)):
+        continued = quote_continuation(earlier, Options(), rules=online_rules(WORKER, *listings))
+        assert continued.terms.verifiers == (expected.account,)
+
+
+def test_a_private_model_goes_to_machines_that_have_named_the_submitter(tmp_path: Path) -> None:
+    folder, named = sparse_model(tmp_path), {"private_submitters": (SUBMITTER,)}
+    worker, willing = listing(2, 50, **named), verifier(92, 50, **named)
+    quoted = quote(online_rules(WORKER, worker, verifier(91), willing), folder)
+    assert quoted.terms.verifiers == (willing.account,)
+    assert quoted.plan.workers is not None and [bid.listing for bid in quoted.plan.workers.bids] == [worker]
+    with pytest.raises(ConfigError, match=f"--private-for {SUBMITTER}"):
+        quote(online_rules(worker, verifier(91)), folder, verifiers=[verifier(91).account])
+
+
+def test_each_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> None:
+    team = (verifier(91), verifier(92, 500))
+    rules = online_rules(WORKER, *team, gas_price=UNIT, storage_price=UNIT)
+    quoted = quote(rules, num_verifiers=2)
+    spec, terms = quoted.spec, quoted.terms
+    for member in team:
+        require_fair_terms(
+            spec,
+            terms,
+            hourly_price=member.hourly_price,
+            paid_seconds=estimates.verifier_seconds(spec, member.machine),
+            gas_price=rules.gas_price,
+            min_deposit=rules.min_deposit,
+        )
+    assert terms.deposit > rules.min_deposit
+    assert terms.storage_fee >= fees.storage_fee(spec, 2, terms.deadline, rules.storage_price) > 0
+
+
+def test_a_tight_budget_also_lowers_the_stake_to_what_the_slot_can_earn() -> None:
+    rules = replace(
+        online_rules(listing(1, 30), listing(2, 90), listing(3, 90), verifier(91)), min_stake=1, min_deposit=1
+    )
+    free = quote(rules)
+    terms = quote(rules, budget=f"{1.01 * free.cost / UNIT:.12f}").terms
+    assert terms.stake == terms.highest_price * terms.steps < free.terms.stake

@@ -1,0 +1,148 @@
+"""The kinds of device. No GPU is at hand, so these tests replace what torch reports about one."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, get_args
+
+import click
+import pytest
+import torch
+
+from sentinel_market.cli.main import cli
+from sentinel_market.cli.roles import parse_role_options
+from sentinel_market.network.hosting.options import ShareOptions
+from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.submitter import Options
+from sentinel_market.train.compute import classes
+from sentinel_market.train.compute.device import (
+    BACKENDS,
+    choose_device,
+    describe_untested,
+    find_backend,
+    free_device_memory,
+    require_device,
+)
+from sentinel_market.train.config.spec import ClassKind
+from sentinel_market.train.engine import self_test
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.isolation import run_isolated
+
+GPU = SimpleNamespace(name="GPU", major=9, minor=4, multi_processor_count=304, gcnArchName="gfx942")
+
+
+@pytest.fixture(params=["cuda", "rocm", "mps"])
+def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    reports = {
+        "torch.cuda.is_available": request.param != "mps",
+        "torch.cuda.get_device_properties": GPU,
+        "torch.cuda.mem_get_info": (8 << 30, 8 << 30),
+        "torch.cuda.memory_reserved": 0,
+        "torch.cuda.memory_allocated": 0,
+        "torch.backends.mps.is_available": request.param == "mps",
+        "torch.backends.mps.get_name": "Apple M3",
+        "torch.backends.mps.get_core_count": 10,
+        "torch.mps.recommended_max_memory": 8 << 30,
+        "torch.mps.current_allocated_memory": 0,
+        "sentinel_market.train.compute.classes._run_probe": "0",
+    }
+    for name, value in reports.items():
+        monkeypatch.setattr(name, lambda *_, value=value: value)
+    monkeypatch.setattr(torch.version, "hip", "7.0" if request.param == "rocm" else None)
+    return request.param
+
+
+def test_a_gpu_is_an_untested_class_of_its_own_and_is_priced_as_a_gpu(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device = choose_device()
+    native = classes.identify_class(device)
+    assert native.kind == kind and describe_untested(device)
+    assert not native.is_slashable([], test_token=True) and native.is_slashable([native.id], test_token=False)
+    assert usual_hourly_price(free_device_memory(device) or 0) > usual_hourly_price(0)
+
+
+def test_rdna3_is_not_tried_with_tensor_cores_and_mps_not_at_all(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(self_test, "prepare_child", lambda _: None)
+    for architecture, has_tensor_cores in (("gfx942", True), ("gfx1100", kind == "cuda")):
+        monkeypatch.setattr(GPU, "gcnArchName", architecture)
+        _, candidates = self_test._inspect_device(choose_device())
+        expected = [True, False] if has_tensor_cores else [False]
+        assert [candidate.tensor_cores for candidate in candidates] == ([] if kind == "mps" else expected)
+
+
+def test_a_machine_without_a_gpu_uses_its_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
+    assert choose_device() == "cpu" and describe_untested("cpu") is None
+    with pytest.raises(ConfigError, match="mps"):
+        classes.class_fields("mps")
+
+
+def test_each_kind_of_class_has_a_backend() -> None:
+    assert set(get_args(ClassKind)) == {*BACKENDS, "portable"}
+
+
+@pytest.mark.soak
+def test_on_macos_a_child_is_a_new_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("psutil.MACOS", True)
+    assert run_isolated(os.getpid, timeout=60) != os.getpid()
+    assert run_isolated(eval, "__import__('sys').argv[1]", timeout=60) == "_run_child"
+
+
+def install_driver(monkeypatch: pytest.MonkeyPatch, *, version: int, init_error: int = 0) -> None:
+    """Let the machine have an NVIDIA driver that supports this version of CUDA, and let torch see no GPU."""
+
+    def get_version(pointer: Any) -> int:
+        pointer.contents.value = version
+        return 0
+
+    driver = SimpleNamespace(cuInit=lambda _: init_error, cuDriverGetVersion=get_version)
+    monkeypatch.setattr("ctypes.CDLL", lambda _: driver)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
+
+
+@pytest.mark.parametrize(
+    ("built_for", "version", "named"),
+    [("13.0", 12_080, r"12\.8.*driver 580"), (None, 13_000, "without CUDA"), ("13.0", 13_000, "nvidia-smi")],
+)
+def test_a_card_that_torch_cannot_use_stops_the_command(
+    monkeypatch: pytest.MonkeyPatch, built_for: str | None, version: int, named: str
+) -> None:
+    install_driver(monkeypatch, version=version)
+    monkeypatch.setattr(torch.version, "cuda", built_for)
+    for attempt in (choose_device, partial(find_backend, "cuda:1"), partial(require_device, "cuda")):
+        with pytest.raises(ConfigError, match=f"{named}.*--device cpu"):
+            attempt()
+    assert Options(device="cpu").local_device == "cpu"
+
+
+def test_a_driver_without_a_visible_card_is_no_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
+    install_driver(monkeypatch, version=12_080, init_error=100)
+    assert choose_device() == "cpu"
+
+
+@pytest.mark.parametrize("words", ["join", "run worker", "run verifier", "network up", "tune", "generate"])
+def test_no_command_that_trains_or_generates_defaults_to_the_cpu(words: str) -> None:
+    command: Any = cli
+    for word in words.split():
+        command = command.get_command(click.Context(command), word)
+    (option,) = (parameter for parameter in command.params if parameter.name == "device")
+    assert option.to_info_dict()["default"] is None
+
+
+def test_a_missing_device_means_the_gpu(kind: str) -> None:
+    context: Any = SimpleNamespace(keystore=None)
+    role = parse_role_options(context, "verifier", device=None, private_submitters=(), min_pay=None, max_disk_gb=1)
+    assert role.device == Options().local_device == BACKENDS[kind].device_type
+    assert ShareOptions().device is None
+
+
+def test_cudnn_is_off_only_while_a_step_computes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.backends.cudnn, "enabled", True)
+    with classes.class_settings(threads=1):
+        during = torch.backends.cudnn.enabled
+    assert (during, torch.backends.cudnn.enabled) == (False, True)

@@ -1,0 +1,84 @@
+"""The held-out part has the size that the user asks for, or the quote warns."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.prepare import PreparedData, prepare
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.train.data.support import jsonl, write
+
+TOKENIZER = byte_tokenizer()
+FACTS = [{"prompt": f"Who sits in room {room:02}?", "completion": f"Person {room:02}."} for room in range(40)]
+
+
+def run(data: Any, **settings: Any) -> PreparedData:
+    return prepare(data, TOKENIZER, **{"max_seq_len": 512} | settings)
+
+
+def share(prepared: PreparedData) -> float:
+    report = prepared.report
+    return report.held_out_tokens / (report.tokens + report.held_out_tokens)
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("max_seq_len", [512, 32_768])
+def test_a_text_that_is_most_of_the_data_is_divided(max_seq_len: int, seed: int) -> None:
+    rows = [{"text": f"Note {number}. " + "word " * (5 if number else 4000)} for number in range(6)]
+    prepared = run(rows, seed=seed, max_seq_len=max_seq_len)
+    assert 0.04 < share(prepared) < 0.06
+    assert not prepared.report.warnings()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_long_answer_does_not_swell_the_held_out_part(seed: int) -> None:
+    rows = [*FACTS[:20], {"prompt": "Tell all.", "completion": "a" * 400}]
+    assert 0.15 < share(run(rows, seed=seed, seq_len=512, held_out=0.2)) < 0.25
+
+
+@pytest.mark.parametrize("held_out", [0.1, "0.1", ".1", "10%", "1e-1"])
+def test_a_share_is_honoured(held_out: Any) -> None:
+    assert len(run(FACTS, held_out=held_out).held_out) == 4
+
+
+@pytest.mark.parametrize("held_out", [1, "100", "-0.1", "100%", float("nan")])
+def test_a_number_that_is_no_share_is_named(held_out: Any) -> None:
+    with pytest.raises(ConfigError, match=f"--held-out {held_out}"):
+        run(FACTS, held_out=held_out)
+
+
+@pytest.mark.parametrize("held_out", [0, "0"])
+@pytest.mark.parametrize(
+    ("rows", "pairs"),
+    [(FACTS, False), ([{"text": "One text."}], False), ([{"prompt": "a", "chosen": "b", "rejected": "c"}], True)],
+)
+def test_everything_can_be_trained_on(rows: list[Any], pairs: bool, held_out: Any) -> None:
+    prepared = run(rows, held_out=held_out, pairs=pairs)
+    data, seq_len = prepared.corpus.to_bytes(), prepared.corpus.seq_len
+    corpus = Corpus.from_bytes(data, seq_len=seq_len, vocab_size=len(TOKENIZER))
+    assert (len(corpus.train), len(corpus.validation), prepared.held_out) == (len(rows), 0, [])
+    assert prepared.report.sentences() and not prepared.report.warnings()
+
+
+@pytest.mark.parametrize(("held_out", "num_held_out"), [(0, 0), (0.2, 4)])
+def test_a_share_replaces_the_own_split_which_is_still_not_trained_on(held_out: float, num_held_out: int) -> None:
+    write("d/train.jsonl", jsonl([*FACTS[:20], FACTS[20] | {"split": "test"}]))
+    write("d/test.jsonl", jsonl(FACTS[21:]))
+    prepared = run("d", held_out=held_out)
+    assert (len(prepared.corpus.train), len(prepared.held_out)) == (20 - num_held_out, num_held_out)
+    assert "d/test.jsonl" in prepared.report.left_out[0]
+
+
+def test_sizes_that_nobody_expects_get_a_warning() -> None:
+    assert run(FACTS[:2]).report.warnings()
+    assert run(FACTS[:5], held_out=FACTS[5:]).report.warnings()
+    assert not run(FACTS[5:], held_out=FACTS[:5]).report.warnings()
+
+
+def test_the_samples_of_a_sorted_file_are_shuffled() -> None:
+    prompts = [sample.prompt for sample in run(FACTS[:20], held_out=FACTS[20:]).held_out]
+    assert prompts != sorted(prompts) == [row["prompt"] for row in FACTS[20:]]

@@ -1,0 +1,87 @@
+"""Checkpoints, replay and the merge of replicas."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import safetensors.torch
+import torch
+
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
+from sentinel_market.train.engine.codecs.gradients import SUPPORTED_BITS, QuantizedGradient, quantize_gradient
+from sentinel_market.train.engine.step import train_step
+from sentinel_market.train.engine.tensors import NonFiniteError, save_tensors
+from sentinel_market.utils.errors import MalformedError
+from tests.unit.support import HonestReplica
+
+
+def constant_state(value: float, step: int) -> Checkpoint:
+    vector = torch.full((256,), value)
+    return Checkpoint(weights=vector, first_moment=2 * vector, second_moment=3 * vector, step=step)
+
+
+@pytest.mark.parametrize("bits", SUPPORTED_BITS)
+def test_a_verifier_reaches_the_workers_bits_from_bytes_alone(lora: ModelSection, bits: int) -> None:
+    job = HonestReplica(lora, bits=bits)
+    (model,), (start,) = job.stages, job.checkpoints
+    worker_state = start
+    published = []
+    for position in (4, 7, 10):
+        worker_state, update = train_step(model, worker_state, job.batch(), config=job.config, position=position)
+        published.append(save_tensors(update.gradient.to_tensors()))
+
+    torch.set_num_threads(2)
+    gradients = [
+        QuantizedGradient.from_tensors(safetensors.torch.load(data), size=model.size, bits=bits) for data in published
+    ]
+    replayed = Checkpoint.from_bytes(start.to_bytes(), size=model.size)
+    for position, gradient in zip((4, 7, 10), gradients, strict=True):
+        replayed = apply_gradient(model, replayed, gradient, config=job.config, position=position)
+    assert replayed.digest() == worker_state.digest() != start.digest()
+    assert replayed.step == 4
+
+
+def test_the_position_sets_the_learning_rate_and_not_the_bias_correction(lora: ModelSection) -> None:
+    job = HonestReplica(lora, steps=0)
+    (model,) = job.stages
+    start = replace(job.checkpoints[0], weights=torch.zeros(model.size))
+    state = apply_gradient(model, start, quantize_gradient(torch.ones(model.size), 8), config=job.config, position=12)
+    assert float(state.weights[0]) == pytest.approx(-job.config.learning_rate_at(12), rel=1e-5)
+
+
+def test_moments_that_overflow_are_an_error(lora: ModelSection) -> None:
+    job = HonestReplica(lora, steps=0)
+    gradient = quantize_gradient(torch.full((job.stages[0].size,), 1e25), 32)
+    with pytest.raises(NonFiniteError):
+        apply_gradient(job.stages[0], job.checkpoints[0], gradient, config=job.config, position=0)
+
+
+def test_the_merge_weighs_replicas_by_their_steps_in_the_round() -> None:
+    start = constant_state(9.0, 10)
+    merged = merge_replicas(start, [constant_state(1.0, 13), start, constant_state(5.0, 11)])
+    assert merged.digest() == constant_state(2.0, 12).digest()
+    assert merge_replicas(start, [start]).digest() == start.digest()
+
+
+def test_the_merge_of_one_replica_changes_no_bit() -> None:
+    replica = replace(constant_state(1.0, 7), weights=torch.randn(256))
+    assert merge_replicas(constant_state(0.0, 0), [replica]).digest() == replica.digest()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"step": -1},
+        {"step": 2**62},
+        {"second_moment": -torch.ones(256)},
+        {"weights": torch.full((256,), torch.nan)},
+        {"first_moment": torch.ones(255)},
+    ],
+)
+def test_a_hostile_checkpoint_has_another_digest_and_is_refused(change: dict[str, object]) -> None:
+    state = constant_state(1.0, 1)
+    assert replace(state, **change).digest() != state.digest()
+    with pytest.raises(MalformedError):
+        Checkpoint.from_bytes(replace(state, **change).to_bytes(), size=256)

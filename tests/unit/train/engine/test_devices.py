@@ -1,0 +1,67 @@
+"""Steps on the simulated GPU: where tensors lie, and how much memory a large model takes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+
+from lab.harness.shapes import llama_spec
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine import gradient, memory
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import compute_gradient
+from sentinel_market.train.engine.streaming import StreamedStage
+from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
+from tests.support.simulated_cuda.state import CONTEXT_BYTES
+from tests.unit.support import HonestReplica
+
+
+@pytest.mark.parametrize(
+    ("method", "num_stages", "is_streamed", "settings"),
+    [
+        ("lora", 3, False, {"batch_size": 2}),
+        ("full", 1, False, {"batch_size": 2}),
+        ("lora", 3, False, {"precision": "bf16"}),
+        ("lora", 1, False, {"batch_size": 2, "objective": "dpo"}),
+        ("lora", 2, True, {}),
+    ],
+)
+@on_gpu()
+def test_a_gpu_computes_the_gradient_of_the_cpu(
+    lora: ModelSection, full: ModelSection, method: str, num_stages: int, is_streamed: bool, settings: dict[str, Any]
+) -> None:
+    section = lora if method == "lora" else full
+    job = HonestReplica(section, num_stages, steps=0, **settings)
+    for stage, claim in enumerate(job.claims()):
+        options: dict[str, Any] = {"device": "cuda", "precision": job.config.precision}
+        if is_streamed:
+            model: StageModel = StreamedStage(section, stage, num_stages, group_size=2, **options)
+        else:
+            model = StageModel(section, stage, num_stages, checkpoint_activations=True, **options)
+        with trace_kernels() as launches:
+            outputs, found = compute_gradient(model, claim.weights, claim.batch, config=job.config)
+        assert any(launch.name == "mm" for launch in launches)
+        assert all(tensor.is_cpu for tensor in (found, *gradient.present_tensors(outputs[0]).values()))
+        _, expected = compute_gradient(job.stages[stage], claim.weights, claim.batch, config=job.config)
+        tolerance = 0.05 if job.config.precision == "bf16" else 1e-5
+        assert (found - expected).norm() < tolerance * expected.norm()
+
+
+@pytest.mark.parametrize(("num_layers", "group"), [(3, 1), pytest.param(None, memory.RESIDENT, marks=pytest.mark.soak)])
+@on_gpu(Gpu(has_values=False))
+def test_the_estimate_of_a_gpu_is_above_its_peak(num_layers: int | None, group: int) -> None:
+    spec = llama_spec("8B", quantization="none", seq_len=2048, num_layers=num_layers)
+    if group == memory.RESIDENT:
+        checkpoints = memory.needs_activation_checkpointing(spec, 0)
+        stage = StageModel(spec.model, device="cuda", precision="bf16", checkpoint_activations=checkpoints)
+    else:
+        stage = StreamedStage(spec.model, device="cuda", precision="bf16", group_size=group)
+    tokens = torch.zeros(1, 2048, dtype=torch.int64)
+    stage.run_microbatches([Microbatch(tokens, tokens)], training_config(spec), tokens.numel())
+    stage.accumulated_gradient()
+    peak, estimate = torch.cuda.max_memory_allocated() + CONTEXT_BYTES, memory.worker_device_bytes(spec, group)
+    assert 0.6 * estimate < peak <= estimate

@@ -1,0 +1,141 @@
+"""The estimates of GPU memory are above the peak on the simulated device, for layers of true width."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final
+
+import pytest
+import torch
+
+from lab.bench.price_table import CONFIGS
+from sentinel_market.node.rank import make_stage
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.receipt import JobSources
+from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.spec import ComputeClass, ModelSection, SamplingSection
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.evaluation.generation import TextGenerator, plan_generation
+from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.layout import flat_size
+from tests.support.models import ALL_CONFIGS, make_job_spec
+from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
+from tests.support.simulated_cuda.state import CONTEXT_BYTES
+
+LARGE_CARD: Final = Gpu(memory_gib=200, has_values=False)
+_LLAMA: Final = CONFIGS["Llama-3.1-8B"] | {"num_hidden_layers": 2, "max_position_embeddings": 16_384}
+_SIZES: Final = {name: value for name, value in _LLAMA.items() if name != "model_type"} | {"head_dim": 128}
+_RECURRENT: Final = {"linear_key_head_dim": 128, "linear_value_head_dim": 128, "linear_num_value_heads": 32}
+MODELS: Final[dict[str, dict[str, Any]]] = {
+    "llama": _LLAMA,
+    "whole llama": CONFIGS["Llama-3.1-8B"],
+    "qwen3": _LLAMA | {"model_type": "qwen3", "head_dim": 128},
+    "gemma-2": ALL_CONFIGS["gemma-2"] | _SIZES | {"sliding_window": 1024},
+    "gemma-3": ALL_CONFIGS["gemma-3"] | _SIZES | {"sliding_window": 1024, "vocab_size": 262_144},
+    "experts": CONFIGS["Qwen3-30B-A3B"] | {"num_hidden_layers": 2, "num_experts": 16},
+    "recurrent": ALL_CONFIGS["qwen3.5"] | _SIZES | _RECURRENT | {"linear_num_key_heads": 16},
+}
+_SAMPLING: Final = SamplingSection(max_tokens=2, stop_tokens=(7,), graders=(Grader(kind="exact"),))
+_PORTABLE: Final = ComputeClass(id="0" * 64, name="portable", kind="portable")
+
+
+def make_spec(name: str, kind: str, *, seq_len: int = 2048, **settings: Any) -> JobSpec:
+    """Return a job whose `kind` is a precision or `portable`. `settings` are those of the model or the training."""
+    of_model = {key: settings.pop(key) for key in ("quantization", "method") if key in settings}
+    model = ModelSection(name=name, seq_len=seq_len, digest="0" * 64, base_bits=16, **of_model)
+    settings = {"microbatch_size": 1, "precision": "fp32" if kind == "portable" else kind} | settings
+    spec = make_job_spec(with_architecture(model, MODELS[name]), **settings)
+    return replace(spec, compute_class=_PORTABLE) if kind == "portable" else spec
+
+
+def run_step(spec: JobSpec, group: int = memory.RESIDENT) -> None:
+    """Run the passes of one group of full microbatches, after sampling if the job samples."""
+    stage, config = make_stage(spec, 0, "cuda", group=group), training_config(spec)
+    tokens = torch.ones(config.microbatch_size, spec.model.seq_len, dtype=torch.int64)
+    if config.objective == "dpo":
+        tokens[:, spec.model.seq_len // 2] = ~1
+    if config.sampling is not None:
+        stage.sample([[1] * (spec.model.seq_len - 2 - row) for row in range(config.rows_per_step)], config, 0)
+    microbatch = Microbatch(tokens, tokens.abs(), advantages=torch.ones(len(tokens)))
+    stage.run_microbatches([microbatch] * max(1, group), config, tokens.numel())
+    stage.accumulated_gradient()
+
+
+def assert_tight_bound(estimate: int) -> None:
+    peak = torch.cuda.max_memory_allocated() + CONTEXT_BYTES
+    print(f"peak {peak / 1e9:.2f} GB, estimate {estimate / 1e9:.2f} GB")  # noqa: T201
+    assert estimate / 3 < peak <= estimate
+
+
+def soak(*values: Any) -> Any:
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "settings", "group"),
+    [
+        ("qwen3", "bf16", {"seq_len": 9000, "quantization": "nf4"}, 0),
+        ("llama", "portable", {"seq_len": 512, "microbatch_size": 4}, 0),
+        soak("llama", "bf16", {}, 4),
+        soak("llama", "bf16", {"method": "full"}, 0),
+        soak("llama", "bf16", {"objective": "dpo"}, 0),
+        soak("llama", "bf16", {"objective": "grpo", "sampling": _SAMPLING, "batch_size": 32}, 0),
+        soak("qwen3", "fp32", {"seq_len": 9000}, 0),
+        soak("gemma-2", "bf16", {"seq_len": 4096}, 0),
+        soak("gemma-3", "bf16", {"seq_len": 9000}, 0),
+        soak("experts", "bf16", {"seq_len": 8192, "quantization": "nf4"}, 0),
+        soak("recurrent", "bf16", {}, 0),
+        soak("recurrent", "fp32", {"seq_len": 8192}, 0),
+        soak("qwen3", "portable", {"seq_len": 8192, "quantization": "nf4"}, 0),
+        soak("llama", "portable", {}, 2),
+        soak("llama", "portable", {"method": "full"}, 0),
+        soak("llama", "portable", {"objective": "grpo", "sampling": _SAMPLING, "batch_size": 32, "seq_len": 512}, 0),
+        soak("gemma-2", "portable", {}, 0),
+        soak("recurrent", "portable", {}, 0),
+    ],
+    ids=lambda value: "-".join(value) if isinstance(value, dict) else None,
+)
+@on_gpu(LARGE_CARD)
+def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[str, Any], group: int) -> None:
+    spec = make_spec(name, kind, **settings)
+    run_step(spec, group)
+    assert_tight_bound(memory.worker_device_bytes(spec, group))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", ["bf16", "portable"])
+@on_gpu(Gpu(memory_gib=24, has_values=False))
+def test_8b_at_2048_tokens_fits_24_gb_without_streaming(kind: str) -> None:
+    spec = make_spec("whole llama", kind)
+    assert memory.worker_device_bytes(spec) < 24e9
+    run_step(spec)
+    assert_tight_bound(memory.worker_device_bytes(spec))
+
+
+@pytest.mark.parametrize(
+    ("name", "precision", "lengths"),
+    [("qwen3", "fp32", [8000]), soak("qwen3", "bf16", [1900, 2000] * 2), soak("gemma-2", "bf16", [4000, 3900])],
+)
+@on_gpu(LARGE_CARD)
+def test_generation_stays_within_its_estimate(name: str, precision: Any, lengths: list[int]) -> None:
+    model = make_spec(name, precision).model
+    options: dict[str, Any] = {"device": "cuda", "precision": precision}
+    weights, source = torch.zeros(flat_size(model, 0, 1)), JobSources(model=name)
+    TextGenerator(model, byte_tokenizer(), weights, source=source, **options).generate([[1] * n for n in lengths], 2)
+    assert_tight_bound(plan_generation(model, lengths, 2, **options).device_bytes)
+
+
+@on_gpu(LARGE_CARD)
+def test_a_streamed_layer_decodes_each_matrix_whole_and_offloads_without_waiting() -> None:
+    with trace_kernels() as launches:
+        run_step(make_spec("llama", "bf16", quantization="nf4", seq_len=128), group=1)
+    decoded = {launch.outputs[0].shape for launch in launches if launch.name == "index_select"}
+    assert (4096 * 14_336 // 2,) in decoded  # A byte of codes gives one pair of weights.
+    copies = [
+        launch.name for launch in launches if launch.name.startswith("to_") and launch.inputs[0].shape == (1, 128, 4096)
+    ]
+    assert copies == ["to_host_async"] * 2 + ["to_device_async"] * 2

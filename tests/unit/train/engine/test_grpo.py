@@ -1,0 +1,316 @@
+"""GRPO: its gradient against TRL, its rules, its audits, and what it refuses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from lab.attacks.completions import SAMPLING_ATTACKS
+from lab.bench.grpo_loss import compare_with_trl
+from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.coordinator.services.retention import is_update
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.config.graders import MAX_REWARD, Grader
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import Corpus, pack_prompts
+from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.engine import memory
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
+from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.objectives.grpo import make_policy_batch
+from sentinel_market.train.engine.payloads import decode_gradient, decode_update, encode_update
+from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate, train_step
+from sentinel_market.train.engine.tensors import NonFiniteError, load_tensors, save_tensors
+from sentinel_market.utils.errors import ConfigError, JobSpecError, MalformedError
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
+from sentinel_market.verification.evidence import decode_evidence, encode_evidence
+from sentinel_market.verification.rules import can_qualify, find_broken_rule
+from sentinel_market.verification.screen import screen_step, update_baselines
+from tests.support.models import chats, make_job_spec, with_corpus
+
+CORPUS = digits_corpus()
+NEVER_REWARDED = replace(DIGITS_SAMPLING, graders=(Grader(kind="contains", text="no digit"),))
+
+
+def grpo_spec(section: ModelSection, **settings: Any) -> JobSpec:
+    defaults = {"objective": "grpo", "sampling": DIGITS_SAMPLING, "batch_size": 16}
+    return with_corpus(make_job_spec(section, **(defaults | settings)), CORPUS)
+
+
+class Job:
+    def __init__(self, section: ModelSection, **settings: Any) -> None:
+        self.spec = grpo_spec(section, **settings).checked()
+        self.config = training_config(self.spec)
+        self.model = StageModel(section)
+        self.weights = self.model.initial_weights(0)
+
+    def claim(self, cursor: int = 0) -> StepClaim:
+        batch = job_batch(self.spec, CORPUS, 0, cursor)
+        return StepClaim(self.weights, batch, compute_update(self.model, self.weights, batch, config=self.config))
+
+
+@pytest.fixture(scope="module")
+def job(lora: ModelSection) -> Job:
+    return Job(lora)
+
+
+def with_completions(claim: StepClaim, **tensors: Tensor) -> StepClaim:
+    assert claim.update.completions is not None
+    return replace(claim, update=replace(claim.update, completions=replace(claim.update.completions, **tensors)))
+
+
+def test_loss_and_gradient_equal_those_of_trl(folders: dict[str, Path], lora: ModelSection) -> None:
+    spec = grpo_spec(lora, sampling=replace(DIGITS_SAMPLING, temperature=0.7), batch_size=32, microbatch_size=3)
+    comparison = compare_with_trl(spec, CORPUS, folders["llama-3.2"])
+    assert abs(comparison.trl_loss) > 1e-3
+    assert comparison.loss == pytest.approx(comparison.trl_loss, rel=1e-4)
+    assert comparison.gradient_distance < 1e-4
+
+
+def test_the_portable_class_learns_the_same_from_the_same_completions(lora: ModelSection) -> None:
+    """Its own completions may differ, because its rounding can move a draw to the next token."""
+    job = Job(lora, bits=32)
+    claim = job.claim()
+    batch = make_policy_batch(claim.batch.prompts, claim.update.completions, job.config)
+    native, portable = (
+        compute_gradient(model, job.weights, batch, config=job.config)[1]
+        for model in (job.model, StageModel(lora, portable=True))
+    )
+    assert (portable - native).norm() < 0.01 * native.norm()
+
+
+def test_each_step_of_each_replica_has_its_own_prompts_and_seed(lora: ModelSection) -> None:
+    spec = grpo_spec(lora, replicas=2)
+    steps = [job_batch(spec, CORPUS, replica, cursor).prompts for replica in (0, 1) for cursor in range(8)]
+    assert len({prompts.index for prompts in steps if prompts}) == 16
+    seen = [row for prompts in steps if prompts for row in prompts.rows()]
+    assert sorted(seen) == sorted(CORPUS.train.prompt(row) for row in range(64))
+
+
+def test_a_completion_is_graded_without_its_stop_token_against_its_own_reference() -> None:
+    assert CORPUS.vocabulary is not None
+    prompts = Prompts(torch.ones((2, 1), dtype=torch.int32), Texts.from_list([b"7", b"5"]), CORPUS.vocabulary, 0)
+    tokens = torch.tensor([[17, 5], [15, 7], [17, 5], [15, 7]], dtype=torch.int32)
+    assert grade_completions(prompts, tokens, DIGITS_SAMPLING).tolist() == [MAX_REWARD, 0, 0, MAX_REWARD]
+
+
+def test_graders_see_only_the_start_of_a_completion_of_long_tokens() -> None:
+    sampling = replace(DIGITS_SAMPLING, max_tokens=2, stop_tokens=(2,), graders=(Grader(kind="contains", text="x"),))
+    vocabulary = Texts.from_list([b"a" * 256, b" x ", b""])
+    prompts = Prompts(torch.ones((1, 1), dtype=torch.int32), Texts.from_list([b""]), vocabulary, 0)
+    tokens = torch.tensor([[1, 0], [0, 1]], dtype=torch.int32)
+    assert grade_completions(prompts, tokens, sampling).tolist() == [MAX_REWARD, 0]
+
+
+def test_the_held_out_reward_does_not_depend_on_the_batch_size(lora: ModelSection) -> None:
+    sampling = replace(DIGITS_SAMPLING, graders=(Grader(kind="contains"), Grader(kind="length", max_chars=1)))
+    corpus = replace(
+        CORPUS, validation=replace(CORPUS.train, references=Texts.from_list([b"%d" % (row % 7) for row in range(64)]))
+    )
+    jobs = [Job(lora, sampling=sampling, batch_size=size) for size in (64, 12)]
+    whole, in_parts = (
+        evaluate([job.model], [job.weights], held_out_batch(job.spec, corpus), config=job.config) for job in jobs
+    )
+    assert whole == in_parts
+    assert 0 < whole.loss < 1
+    assert whole.accuracy == pytest.approx(1 - whole.loss)
+
+
+def test_updates_and_evidence_carry_the_whole_claim(job: Job) -> None:
+    claim = job.claim()
+    blob = encode_update(claim.update)
+    assert is_update(blob)
+    assert digest_update(decode_update(blob, job.model, claim.batch, config=job.config)) == digest_update(claim.update)
+    assert decode_gradient(blob, job.model, job.config).dequantize().any()
+    evidence = decode_evidence(encode_evidence(claim), job.model, job.config)
+    assert audit_claim(job.model, evidence, job.config).passed
+
+
+def test_the_signature_covers_every_tensor_of_the_evidence(job: Job) -> None:
+    """Otherwise a verifier could change a reference answer or the seed, and get an honest worker slashed."""
+    claim = job.claim()
+    digest = partial(digest_claim, job.model, config=job.config, class_id=job.spec.compute_class.id)
+    tensors = load_tensors(encode_evidence(claim), max_tensors=100, max_payload_bytes=1 << 30)
+    for name, tensor in tensors.items():
+        changed = tensor.clone()
+        changed.view(-1)[min(1, tensor.numel() - 1)] += 1
+        try:
+            forged = decode_evidence(save_tensors(tensors | {name: changed}), job.model, job.config)
+        except MalformedError:
+            continue
+        assert digest(forged) != digest(claim), name
+
+
+@pytest.mark.parametrize("damage", [torch.Tensor.double, lambda t: t[None], lambda t: t.flatten()[:0], None])
+def test_damaged_evidence_is_malformed(job: Job, damage: Callable[[Tensor], Tensor] | None) -> None:
+    tensors = load_tensors(encode_evidence(job.claim()), max_tensors=100, max_payload_bytes=1 << 30)
+    for name in tensors:
+        damaged = dict(tensors)
+        tensor = damaged.pop(name)
+        if damage is not None:
+            damaged[name] = damage(tensor)
+        with pytest.raises(MalformedError):
+            decode_evidence(save_tensors(damaged), job.model, job.config)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("tokens", 272), ("tokens", -2), ("tokens", PADDING), ("rewards", -1), ("probabilities", torch.nan)],
+)
+def test_completions_out_of_range_are_malformed(job: Job, name: str, value: float) -> None:
+    claim = job.claim()
+    tensor = getattr(claim.update.completions, name).clone()
+    tensor.view(-1)[0] = value
+    blob = encode_update(with_completions(claim, **{name: tensor}).update)
+    with pytest.raises(MalformedError):
+        decode_update(blob, job.model, claim.batch, config=job.config)
+
+
+@pytest.mark.parametrize("attack", SAMPLING_ATTACKS)
+def test_false_completions_fail_their_audit(job: Job, attack: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    sample = partial(job.model.compute_completions, config=job.config)
+    with monkeypatch.context() as patch:
+        cheat = SAMPLING_ATTACKS[attack]
+        patch.setattr(job.model, "compute_completions", lambda prompts, _: cheat(sample, prompts, DIGITS_SAMPLING))
+        claim = job.claim()
+    assert not audit_claim(job.model, claim, job.config).passed
+    assert (find_broken_rule(job.model, claim, job.config) is not None) == (attack == "false-reward")
+
+
+@pytest.mark.soak
+def test_500_honest_steps_replay_on_another_model_in_another_order(lora: ModelSection) -> None:
+    job = Job(lora, batch_size=8, bits=32, learning_rate=1e-4)
+    state, claims = Checkpoint.initial(job.model, 0), []
+    for cursor in range(500):
+        batch, weights = job_batch(job.spec, CORPUS, 0, cursor), state.weights
+        state, update = train_step(job.model, state, batch, config=job.config, position=cursor)
+        claims.append(StepClaim(weights, batch, update))
+    assert sum(map(can_qualify, claims)) > 400
+
+    verifier = StageModel(lora)
+    for claim in reversed(claims):
+        assert find_broken_rule(verifier, claim, job.config) is None
+        assert audit_claim(verifier, claim, job.config).passed
+
+
+def test_inexact_sampling_fails_its_audit_even_if_it_draws_the_same_tokens(job: Job) -> None:
+    claim = job.claim()
+    assert claim.update.completions is not None
+    inexact = with_completions(claim, probabilities=claim.update.completions.probabilities * (1 + 1e-6))
+    assert not audit_claim(job.model, inexact, job.config).passed
+
+
+@pytest.mark.parametrize("tokens", [[10, 11, *[PADDING] * 4], [10, 3, 11, 12, 13, 14]])
+def test_a_completion_must_end_exactly_at_a_stop_token(lora: ModelSection, tokens: list[int]) -> None:
+    job = Job(lora, sampling=NEVER_REWARDED)
+    claim = with_completions(job.claim(), tokens=torch.tensor([tokens] * 16, dtype=torch.int32))
+    assert find_broken_rule(job.model, claim, job.config)
+
+
+def test_equal_rewards_give_no_gradient_and_qualify_nobody(job: Job, lora: ModelSection) -> None:
+    flat = Job(lora, sampling=NEVER_REWARDED)
+    claim, usual = flat.claim(), job.claim()
+    assert find_broken_rule(flat.model, claim, flat.config) is None
+    assert audit_claim(flat.model, claim, flat.config).passed
+    assert can_qualify(usual)
+    assert not can_qualify(claim)
+    for owner, own, other in ((flat, claim, usual), (job, usual, claim)):
+        swapped = replace(own, update=replace(own.update, gradient=other.update.gradient))
+        assert find_broken_rule(owner.model, swapped, owner.config)
+
+
+def test_the_screen_watches_rewards_and_lengths_and_passes_a_step_without_a_gradient(job: Job) -> None:
+    baselines: Any = {}
+    for cursor in range(10):
+        claim = job.claim(cursor)
+        baselines = update_baselines(baselines, screen_step(baselines, [claim.update]).observations)
+    completions, gradient = claim.update.completions, claim.update.gradient
+    assert isinstance(completions, Completions)
+    assert gradient is not None
+
+    def flagged(update: Update) -> list[str]:
+        return [flag.stream.kind for flag in screen_step(baselines, [update]).flags]
+
+    short = completions.tokens.clone()
+    short[:, 1:] = PADDING
+    assert flagged(with_completions(claim, tokens=short).update) == ["lengths"]
+    assert flagged(with_completions(claim, rewards=torch.full_like(completions.rewards, MAX_REWARD)).update) == [
+        "rewards"
+    ]
+    assert flagged(Job(job.spec.model, sampling=NEVER_REWARDED).claim().update) == []
+
+
+def test_an_overflow_in_sampling_is_a_divergence(job: Job) -> None:
+    with pytest.raises(NonFiniteError):
+        compute_update(job.model, job.weights + 1e30, job_batch(job.spec, CORPUS, 0, 0), config=job.config)
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"stages": 2}, "--stages 1"),
+        ({"batch_size": 6}, "6"),
+        ({"sampling": None}, "graders"),
+        ({"objective": "sft"}, "grpo"),
+        ({"sampling": replace(DIGITS_SAMPLING, max_tokens=16)}, "seq_len"),
+        ({"sampling": replace(DIGITS_SAMPLING, stop_tokens=(272,))}, "272"),
+        ({"sampling": replace(DIGITS_SAMPLING, max_tokens=1024), "batch_size": 2048}, "2048"),
+    ],
+)
+def test_a_job_that_cannot_sample_is_refused(lora: ModelSection, settings: dict[str, Any], named: str) -> None:
+    with pytest.raises(JobSpecError, match=named):
+        grpo_spec(lora, **settings).checked()
+
+
+def test_full_training_and_tensor_parallelism_are_refused(job: Job, full: ModelSection) -> None:
+    with pytest.raises(JobSpecError, match="--method lora"):
+        grpo_spec(full).checked()
+    with pytest.raises(JobSpecError, match="tensor parallelism"):
+        replace(job.spec, compute_class=replace(job.spec.compute_class, tensor_parallel=2)).checked()
+
+
+def test_the_memory_estimate_counts_the_cache_and_offers_no_streaming(lora: ModelSection) -> None:
+    few, many = (grpo_spec(lora, batch_size=size) for size in (2048, 4096))
+    assert memory.group_sizes(many) == [memory.RESIDENT]
+    longer = replace(many, model=replace(lora, seq_len=32))
+    key_bytes = 4 * 4096 * 16 * lora.num_layers * lora.dim // 2  # The model has half as many key heads as query heads.
+    assert memory.worker_bytes(few) < memory.worker_bytes(many) < memory.worker_bytes(longer) - 2 * key_bytes
+
+
+@pytest.mark.parametrize(
+    "make_corpus",
+    [
+        chats,
+        lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a"] * 271)),
+        lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a" * 257] + [b""] * 271)),
+        lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a" * 33] * 272)),
+        lambda: replace(CORPUS, validation=pack_prompts([[1] * 11], ["7"], 16)),
+        lambda: replace(CORPUS, validation=pack_prompts([[1, ~2]], ["7"], 16)),
+        lambda: replace(CORPUS, train=pack_prompts([[1]], ["7" * 4097], 16)),
+        lambda: replace(CORPUS, train=replace(CORPUS.train, references=None)),
+    ],
+)
+def test_data_that_is_not_bounded_prompts_is_refused(job: Job, make_corpus: Callable[[], Corpus]) -> None:
+    corpus = make_corpus()
+    with pytest.raises(ConfigError):
+        read_corpus(with_corpus(job.spec, corpus), corpus.to_bytes())
+
+
+def test_prompts_may_have_no_reference_answers(job: Job) -> None:
+    corpus = replace(CORPUS, train=pack_prompts([[1], [2]], ["", ""], 16))
+    spec = with_corpus(job.spec, corpus)
+    batch = job_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
+    claim = StepClaim(job.weights, batch, compute_update(job.model, job.weights, batch, config=job.config))
+    evidence = decode_evidence(encode_evidence(claim), job.model, job.config)
+    digest = partial(digest_claim, job.model, config=job.config, class_id=job.spec.compute_class.id)
+    assert digest(evidence) == digest(claim)

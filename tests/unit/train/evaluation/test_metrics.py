@@ -1,0 +1,68 @@
+"""Task metrics: what the quote checks, and what is measured on a result."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.submitter import Client, Options, evaluate_result
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.verify import find_changes
+from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.submitter.support import ROWS, quote, write_rows
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"rows": [{"text": f"Text {number}"} for number in range(9)]}, "--held-out"),
+        ({"held_out": 0}, "--held-out"),
+        ({"rows": [{"prompt": str(number), "completion": "many"} for number in range(9)]}, "'many'"),
+    ],
+)
+def test_a_metric_that_cannot_be_measured_is_refused(options: dict[str, Any], named: str) -> None:
+    with pytest.raises(ConfigError, match=named):
+        quote(metrics=["number"], **options)
+
+
+def test_an_unreadable_reference_answer_gets_a_warning_and_none_is_cut_off() -> None:
+    long_answer = "Let me think. " * 9 + "It is 5."
+    held_out = [{"prompt": "2 + 3?", "completion": long_answer}, {"prompt": "Stars?", "completion": "many"}]
+    quoted = quote(rows=ROWS, held_out=held_out, seq_len=32, metrics=["number"])
+    assert {sample.answer for sample in quoted.samples} == {long_answer, "many"}
+    assert any("'many'" in warning for warning in quoted.warnings)
+
+
+def test_the_samples_shown_have_different_reference_answers() -> None:
+    comparisons = [AnswerComparison(prompt="", expected=label, before="", after="") for label in "aaabac"]
+    assert [comparison.expected for comparison in choose_shown(comparisons)] == ["a", "b", "c"]
+
+
+def test_a_metric_is_measured_before_and_after(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    data = write_rows(tmp_path / "rows.jsonl", [{"prompt": str(number), "completion": "ok"} for number in range(100)])
+    first, second = tmp_path / "first", tmp_path / "second"
+    with Client.local() as client:
+        quoted = client.quote(tiny_model(), data, Options(steps=20, metrics=["exact"], metric_examples=4))
+        number = client.tune(quoted)
+        list(client.follow(number))
+        client.result(number, first)
+        (metric,) = evaluate_result(quoted, first).metrics
+
+        assert (metric.examples, metric.before, metric.after, metric.majority) == (4, 0, 1, 1)
+        assert read_receipt(first).metrics == (metric,)
+        assert find_changes(first) == []
+        samples = [json.loads(line) for line in (first / "samples.jsonl").read_text().splitlines()]
+        assert [(sample["after"], sample["cut_off"]) for sample in samples] == [("ok", ["before"])] * 4
+
+        quoted = client.quote_continuation(client.read_checkpoint(first), Options(steps=1, metrics=["exact", "json"]))
+        number = client.tune(quoted)
+        list(client.follow(number))
+        client.result(number, second)
+    with_reference, without_reference = evaluate_result(quoted, second).metrics
+    assert (with_reference.before, without_reference.majority) == (1, 0)

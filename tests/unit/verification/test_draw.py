@@ -1,0 +1,34 @@
+"""How many steps of a slot are drawn for an audit."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from sentinel_market.protocol.job import RoundsSection, VerificationSection
+from sentinel_market.protocol.rounds import audit_rate, audited_share
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.verification.draw import is_drawn
+from tests.support.models import make_job_spec
+
+MODEL = ModelSection(name="any")
+
+
+@pytest.mark.parametrize(("steps", "replicas", "audits"), [(2000, 1, 20), (32_000, 16, 20), (40, 1, 10), (640, 16, 10)])
+def test_each_slot_gets_twenty_audits_but_at_most_a_quarter_of_its_steps(
+    steps: int, replicas: int, audits: int
+) -> None:
+    rate = audit_rate(make_job_spec(MODEL, steps=steps, replicas=replicas))
+    draws = [
+        is_drawn(bytes(16), f"worker {worker}", str(step), rate=rate)
+        for worker in range(50)
+        for step in range(steps // replicas)
+    ]
+    assert sum(draws) / 50 == pytest.approx(audits, rel=0.15)
+
+
+def test_the_share_counts_one_audit_in_a_round_without_a_draw() -> None:
+    spec = replace(make_job_spec(MODEL), rounds=RoundsSection(steps=10))
+    assert audited_share(replace(spec, verification=VerificationSection(num_audits=0))) == pytest.approx(0.1)
+    assert audited_share(replace(spec, verification=VerificationSection(audit="all"))) == 1
