@@ -1,7 +1,7 @@
 """Checks the tracked files: `python scripts/check_tree.py`. It needs only the standard library. There must be
 
 - no absolute path of somebody's machine,
-- no host of a package registry, and no URL outside a short list of hosts,
+- no host of a package registry (links to papers and other projects are welcome),
 - no host in the npm lock file, and no package without a digest,
 - no requirement in a lock file that is not pinned with its hashes.
 """
@@ -19,15 +19,11 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 
 MACHINE_PATH = re.compile(r"(?<![\w.$}~/-])/(?:home|root|Users|work|workspace|opt|mnt|media|srv)/[\w.-]*")
-REGISTRY = re.compile(r"\b(?:registry\.[a-z0-9-]+\.[a-z]+|pypi\.[a-z]{2,}|files\.[a-z]+hosted\.[a-z]+)", re.IGNORECASE)
-URL = re.compile(r"https?://(?:[^\s/@]*@)?([A-Za-z0-9.-]+)")
-HOSTS = {
-    "127.0.0.1",
-    "192.0.2.1",  # reserved for examples
-    "localhost",
-    "www.apache.org",  # the licence
-    "www.w3.org",  # the name of the SVG namespace
-}
+REGISTRY = re.compile(
+    r"\b(?:registry\.[a-z0-9-]+\.[a-z]+|pypi\.[a-z]{2,}|files\.[a-z]+hosted\.[a-z]+"
+    r"|(?:npmjs|anaconda|download\.pytorch|deb\.debian)\.(?:org|com))",
+    re.IGNORECASE,
+)
 MARKER = r"[a-z_]+ (?:==|<) '[A-Za-z0-9._]+'"
 PIN = rf"[A-Za-z0-9][A-Za-z0-9._-]*==[A-Za-z0-9.+!]+(?: ; {MARKER}(?: and {MARKER})*)?"
 HASHES = r"(?: +--hash=sha256:[0-9a-f]{64})+"
@@ -53,13 +49,6 @@ def check_text(name: str, text: str) -> Iterator[str]:
             yield f"{name}:{number}: {match.group()} is a path of one machine"
         for match in REGISTRY.finditer(line):
             yield f"{name}:{number}: {match.group()} is the host of a package registry"
-        if name == "package-lock.json":
-            continue  # read as JSON below
-        for match in URL.finditer(line):
-            host = match.group(1).lower()
-            made_up = "." not in host or host.endswith((".test", ".example", ".invalid"))
-            if host not in HOSTS and not made_up:
-                yield f"{name}:{number}: the host {host} is not on the list in scripts/check_tree.py"
 
 
 def check_npm_lock(text: str) -> Iterator[str]:

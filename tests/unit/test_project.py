@@ -49,7 +49,7 @@ def test_no_tracked_file_names_this_machine_or_a_registry() -> None:
         "PATH=" + "/" + "opt/tool/bin",
         "https:" + "//files.some" + "hosted.org/x.whl",
         "index = registry." + "npm.example",
-        "https:" + "//somewhere.example.com/page",
+        "https:" + "//conda.ana" + "conda.org/x",
     ],
 )
 def test_what_must_not_be_in_a_file_is_found(line: str) -> None:
@@ -61,7 +61,7 @@ def test_what_must_not_be_in_a_file_is_found(line: str) -> None:
     [
         "http://127.0.0.1:8700/",
         "{folder}/home/keys",
-        "https://a.test/x",
+        "https://arxiv.org/abs/2305.18290",
         "/jobs/{job_id}/work",
         "../work",
         "a/opt/b",
