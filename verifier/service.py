@@ -38,7 +38,7 @@ def serve(participant: Participant, policy: JobPolicy | None = None) -> None:
         DeviceError: The device no longer works. The listing is withdrawn.
     """
     log.info("Waiting for jobs that name %s.", short_address(participant.account))
-    policy = (policy or JobPolicy()).for_network(participant.chain.network)
+    policy = policy or JobPolicy()
     threads = replace(participant, stopping=threading.Event())
     warnings = WarningLog(log)
     next_maintenance = 0.0

@@ -11,7 +11,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.availability import Availability
@@ -28,9 +27,6 @@ from worker.job_selection import Standstill, find_standstill
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
 log = logging.getLogger(__name__)
-
-LOCAL_STOP_SECONDS: Final = 5
-"""The money of a local network is free, so there a worker that is stopped spends at most this long on leaving."""
 
 
 class JobIdleError(Exception):
@@ -181,8 +177,6 @@ class LeaseKeeper:
         if self.reason is None:
             self.leave(StoppedError("its owner has stopped the worker"))
             log.info("Finishing the round to keep the deposit. Press Ctrl-C again to stop at once.")
-        if self._participant.chain.network.local and self._hold_ends_at - self.job.time > LOCAL_STOP_SECONDS:
-            self._abandoning.set()
 
     def _watch_verifiers(self, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""

@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -63,7 +63,7 @@ from worker.job_selection import (
     seconds_until_price,
     should_switch,
 )
-from worker.lease import LOCAL_STOP_SECONDS, JobIdleError, LeaseKeeper
+from worker.lease import JobIdleError, LeaseKeeper
 from worker.loop import TrainingRun
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 from worker.trainer import StageTrainer, require_trial_pass
@@ -84,11 +84,14 @@ class WorkerOptions:
         job: The number of the only job to take, or None for any.
         slot: The only slot to take, or None for any.
         policy: The owner's minimum pay, and limits on stake and models.
+        stop_seconds: How long a worker that is stopped may take to leave its slot, before it gives up its deposit.
+            None allows for the network's minimum hold and the longest round.
     """
 
     job: int | None = None
     slot: int | None = None
     policy: JobPolicy = field(default_factory=JobPolicy)
+    stop_seconds: float | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,7 +117,6 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
         DeviceError: The device no longer works. The worker's listing is withdrawn.
     """
     reuse_freed_memory()
-    options = replace(options, policy=options.policy.for_network(participant.chain.network))
     warnings = WarningLog(log)
     # Late pay or a slash may follow a job, so the maintenance interval then starts short and doubles.
     next_maintenance, interval = 0.0, participant.maintenance_seconds
@@ -162,10 +164,10 @@ def _run_maintenance(participant: Participant, heartbeat: ListingHeartbeat) -> N
         )
 
 
-def _start_stop_timer(participant: Participant) -> threading.Event:
+def _start_stop_timer(participant: Participant, seconds: float | None) -> threading.Event:
     """Return an event that is set when the program has been stopping for too long."""
-    chain = participant.chain
-    seconds = LOCAL_STOP_SECONDS if chain.network.local else chain.deployment.min_hold_period + STOP_SECONDS
+    if seconds is None:
+        seconds = participant.chain.deployment.min_hold_period + STOP_SECONDS
     abandoning = threading.Event()
 
     def wait() -> None:
@@ -196,7 +198,7 @@ class _Worker:
         self._heartbeat = heartbeat
         self._availability = availability
         self._open_jobs = open_jobs
-        self._abandoning = _start_stop_timer(participant)
+        self._abandoning = _start_stop_timer(participant, options.stop_seconds)
         self._skipped = SkippedJobs(log)
         self._sent_reasons: dict[str, str] = {}
         self._lost_deposits: Counter[str] = Counter()
@@ -457,8 +459,7 @@ class _Worker:
                         self._train(session, keeper, trainer, presence)
                     finally:
                         if keeper.reason is not None or keeper.lease.id in session.snapshot.job.holders:
-                            is_hurried = self._abandoning.is_set() or self._participant.chain.network.local
-                            session.flush(FLUSH_SECONDS if is_hurried else STOP_SECONDS)
+                            session.flush(FLUSH_SECONDS if self._abandoning.is_set() else STOP_SECONDS)
             except _NOT_ABOUT_THE_JOB:
                 raise
             except Exception as error:  # noqa: BLE001 (`_hold_slot` raises it again)

@@ -84,7 +84,6 @@ def measure(folder: Path, make_link: Callable[[], Link], options: Options) -> st
         command = ["sentinel_market", "run", "verifier", verifier, "--min-pay", "0.1"]
         network.start_program(verifier, command, num_peers=stages + 1)
         settings = replace(network.submitter_settings, network_file=folder / "shared.json")
-        replace(network.network, local=False).save(settings.network_file)
         with Client(settings=settings) as client:
             while len(client.coordinator.get_listings()) < stages + 1:
                 network.require_alive()

@@ -22,7 +22,7 @@ COMMANDS: Final[CommandTable] = {
 @click.group("sentinel-lab", cls=LazyGroup, sections={"Commands": COMMANDS})
 @click.version_option(__version__, prog_name="sentinel-lab")
 def cli() -> None:
-    """The laboratory of Sentinel Market. Its cheats are for local networks only."""
+    """The laboratory of Sentinel Market. Its cheats are only for test networks on this machine."""
 
 
 def main() -> NoReturn:

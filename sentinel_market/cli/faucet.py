@@ -8,15 +8,14 @@ from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.utils.amounts import show_amount
 
 
-@command("faucet", example="sentinel network faucet submitter\nsentinel network faucet alice --amount 500")
+@command("faucet", example="sentinel network faucet submitter")
 @click.argument("name")
-@click.option("--amount", help="Amount to request on a local network. Default: 1000.")
-def faucet(context: CommandContext, name: str, amount: str | None) -> None:
-    """Fund an identity with test tokens and gas. Shared networks limit the amount and the frequency."""
-    from sentinel_market.network.funds import request_test_money
+def faucet(context: CommandContext, name: str) -> None:
+    """Fund an identity with test tokens and gas. An account gets a fixed amount once a day."""
+    from sentinel_market.network.funds import use_faucet
 
     identity = context.keystore.get(name)
-    request_test_money(context.reader, identity, amount=None if amount is None else context.parse_amount(amount))
+    use_faucet(context.reader, identity)
     wallet = context.reader.token.balance_of(identity.account)
     context.print_result(
         {"account": identity.account, "hot": identity.hot, "wallet": str(wallet)},

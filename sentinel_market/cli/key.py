@@ -22,12 +22,9 @@ def key() -> None:
 
 @subcommand(key, "new", example="sentinel key new alice")
 @click.argument("name")
-@click.option(
-    "--strong/--light", default=None, help="Strength of the key derivation. Default: light on a local network."
-)
-def new(context: CommandContext, name: str, strong: bool | None) -> None:
+@click.option("--light", is_flag=True, help="Use a fast key derivation, which suits only test money.")
+def new(context: CommandContext, name: str, light: bool) -> None:
     """Create an identity, with an account key and a hot key."""
-    light = _is_local(context) if strong is None else not strong
     identity = context.keystore.create(name, context.get_password(name, new=True), light=light)
     context.print_result(
         vars(identity) | {"light": light},
@@ -129,10 +126,3 @@ def backup(context: CommandContext, directory: Path) -> None:
 
 def _describe(identity: Identity) -> str:
     return f"{identity.name}\n  account  {identity.account}\n  hot key  {identity.hot}"
-
-
-def _is_local(context: CommandContext) -> bool:
-    try:
-        return context.network.local
-    except ConfigError:
-        return False

@@ -26,7 +26,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 @click.group()
 def network() -> None:
-    """Start, stop, inspect and administer a local or shared network."""
+    """Start, stop, inspect and administer a network."""
 
 
 for _command in (faucet, verifiers, *OWNER_COMMANDS):
@@ -60,7 +60,6 @@ for _command in (faucet, verifiers, *OWNER_COMMANDS):
 )
 @click.option("--gas-price", metavar="AMOUNT", help="Price of a million gas, at which jobs reimburse verifiers. [0.03]")
 @click.option("--storage-price", metavar="AMOUNT", help="Storage fee per gigabyte per day. [0.001]")
-@click.option("--rpc-port", type=_PORT, help="Without --share: the port of the chain. [a free one]")
 @click.option(
     "--private-for",
     multiple=True,
@@ -108,8 +107,8 @@ for _command in (faucet, verifiers, *OWNER_COMMANDS):
 def up(context: CommandContext, *, share: str | None, detach: bool, **options: Any) -> None:
     """Start a network, and run until Ctrl-C.
 
-    It has a chain, a coordinator and two admitted verifiers. Without --share it is a throwaway network on this machine.
-    With --share others can join it, and the same command brings it back later with its stakes, jobs and options.
+    It has a chain, a coordinator and two admitted verifiers. Without --share, only this machine can reach it.
+    The same command brings it back later with its stakes, jobs and options.
     A change of the prices or of --contact-seconds gives it a new join line.
     The defaults marked "real" hold with --token ADDRESS.
     """
@@ -118,7 +117,7 @@ def up(context: CommandContext, *, share: str | None, detach: bool, **options: A
     from sentinel_market.utils.interrupts import interruptible
     from sentinel_market.utils.logs import start_logging
 
-    # Keep only the options that the user has typed. A shared network takes the others from its last start.
+    # Keep only the options that the user has typed. The network takes the others from its last start.
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {name: value for name, value in options.items() if value not in (None, ()) and value is not False}
     given = normalize_options(given, context.settings, is_shared=share is not None)
@@ -130,43 +129,45 @@ def up(context: CommandContext, *, share: str | None, detach: bool, **options: A
     with suppress(KeyboardInterrupt), interruptible(), run_network(context.settings, share, given) as running:
         _print_ready(context, os.getpid())
         running.run_forever()
-    context.print_note("The network is down." + ("" if share is None else " The same command brings it back."))
+    context.print_note("The network is down. The same command brings it back.")
 
 
 def _print_ready(context: CommandContext, pid: int) -> None:
     from sentinel_market.coordinator.wheel import build_wheel
-    from sentinel_market.network.hosting.folder import NetworkFolder, find_join_line
+    from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.hosting.home import READY_TEXT
     from sentinel_market.network.manifest import load_network
 
-    started = load_network(context.settings.network_file)
-    result = {"network_file": context.settings.network_file, "network": started.redacted(), "pid": pid}
-    url, invitation = started.require_coordinator(), ""
-    if join_line := find_join_line(context.settings, started):
-        url = join_line.partition("#")[0]
-        install_line = build_wheel().release.install_line(url)
-        result |= {"install_line": install_line, "join_line": join_line}
-        line = f"'{join_line}'" if "[" in join_line else join_line  # Some shells take brackets for a pattern.
-        invitation = (
-            f"\nMembers install the program in a virtual environment, and then choose a role:\n  {install_line}\n\n"
-            f"  To earn as a worker:  sentinel join {line}\n"
-            f"  To be a verifier:     sentinel join {line} --as verifier\n"
-            f"  To train a model:     sentinel tune MODEL DATA --network {line}\n\n"
-            "Admit a verifier with `sentinel network admit ADDRESS`.\n"
-        )
-        options, public_port = NetworkFolder.in_home(context.settings).read_options(), urlsplit(url).port or 443
-        if options is not None and options.port != public_port:
-            invitation += f"To let them in, forward port {public_port} to {options.port} on this machine.\n"
+    folder = NetworkFolder.in_home(context.settings)
+    join_line = folder.read_join_line()
+    url = join_line.partition("#")[0]
+    install_line = build_wheel().release.install_line(url)
+    result = {
+        "network_file": context.settings.network_file,
+        "network": load_network(context.settings.network_file).redacted(),
+        "pid": pid,
+        "install_line": install_line,
+        "join_line": join_line,
+    }
+    line = f"'{join_line}'" if "[" in join_line else join_line  # Some shells take brackets for a pattern.
     text = (
-        f"{READY_TEXT}. Its page is {url}/\n{invitation}"
-        f"The logs are in {context.settings.home / 'logs'}. Stop it with `sentinel network down`."
+        f"{READY_TEXT}. Its page is {url}/\n\n"
+        f"Members install the program in a virtual environment, and then choose a role:\n  {install_line}\n\n"
+        f"  To earn as a worker:  sentinel join {line}\n"
+        f"  To be a verifier:     sentinel join {line} --as verifier\n"
+        f"  To train a model:     sentinel tune MODEL DATA --network {line}\n\n"
+        "Admit a verifier with `sentinel network admit ADDRESS`.\n"
     )
+    options, public_port = folder.read_options(), urlsplit(url).port or 443
+    if options is not None and options.port != public_port:
+        text += f"To let them in, forward port {public_port} to {options.port} on this machine.\n"
+    text += f"The logs are in {context.settings.home / 'logs'}. Stop it with `sentinel network down`."
     context.print_result(result, text)
 
 
 @subcommand(network, "down", example="sentinel network down")
 def down(context: CommandContext) -> None:
-    """Stop the network. A shared network keeps its stakes and jobs, while a local one discards them."""
+    """Stop the network. It keeps its stakes and jobs."""
     from sentinel_market.network.hosting.home import stop_network
 
     context.print_result({"stopped": stop_network(context.settings.home)}, "The network is down.")

@@ -138,7 +138,7 @@ def _find_identity(context: CommandContext, account: str | None) -> tuple[Comman
     for identity in context.keystore.identities():
         if identity.account == account:
             return context, identity
-    folder = NetworkFolder.in_home(context.settings, is_local=context.network.local)
+    folder = NetworkFolder.in_home(context.settings)
     for identity in folder.keystore.identities():
         if identity.account == account:
             operator = CommandContext(as_json=context.as_json)

@@ -33,7 +33,7 @@ def shared_options(function: Function) -> Function:
         click.option(
             "--min-pay",
             metavar="AMOUNT",
-            help="Minimum pay per hour. Default: the usual price for this hardware, or 0 on a local network.",
+            help="Minimum pay per hour. Default: the usual price for this hardware.",
         ),
         click.option(
             "--private-for",

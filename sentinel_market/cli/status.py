@@ -149,7 +149,7 @@ def _describe_gas(status: AccountStatus, network: Network) -> _Fields:
         text = f"{format_coin(wei)} for {owner}"
         if address not in status.low_on_gas:
             yield "Gas", text
-        elif network.faucet or network.local:
+        elif network.faucet:
             yield "Gas", f"{text}. That is LOW: run `sentinel network faucet {_name(status)}`"
         else:
             yield "Gas", f"{text}. That is LOW: send the chain's coin to {address}"

@@ -257,8 +257,6 @@ def _train_on_network(
     merge = " --merge" if run.merge else ""
     pull = f"  get the model:  sentinel job pull {number} {shlex.quote(str(out))}{merge}{key}"
     try:
-        if client.chain.network.local:
-            print_line(context, "This network needs you to start its workers. To train without any, use --local.")
         print_line(context, f"Job {number} is posted. Watch it in a browser: {client.coordinator.url}/#/job/{number}")
         _follow(context, client, number, run=run, curves=curves)
         return client.result(number, out, merge=run.merge)
@@ -296,7 +294,7 @@ def _ask_to_start(context: CommandContext, client: Client, quote: Quote, *, out:
     """Show a quote, and return whether the user agrees to it."""
     print_line(context, f"\n{quote}\n{'Result':{LABEL_COLUMNS}}{out}\n")
     if not run.quote_only:
-        if not quote.is_local_run and not context.network.local:
+        if not quote.is_local_run:
             _ensure_submitter(context, run)
             client.request_funds(quote)
         client.require_startable(quote)

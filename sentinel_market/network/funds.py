@@ -17,13 +17,10 @@ from sentinel_market.network.chain.staking import gas_reserve, withdraw_all_due
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity, Keystore
-from sentinel_market.network.testnet.local_chain import LocalChain
 from sentinel_market.protocol.listing import ListedRole
-from sentinel_market.utils.amounts import brief_amount, exact_amount, parse_amount
+from sentinel_market.utils.amounts import brief_amount, exact_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 
-_LOCAL_GIFT: Final = "1000"
-"""The default amount of test money on a local network, in its currency."""
 _TEST_STAKE: Final = 50
 """The default stake on a network with a faucet, in its currency. It is half of the faucet's gift."""
 _MIN_STAKE_MULTIPLE: Final = 10
@@ -85,29 +82,16 @@ def _owns_nothing(chain: ChainClient, account: str) -> bool:
 
 
 def use_faucet(chain: ChainClient, identity: Identity) -> None:
-    """Ask the coordinator for test money, and for gas for both keys. A refusal raises CoordinatorUnavailableError."""
-    with closing(connect_coordinator(chain)) as coordinator:
-        coordinator.use_faucet(account=identity.account, hot_key=identity.hot)
-
-
-def request_test_money(chain: ChainClient, identity: Identity, *, amount: int | None) -> None:
-    """Get test money and gas: any amount on a local network, and the faucet's fixed gift on a shared one.
+    """Ask the coordinator for test money, and for gas for both keys.
 
     Raises:
-        ConfigError: The network has no faucet, or it is shared and `amount` is given.
+        ConfigError: The network has no faucet.
         CoordinatorUnavailableError: The faucet refuses.
     """
-    network = chain.network
-    if network.local:
-        amount = parse_amount(_LOCAL_GIFT, network.decimals) if amount is None else amount
-        chain.block_number()  # This gives the usual message if the chain does not answer.
-        LocalChain(network.rpc).fund(network, gas=[identity.account, identity.hot], amounts={identity.account: amount})
-    elif not network.faucet:
+    if not chain.network.faucet:
         raise ConfigError(f"this network has no faucet; send money and the chain's coin to {identity.account}")
-    elif amount is not None:
-        raise ConfigError("the faucet of a shared network gives a fixed amount; leave out --amount")
-    else:
-        use_faucet(chain, identity)
+    with closing(connect_coordinator(chain)) as coordinator:
+        coordinator.use_faucet(account=identity.account, hot_key=identity.hot)
 
 
 def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_hot_key: bool) -> None:

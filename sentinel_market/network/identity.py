@@ -87,7 +87,7 @@ def rotate_hot_key(chain: ChainClient, keystore: Keystore, name: str, *, passwor
     """
     account = chain.vault.get_account(chain.address)
     with keystore.lock(name):
-        hot_key = keystore.next_hot(name, password, light=chain.network.local).address
+        hot_key = keystore.next_hot(name, password).address
         if account.hot_key != hot_key:
             chain.vault.set_hot_key(hot_key, account.hot_key_limit)
         return keystore.rotate(name)

@@ -127,11 +127,6 @@ def _require_same_network(settings: Settings, earlier: Network, network: Network
 
     Two test chains may have the same contract addresses, so the certificates are compared too.
     """
-    if earlier.local:
-        raise ConfigError(
-            f"{settings.home} uses a local network; stop it with `sentinel network down`, or set SENTINEL_HOME to "
-            "another folder"
-        )
     if any(getattr(earlier, name) != getattr(network, name) for name in ("chain_id", "contracts", "certificate")):
         raise ConfigError(
             f"{settings.home} has joined another network, at {host_of(earlier.coordinator or earlier.rpc[0])}; set "

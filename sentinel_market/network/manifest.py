@@ -119,12 +119,10 @@ class Network(Manifest):
     Attributes:
         rpc: The URLs of the chain's nodes. They may contain API keys.
         coordinator: The coordinator's URL.
-        local: Whether this is an ephemeral chain on this machine, with test funds and light keystores.
     """
 
     rpc: Annotated[tuple[_Url, ...], Field(min_length=1)] = field(repr=False)
     coordinator: _Url | None = None
-    local: bool = False
 
     @property
     def uses_rpc_relay(self) -> bool:
@@ -187,7 +185,7 @@ def parse_network(content: bytes, source: str) -> Network:
         ]
         raise ConfigError(
             f"the network file {source} is wrong ({escape_controls('; '.join(problems))}); get it again from the "
-            "network's operator, or start a local network with `sentinel network up`"
+            "network's operator, or start a network with `sentinel network up`"
         ) from None
 
 
@@ -198,7 +196,7 @@ def load_network(path: Path) -> Network:
             return parse_network(file.read(MAX_FILE_BYTES + 1), str(path))
     except FileNotFoundError:
         raise ConfigError(
-            f"there is no network file {path}; start a local network with `sentinel network up`, join one with "
+            f"there is no network file {path}; start a network with `sentinel network up`, join one with "
             "`sentinel join`, or set SENTINEL_NETWORK"
         ) from None
     except OSError as error:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass, field
+from typing import Final
 
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
@@ -20,9 +20,6 @@ from sentinel_market.train.models.base_model import with_config
 from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
 from sentinel_market.train.models.store import is_public_model
 from sentinel_market.utils.errors import ConfigError
-
-if TYPE_CHECKING:  # A job's child process imports this module, and needs no web3.
-    from sentinel_market.network.manifest import Network
 
 DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
 
@@ -66,16 +63,6 @@ class JobPolicy:
         if self.machine is not None and (limit := self.max_bandwidth) is not None:
             speeds = {"uplink": min(self.machine.uplink, limit), "max_downlink": limit}
             object.__setattr__(self, "machine", self.machine.model_copy(update=speeds))
-
-    def for_network(self, network: Network) -> JobPolicy:
-        """Return the policy that applies on a network.
-
-        All accounts of a local network belong to this machine's user. So there every submitter may use private models,
-        unless the owner has named some.
-        """
-        if network.local and not self.private_submitters:
-            return replace(self, private_submitters=(ANY_SUBMITTER,))
-        return self
 
     def for_models(self, submitter: str) -> ModelPolicy:
         """Return what the child process of this submitter's job enforces."""

@@ -526,8 +526,6 @@ class Client:
             online = OnlineListings.from_listings(coordinator.get_listings(), submitter=account)
         recent_jobs = submitter.list_newest_jobs(self.chain, _JOBS_FOR_LOAD)
         admitted = order_by_load(self.chain.registry.list_verifiers(), recent_jobs)
-        if network.local:  # All parties share this machine, so their listings say only who is running.
-            admitted = tuple(sorted(admitted, key=lambda verifier: online.find_verifier(verifier) is None))
         rules = NetworkRules.from_network(network, self.chain.deployment)
         return replace(rules, submitter=account, admitted=admitted, online=online)
 
@@ -583,7 +581,9 @@ class Client:
     def _require_balance(self, quote: Quote) -> None:
         name, account = self.identity.name, self.identity.account
         if (balance := self.chain.token.balance_of(account)) < quote.budget:
-            way_out = f"run `sentinel network faucet {name}`" if self.chain.network.local else f"send more to {account}"
+            way_out = (
+                f"run `sentinel network faucet {name}`" if self.chain.network.faucet else f"send more to {account}"
+            )
             problem = f"the budget is {show_amount(quote.budget)}, and {name} has {show_amount(balance)}; {way_out}"
             raise ConfigError(". ".join([problem, *self.describe_pending_refunds()]).rstrip("."))
 

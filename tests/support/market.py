@@ -16,6 +16,7 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.fees import claim_deposit
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.messages import Message, Signed
 from sentinel_market.train.config.manifest import CheckpointManifest
@@ -45,6 +46,17 @@ DEPOSIT = UNIT // 100
 PRICE = UNIT // 100
 VERIFIER_PRICE = UNIT // 1000
 _LARGE = 1 << 30
+
+
+def open_policy(policy: JobPolicy | None = None) -> JobPolicy:
+    """Return the policy with `--private-for '*'`, unless it names submitters. The tests' models are not public."""
+    policy = policy or JobPolicy()
+    return replace(policy, private_submitters=policy.private_submitters or (ANY_SUBMITTER,))
+
+
+def worker_options(*, policy: JobPolicy | None = None, **options: Any) -> worker_service.WorkerOptions:
+    """Return the options of a worker with an `open_policy`, which does not hold up the end of a test."""
+    return worker_service.WorkerOptions(policy=open_policy(policy), **{"stop_seconds": 5} | options)
 
 
 def make_spec(
@@ -159,7 +171,7 @@ class Market:
         **options: Any,
     ) -> Program:
         """Start a worker. Further arguments are fields of `WorkerOptions`."""
-        settings = worker_service.WorkerOptions(**options)
+        settings = worker_options(**options)
         return self.start(
             party or self.party(), lambda participant: worker_service.serve(participant, settings, trainer), client
         )
@@ -170,7 +182,7 @@ class Market:
         """Admit a verifier, and start it."""
         party = party or self.net.party()
         self.net.admit(party)
-        return self.start(party, lambda participant: verifier_service.serve(participant, policy), client)
+        return self.start(party, lambda participant: verifier_service.serve(participant, open_policy(policy)), client)
 
     def start(
         self, party: Party, serve: Callable[[Participant], None], client: CoordinatorClient | None = None

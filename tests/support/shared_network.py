@@ -34,7 +34,7 @@ class SharedNetwork:
 
     def __init__(self, folder: Path, options: tuple[str, ...]) -> None:
         self.home = folder / "operator"
-        self.folder = self.home / "shared-network"
+        self.folder = self.home / "network"
         self.log = folder / "network-up.log"
         self.port = find_free_port()
         self.url = f"https://127.0.0.1:{self.port}"

@@ -71,7 +71,7 @@ def select_programs(settings: Settings, name: str | None) -> list[str]:
     if not names:
         raise ConfigError(
             f"no worker or verifier has run in {settings.home}; start one with `sentinel join`, or set SENTINEL_HOME "
-            "to its home, which is the subfolder shared-network for the verifiers of `network up --share`"
+            "to its home, which is the subfolder `network` for the verifiers of `network up`"
         )
     return names
 

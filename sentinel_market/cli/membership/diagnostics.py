@@ -109,7 +109,7 @@ def _check_network(chain: ChainClient) -> Iterator[Check]:
     if age > _MAX_HEAD_AGE_SECONDS:
         fix = "the node is behind, or this machine's clock is ahead; set SENTINEL_RPC to another node, or set the clock"
         yield Check("clock", f"the newest block is {age:.0f} s old", fix)
-    elif age < -_MAX_CLOCK_LAG_SECONDS and not chain.network.local:  # A local chain's clock may be moved.
+    elif age < -_MAX_CLOCK_LAG_SECONDS:
         yield Check("clock", f"{-age:.0f} s behind the chain", "turn on this machine's time synchronization")
     else:
         yield Check("clock", "fits the chain's")
@@ -178,11 +178,10 @@ def _check_identity(chain: ChainClient, keystore: Keystore, name: str) -> Iterat
 
 
 def _check_gas(chain: ChainClient, identity: Identity) -> Iterator[Check]:
-    name = identity.name
+    name, has_faucet = identity.name, chain.network.faucet
     needed = gas_reserve(chain)
     for label, address in (("account", identity.account), ("hot key", identity.hot)):
         balance = chain.gas_balance(address)
-        has_faucet = chain.network.local or chain.network.faucet
         fix = f"`sentinel network faucet {name}`" if has_faucet else f"send {format_coin(needed)} coins to {address}"
         yield Check(f"gas of the {label}", f"{format_coin(balance)} coins", "" if balance >= needed else fix)
 

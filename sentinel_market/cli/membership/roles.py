@@ -28,7 +28,7 @@ class RoleOptions:
     """The options of `run worker` and `run verifier`. Amounts are in base units.
 
     Attributes:
-        min_pay: The least pay for an hour. With None it is the usual price of the machine, or 0 on a local network.
+        min_pay: The least pay for an hour. With None it is the usual price of the machine.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
         max_disk_gb: The disk space for base models.
         num_devices, tensor_parallel: See `train.compute.device.Devices`.
@@ -115,26 +115,17 @@ class RoleOptions:
 
 
 def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPolicy:
-    """Measure the machine and its network speed, and return the conditions under which it accepts a job.
-
-    On a local network, a program without a price, a name or a bandwidth limit starts at once, without a measurement.
-    """
+    """Measure the machine and its network speed, and return the conditions under which it accepts a job."""
     from sentinel_market.node.measurement import measure_machine
     from sentinel_market.node.policy import JobPolicy
     from sentinel_market.protocol.costs.hardware import usual_hourly_price
 
-    machine = None
-    hourly_price = 0
     max_disk_bytes = options.max_disk_gb * 10**9
-    is_local = participant.chain.network.local
-    if options.min_pay or options.display_name or options.max_mbps or not is_local:
-        # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
-        machine = measure_machine(participant, reuse=options.role == "verifier", max_disk_bytes=max_disk_bytes)
-        usual_price = 0 if is_local else usual_hourly_price(machine.gpu_bytes)
-        hourly_price = usual_price if options.min_pay is None else options.min_pay
+    # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.
+    machine = measure_machine(participant, reuse=options.role == "verifier", max_disk_bytes=max_disk_bytes)
     return JobPolicy(
         machine=machine,
-        hourly_price=hourly_price,
+        hourly_price=usual_hourly_price(machine.gpu_bytes) if options.min_pay is None else options.min_pay,
         max_stake=options.max_stake,
         private_submitters=options.private_submitters,
         max_disk_bytes=max_disk_bytes,

@@ -10,7 +10,6 @@ import {
   descriptionList,
   keyFigures,
   note,
-  paragraph,
   strong,
   table,
   tabs,
@@ -66,16 +65,6 @@ const ROLES = {
 };
 
 function joinCard(market, commands, { role = "earn" }) {
-  if (market.is_local) {
-    return card(
-      "Local network",
-      {},
-      paragraph("This network runs on one machine with test tokens, and others cannot join it. Submit a job there:"),
-      copyable("sentinel tune MODEL DATA", "the command that submits a job"),
-      paragraph("To run a network that others can join:"),
-      copyable("sentinel network up --share HOST", "the command that shares a network"),
-    );
-  }
   const step = (title, command, help) =>
     element("li", {}, element("h3", {}, title), copyable(command, title), note(help));
   const labels = Object.entries(ROLES).map(([value, { label }]) => [value, label]);

@@ -117,7 +117,7 @@ class ChainClient:
 
     @cached_property
     def label(self) -> str:
-        """A folder name that is unique to these contracts. It changes when a local chain is started anew."""
+        """A folder name that is unique to these contracts. It changes when a test chain is started anew."""
         return f"{self.network.chain_id}-{self.block_hash(0)[2:10]}-{self.market.address[2:10].lower()}"
 
     def block_number(self) -> int:
@@ -145,7 +145,7 @@ def _require_deployment(reader: ChainReader, network: Network) -> None:
     if network.abi_version != abi_version():
         raise ChainMismatchError(
             "the network's contracts do not match this program's ABI; use the version of sentinel that "
-            "deployed them, or start a local network with `sentinel network up`"
+            "deployed them, or start a network with `sentinel network up`"
         )
     chain_id, hosts = read_chain_id(reader.provider), reader.provider.hosts
     if chain_id != network.chain_id:

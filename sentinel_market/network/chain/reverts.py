@@ -32,7 +32,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "NothingToWithdraw": "the account has no balance, and no stake that has finished unbonding; see `sentinel status`",
     "InexactTransfer": "the vault got {received:amount} of {expected:amount}; a fee-on-transfer token cannot be used",
     "ERC20InsufficientBalance": "this needs {needed:amount}, and {sender} has {balance:amount}; send it more (on a "
-    "local network: `sentinel network faucet`)",
+    "test network: `sentinel network faucet`)",
     "ERC20InsufficientAllowance": "this needs {needed:amount}, and the vault's allowance is only {allowance:amount}; "
     "try again, which approves the amount",
     "SafeERC20FailedOperation": "the currency's contract {token} refused the transfer",

@@ -313,7 +313,7 @@ class FallbackProvider(JSONBaseProvider):
         genesis = self.w3.eth.get_block(0)["hash"]
         if self._genesis and genesis != self._genesis:
             raise self.reject_answer(
-                "its genesis block has changed. If a local network was restarted, restart this program "
+                "its genesis block has changed. If a test chain was started anew, restart this program "
                 "too; otherwise set SENTINEL_RPC"
             )
         self._genesis = genesis

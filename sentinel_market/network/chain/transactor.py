@@ -453,7 +453,7 @@ class Transactor:
         if _mentions(error, _NO_FUNDS_PHRASES):
             return TransactionRejectedError(
                 "InsufficientGas",
-                f"cannot {intent}: {self.address} cannot pay for gas; send it some of the chain's coin (on a local "
+                f"cannot {intent}: {self.address} cannot pay for gas; send it some of the chain's coin (on a test "
                 "network: `sentinel network faucet`)",
             )
         return ChainUnavailableError(f"cannot {intent}: the node refused: {error}")

@@ -23,9 +23,9 @@ class NetworkFolder:
     path: Path
 
     @classmethod
-    def in_home(cls, settings: Settings, *, is_local: bool = False) -> NetworkFolder:
-        """Return the folder of a home's shared or local network. It need not exist."""
-        return cls(settings.home / ("local-network" if is_local else "shared-network"))
+    def in_home(cls, settings: Settings) -> NetworkFolder:
+        """Return the folder of a home's network. It need not exist."""
+        return cls(settings.home / "network")
 
     @property
     def coordinator_file(self) -> Path:
@@ -101,11 +101,11 @@ class NetworkFolder:
 
 
 def find_join_line(settings: Settings, network: Network) -> str | None:
-    """Return the line with which others join the network in use, or None if they cannot."""
+    """Return the line with which others join the network in use, or None if it has no coordinator."""
     folder = NetworkFolder.in_home(settings)
     if folder.join_line_file.exists() and folder.holds(network):
         return folder.read_join_line()
-    if network.local or network.coordinator is None:
+    if network.coordinator is None:
         return None
     # `network` has this machine's overrides, such as SENTINEL_CONFIRMATIONS. They must not change the digest.
     return load_network(settings.network_file).join_line(network.coordinator)

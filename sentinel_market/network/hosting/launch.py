@@ -1,8 +1,8 @@
 """Runs the network of `sentinel network up`: a chain, a coordinator, and by default two verifiers of the operator.
 
 The chain is that of `--rpc`, or else an Anvil test chain on this machine. The first start deploys the contracts.
-With a host, the network is *shared*: its coordinator has a public port with TLS, and later starts resume from its
-`NetworkFolder`. Without one it is *local*: it listens on loopback, and its folder is deleted when it stops.
+Later starts resume from the `NetworkFolder`. With a host, the coordinator has a public port with TLS. Without one, it
+serves plain HTTP on loopback.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-import shutil
 import socket
 import sys
 import time
@@ -80,39 +79,36 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
     """Create the home's network if there is none, start it, and stop it at the end.
 
     Args:
-        host: Where others reach this machine, or None for a local network.
+        host: Where others reach this machine, or None to listen on loopback only.
         given: Those fields of `ShareOptions` that the operator has named this time.
     """
-    is_local = host is None
-    folder = NetworkFolder.in_home(settings, is_local=is_local)
+    folder = NetworkFolder.in_home(settings)
     log_dir = settings.home / "logs"
     with ExitStack() as stack:
         stack.enter_context(lock_home(settings.home))
         _require_replaceable(settings)
-        if is_local:
-            stack.enter_context(_forgetting(folder, settings.network_file))
         options = resolve_options(given, folder.read_options())
         url = f"http://{HOST}:{options.port}" if host is None else public_url(host, options)
         address = _listen_address(url, options)
         _wait_for_port(address, options.port)
         password = folder.choose_password(settings)
-        certificate = None if is_local else _prepare_certificate(folder, options)
+        certificate = _prepare_certificate(folder, options)
+        has_tls = host is not None and certificate is not None
 
         anvil = None
         if not options.rpc:
-            anvil = _start_anvil(folder, log_dir / "chain.log", port=options.rpc_port)
+            anvil = _start_anvil(folder, log_dir / "chain.log")
             stack.callback(anvil.stop)
         # Members must pin a self-signed certificate, because no public authority vouches for it.
         pin = certificate if options.is_self_signed else None
         network, verifiers = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
-        network = replace(options.manifest.apply(network), slashing_classes=options.slashing_class, local=is_local)
+        network = replace(options.manifest.apply(network), slashing_classes=options.slashing_class)
 
         # Programs on this machine connect to 127.0.0.1, which no certificate names, so they always pin the certificate.
-        own_url = f"{'http' if certificate is None else 'https'}://{HOST}:{options.port}"
+        own_url = f"{'https' if has_tls else 'http'}://{HOST}:{options.port}"
         network = replace(network, coordinator=url)
         network.save(folder.coordinator_file)
-        # The members of a local network reach its chain directly, so that they can mint money and move its clock.
-        (network if is_local else replace(network.served_at(own_url), certificate=certificate)).save(folder.member_file)
+        replace(network.served_at(own_url), certificate=certificate).save(folder.member_file)
 
         supervisor = stack.enter_context(closing(Supervisor(log_dir / "fork-server.log", _base_environment(folder))))
 
@@ -125,7 +121,7 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
 
         domain = Domain(chain_id=network.chain_id, market=network.contracts["Market"], court=network.contracts["Court"])
         with CoordinatorClient(own_url, domain, certificate=certificate, timeout=5) as coordinator:
-            words = ["coordinator", *_coordinator_arguments(folder, options, address)]
+            words = ["coordinator", *_coordinator_arguments(folder, options, address, has_tls=has_tls)]
             variables = _coordinator_variables(folder, options)
             start("coordinator", words, variables, lambda: _list_online_verifiers(coordinator) is not None)
             flags = [f"--private-for={account}" for account in options.private_for]
@@ -133,9 +129,7 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             variables = _password_variables(password)
             for name, account in verifiers.items():
                 # Each measures the machine before it is online, and would measure half of it beside the other.
-                # On a local network they measure nothing.
-                is_ready = (lambda: True) if is_local else partial(_is_online, coordinator, account)
-                start(name, ["verifier", name, *flags], variables, is_ready)
+                start(name, ["verifier", name, *flags], variables, partial(_is_online, coordinator, account))
 
         write_atomically(folder.options_file, options.model_dump_json(indent=2))
         write_atomically(folder.join_line_file, network.join_line(url) + "\n")
@@ -208,7 +202,7 @@ def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | 
     return leaf_certificate(folder.tls_file.read_bytes())
 
 
-def _start_anvil(folder: NetworkFolder, log_file: Path, *, port: int | None) -> Anvil:
+def _start_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
     """Start the test chain: from its saved state if the contracts are deployed, and otherwise as a new chain."""
     if folder.coordinator_file.exists():
         if not folder.chain_file.exists():
@@ -218,7 +212,7 @@ def _start_anvil(folder: NetworkFolder, log_file: Path, *, port: int | None) -> 
         folder.chain_file.unlink(missing_ok=True)  # The first start did not get far, so nobody has used that chain.
         # With a random chain id, a signature for one network is invalid on all others.
         chain_id = _FIRST_TEST_CHAIN_ID + secrets.randbelow(10**9)
-    anvil = Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file, port=port)
+    anvil = Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)
     anvil.start()
     return anvil
 
@@ -255,11 +249,11 @@ def _prepare_chain(
     return network, bootstrapper.fund_verifiers(network)
 
 
-def _coordinator_arguments(folder: NetworkFolder, options: ShareOptions, address: str) -> list[str]:
+def _coordinator_arguments(folder: NetworkFolder, options: ShareOptions, address: str, *, has_tls: bool) -> list[str]:
     arguments = ["--host", address, "--port", str(options.port), "--dir", str(folder.path / "coordinator")]
     if options.behind_proxy:
         arguments += ["--trusted-proxy", HOST]
-    elif folder.tls_file.exists():
+    elif has_tls:
         arguments += ["--tls-certificate", str(folder.tls_file), "--tls-key", str(folder.tls_file)]
     return arguments if options.blobs is None else [*arguments, "--blobs", options.blobs]
 
@@ -289,26 +283,9 @@ def _password_variables(password: PasswordSource) -> dict[str, str]:
 
 def _require_replaceable(settings: Settings) -> None:
     """Raise ConfigError if the home uses a network that it does not run, and which it would forget."""
-    if not settings.network_file.exists():
-        return
-    network = load_network(settings.network_file)
-    if not network.local and not NetworkFolder.in_home(settings).holds(network):
-        raise ConfigError(f"{settings.network_file} is of another network; choose another SENTINEL_HOME for yours")
-
-
-@contextmanager
-def _forgetting(folder: NetworkFolder, network_file: Path) -> Iterator[None]:
-    """Start with an empty folder, and delete it at the end. The home then uses its shared network again, if any."""
-    earlier = network_file.readlink() if network_file.is_symlink() else None
-    shutil.rmtree(folder.path, ignore_errors=True)  # A killed network has left it behind.
-    try:
-        yield
-    finally:
-        shutil.rmtree(folder.path, ignore_errors=True)
-        if earlier is not None and earlier.exists():
-            _replace_symlink(network_file, earlier)
-        elif network_file.is_symlink():
-            network_file.unlink()
+    file = settings.network_file
+    if file.exists() and not NetworkFolder.in_home(settings).holds(load_network(file)):
+        raise ConfigError(f"{file} is of another network; choose another SENTINEL_HOME for yours")
 
 
 def _replace_symlink(link: Path, target: Path) -> None:

@@ -1,7 +1,7 @@
 """The options of `sentinel network up`: their defaults, and which of them a later start may change.
 
-A shared network stores its options for the next start. In this module, `given` holds only the options that the operator
-has named this time, and `stored` holds those of the last start.
+A network stores its options for the next start. In this module, `given` holds only the options that the operator has
+named this time, and `stored` holds those of the last start.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _FIXED: Final = (
     "confirmations",
 )
 """These options cannot change. They have gone into the deployment, or into its first transactions."""
-_SHARED_ONLY: Final = frozenset({"rpc", "token", "tls_certificate", "tls_key", "behind_proxy", "database", "blobs"})
+_SHARED_ONLY: Final = frozenset({"tls_certificate", "tls_key", "behind_proxy"})
 _TEST_TOKEN_DEFAULTS: Final = {"min_stake": "0.1", "grace_minutes": 20, "slashable_minutes": 40}
 
 
@@ -59,7 +59,6 @@ class ShareOptions(BaseModel):
     """The options of `sentinel network up`, under their own names. The defaults are those for real money.
 
     Attributes:
-        rpc_port: The port of a local network's chain. None chooses one.
         rpc: The endpoints of the chain. Without any, the network has a test chain of its own.
         token: The address of the ERC-20 of stake and pay, or `test`.
         behind_proxy: Whether a reverse proxy does TLS, so that the coordinator serves plain HTTP on loopback.
@@ -81,7 +80,6 @@ class ShareOptions(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     port: int = 8700
-    rpc_port: int | None = None
     rpc: tuple[str, ...] = Field(default=(), repr=False)
     token: str = TEST_TOKEN
     tls_certificate: str | None = None
@@ -119,13 +117,11 @@ class ShareOptions(BaseModel):
 
 
 def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: bool) -> dict[str, Any]:
-    """Add a shared network's options from the environment, and convert names to addresses and paths to absolute ones.
+    """Add the options from the environment, and convert names to addresses and paths to absolute ones.
 
     Raises:
-        UserError: A URL, an address or the name of an identity is wrong, or an option is for the other kind of network.
+        UserError: A URL, an address or the name of an identity is wrong, or an option needs `--share`.
     """
-    if is_shared and "rpc_port" in given:
-        raise ConfigError("--rpc-port is for a local network; leave it out with --share")
     if not is_shared and (misplaced := sorted(given.keys() & _SHARED_ONLY)):
         raise ConfigError(f"{option_flag(misplaced[0])} is for a shared network; add --share HOST")
     from_environment = {
@@ -133,7 +129,7 @@ def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: b
         "database": os.environ.get("SENTINEL_DATABASE"),
         "blobs": os.environ.get("SENTINEL_BLOBS"),
     }
-    options: dict[str, Any] = {name: value for name, value in from_environment.items() if value and is_shared} | given
+    options: dict[str, Any] = {name: value for name, value in from_environment.items() if value} | given
     for url in options.get("rpc", ()):
         if not re.fullmatch("https?://[!-~]+", url):
             raise ConfigError(f"--rpc: {host_of(url)!r} is no URL that starts with http:// or https://")

@@ -4,7 +4,7 @@ During a rotation, `NAME.hot-next.json` is the hot key that is not yet registere
 `NAME.hot-ADDRESS.json`, because it may still hold gas.
 
 The format is Web3 Secret Storage version 3 with scrypt, which any wallet can import. A *light* key decrypts in 0.02 s
-instead of 0.7 s and 256 MiB, and is meant for local networks with test funds.
+instead of 0.7 s and 256 MiB, and is meant for test funds and for random passwords.
 """
 
 from __future__ import annotations

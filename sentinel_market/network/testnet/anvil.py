@@ -22,7 +22,7 @@ from sentinel_market.network.testnet.process import HOST, ChildProcess, wait_unt
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.files import write_atomically
-from sentinel_market.utils.ports import port_error, require_free_port
+from sentinel_market.utils.ports import port_error
 
 BLOCK_SECONDS: Final = 5
 """An empty block is mined this often, so that time passes. A transaction is mined at once."""
@@ -74,17 +74,12 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
 class Anvil:
     """A chain without any funded account. Call `start`, then `tick` several times a second, and `stop` at the end.
 
-    Args:
-        port: By default, a free one of BLOCKED_PORTS.
-
     Attributes:
         url: Its endpoint. It stays the same when the node is started again.
     """
 
-    def __init__(self, state_file: Path, *, chain_id: int, log_file: Path, port: int | None = None) -> None:
-        if port is not None:
-            require_free_port(HOST, port, name="the test chain", option="--rpc-port")
-        free_ports = [port] if port else [blocked for blocked in BLOCKED_PORTS if not port_error(HOST, blocked)]
+    def __init__(self, state_file: Path, *, chain_id: int, log_file: Path) -> None:
+        free_ports = [port for port in BLOCKED_PORTS if not port_error(HOST, port)]
         if not free_ports:
             raise ConfigError(f"the test chain needs one of the ports {BLOCKED_PORTS}; stop a program that uses one")
         self._port = secrets.choice(free_ports)

@@ -96,7 +96,7 @@ class LocalChain:
         key = SigningKey(secrets.token_bytes(32))
         self.give_gas(key.address)
         network = deploy_contracts(self.provider.urls, parameters, key=key)
-        return replace(network, coordinator=coordinator, poll_seconds=POLL_SECONDS, local=True)
+        return replace(network, coordinator=coordinator, poll_seconds=POLL_SECONDS)
 
     def admit(self, network: Network, account: str) -> None:
         """Admit a verifier. The node impersonates the owner, so its key is not needed. The owner needs gas."""

@@ -79,7 +79,7 @@ class NetworkRules:
     def from_network(cls, network: Network, deployment: Deployment) -> NetworkRules:
         """Return the constants of a running network. Its members are left out."""
         return cls(
-            local=network.local,
+            local=False,
             min_stake=deployment.min_stake,
             min_deposit=deployment.min_deposit,
             countersignatures=deployment.countersignatures,

@@ -145,7 +145,7 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
 
     assert "[y/N]" not in member("join", market.line("[::1]"), *options).output
     network = load_network(member.home / "network.json")
-    assert (network.rpc, network.local) == ((f"https://[::1]:{market.port}/rpc",), False)
+    assert network.rpc == (f"https://[::1]:{market.port}/rpc",)
     assert "Nothing was started" in member("join", market.line(), answer="n\n").output
     assert member.status() == before and len(served) == 2
 
@@ -245,7 +245,7 @@ def test_a_wrong_line_gets_a_sentence(
             assert "pip install" not in member("join", impostor.line(), code=2).output
     assert not member.home.exists()
 
-    replace(impostor.network, local=False).save(member.home / "network.json")
+    impostor.network.save(member.home / "network.json")
     assert "has joined another network" in member("join", market.line(), code=2).output
     assert load_network(member.home / "network.json").contracts == impostor.network.contracts
 

@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.network.hosting.home import running_pid, stop_network
+from sentinel_market.network.join import join_network
 from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
 from tests.support.shared_network import COORDINATOR_ONLY
 
@@ -24,20 +26,24 @@ def sentinel(tmp_path: Path) -> Iterator[CommandLine]:
         stop_network(tmp_path / "home")
 
 
-def test_a_local_network_comes_up_and_goes_down(sentinel: CommandLine) -> None:
-    command = ("network", "up", "--detach", "--port", find_free_port())
-    url = sentinel.json(*command)["network"]["coordinator"]
+def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel: CommandLine) -> None:
+    port = find_free_port()
+    command = ("network", "up", "--detach", "--port", port, *COORDINATOR_ONLY, "--verifier", "0x" + "2" * 40)
+    line = sentinel.json(*command)["join_line"]
+    url, digest = line.split("#")
+    assert url == f"http://127.0.0.1:{port}"
+    assert join_network(load_settings({"SENTINEL_HOME": str(sentinel.home / "member")}), line).faucet
     assert "is running already" in sentinel(*command, code=2).output
     assert "which answers" in sentinel("network", "status").output
     status = sentinel.json("network", "status")
-    assert (status["join_line"], len(status["verifiers"])) == (None, 2)
+    assert (status["join_line"], len(status["verifiers"])) == (line, 2)
     assert sentinel.json("network", "reports") == []
     sentinel("network", "admit", STRANGER)
     sentinel("network", "remove", status["verifiers"][0], "--yes")
     assert sentinel.json("network", "admit", status["verifiers"][0], code=3)["error"]["contract_error"] == "WasRemoved"
     assert set(sentinel.json("network", "status")["verifiers"]) == {STRANGER, status["verifiers"][1]}
 
-    sentinel("key", "new", "alice")
+    sentinel("key", "new", "alice", "--light")
     fixes = [check["fix"] for check in sentinel.json("doctor", "alice", "--job", 1, code=2)["checks"] if check["fix"]]
     assert "there is no job 1" in fixes[0] and "`sentinel network faucet alice`" in fixes
     assert any("`sentinel stake deposit alice 0.1`" in fix for fix in fixes)
@@ -56,18 +62,13 @@ def test_a_local_network_comes_up_and_goes_down(sentinel: CommandLine) -> None:
 
     sentinel("network", "down")
     assert not coordinator_answers(url)
-    assert not (sentinel.home / "network.json").is_symlink() and not (sentinel.home / "local-network").exists()
+
+    output = sentinel(*command, "--share", "127.0.0.1:9").output
+    assert f"https://127.0.0.1:9#{digest}" in output and f"forward port 9 to {port}" in output
+    assert sentinel.json("status", "alice")[0]["stake"] == str(10**18)
 
 
-def test_a_public_port_that_needs_forwarding_is_pointed_out(sentinel: CommandLine) -> None:
-    port = find_free_port()
-    command = ("network", "up", "--share", "127.0.0.1:9", "--detach", "--port", port, *COORDINATOR_ONLY)
-    output = sentinel(*command).output
-    assert "Starting the network" in output and f"forward port 9 to {port}" in output
-    assert sentinel.json(*command, code=2)["error"]["message"].startswith("a network of")
-
-
-def test_a_local_network_overwrites_no_other_network_file(sentinel: CommandLine, tmp_path: Path) -> None:
+def test_a_network_overwrites_no_other_network_file(sentinel: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "main.json").write_text("{}")
     command = ("network", "up", "--detach", "--owner", STRANGER)
     assert "main.json" in sentinel(*command, code=2, SENTINEL_NETWORK=str(tmp_path / "main.json")).output

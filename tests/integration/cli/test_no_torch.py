@@ -69,17 +69,17 @@ def run_without_torch(home: Path, exit_codes: dict[str, int]) -> None:
 
 def test_every_other_command_runs_without_torch(home: Path) -> None:
     port = find_free_port()
-    start = {f"network up --detach --rpc-port {find_free_port()} --port {port} {COORDINATOR_ONLY}": 0}
+    start = {f"network up --detach --port {port} {COORDINATOR_ONLY}": 0}
     run_without_torch(home, start)
 
-    network = load_network(home / "network.json")
+    network = load_network(home / "network" / "coordinator.json")
     net = TestNetwork(LocalChain(network.rpc), network, new_key())
     worker, verifier = net.party(stake=4 * UNIT), net.verifier()
     job_id = post_job(net, verifier, [verifier], stake=UNIT)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     case_id = slash(make_report(job_id, verifier, claim), verifier, [net.verifier()])
     rest = {
-        "key new alice": 0,
+        "key new alice --light": 0,
         "key list": 0,
         "key export alice alice.json": 0,
         "key import alice.json --name twin": 0,

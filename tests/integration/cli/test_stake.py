@@ -25,9 +25,14 @@ def net(localnet: LocalNet) -> TestNetwork:
 def sentinel(net: TestNetwork, tmp_path: Path) -> CommandLine:
     net.network.save(tmp_path / "network.json")
     command_line = CommandLine(tmp_path)
-    command_line("key", "new", "alice")
-    command_line("network", "faucet", "alice", "--amount", 100)
+    command_line("key", "new", "alice", "--light")
+    fund_alice(command_line, net)
     return command_line
+
+
+def fund_alice(sentinel: CommandLine, net: TestNetwork) -> None:
+    alice = Keystore(sentinel.home / "keys").get("alice")
+    net.chain.fund(net.network, gas=[alice.account, alice.hot], amounts={alice.account: 100 * UNIT})
 
 
 def open_alice(sentinel: CommandLine, net: TestNetwork) -> Party:
@@ -75,7 +80,9 @@ def test_a_dry_run_needs_no_password_and_sends_nothing(sentinel: CommandLine) ->
     assert (account["wallet"], account["registered_hot_key"]) == (str(100 * UNIT), None)
 
 
-def test_an_interrupted_deposit_is_not_sent_twice(sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_deposit_is_not_sent_twice(
+    sentinel: CommandLine, net: TestNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -84,7 +91,7 @@ def test_an_interrupted_deposit_is_not_sent_twice(sentinel: CommandLine, monkeyp
         sentinel("stake", "deposit", "alice", 60, code=130)
     account = sentinel.json("stake", "deposit", "alice", 60)
     assert account["free_stake"] == account["hot_key_limit"] == str(60 * UNIT)
-    sentinel("network", "faucet", "alice")
+    fund_alice(sentinel, net)
     assert sentinel.json("stake", "deposit", "alice", 60)["free_stake"] == str(120 * UNIT)
 
 

@@ -150,7 +150,7 @@ def test_junk_missing_evidence_and_endless_replays_do_not_jam_the_judge(
 
     # The commands show all that to an admitted verifier.
     settings = Settings(home=tmp_path / "home", network_file=tmp_path / "network.json")
-    replace(market.net.network, coordinator=market.coordinator.url, local=False).save(settings.network_file)
+    replace(market.net.network, coordinator=market.coordinator.url).save(settings.network_file)
     market.net.chain.admit(market.net.network, Keystore(settings.keys_dir).create("vera", PASSWORD, light=True).account)
     sentinel = CommandLine(settings.home)
     monkeypatch.setenv("SENTINEL_NETWORK", str(settings.network_file))

@@ -18,7 +18,7 @@ from sentinel_market.utils.errors import DeviceError
 from tests.integration.programs.checks import assert_complete, assert_exact, dropped_accounts
 from tests.integration.programs.misbehavior import lying_trainer, run_with_faulty_worker
 from tests.support import hostile_code
-from tests.support.market import STAKE, Market, make_spec
+from tests.support.market import STAKE, Market, make_spec, worker_options
 from tests.support.models import load_test_model, write_model
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -122,7 +122,7 @@ def test_a_setting_that_overflows_is_skipped_before_any_claim(
 
 def test_a_worker_whose_device_is_broken_exits(market: Market, model: ModelSection) -> None:
     def serve(participant: Any) -> None:
-        worker_service.serve(replace(participant, devices=Devices("cuda:7")), worker_service.WorkerOptions())
+        worker_service.serve(replace(participant, devices=Devices("cuda:7")), worker_options())
 
     market.post(make_spec(model), [market.start_verifier().party])
     market.start(market.party(), serve)

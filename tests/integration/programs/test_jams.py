@@ -14,7 +14,6 @@ import pytest
 from torch import Tensor
 
 from lab.harness.machines import MACHINES
-from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.policy import JobPolicy
@@ -32,12 +31,12 @@ from sentinel_market.utils.text import short_address
 from tests.integration.programs.checks import assert_complete, dropped_accounts, paid_steps, read_wait
 from tests.integration.programs.misbehavior import hanging_trainer
 from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import DEPOSIT, STAKE, Market, Program, make_spec, run_market
+from tests.support.market import DEPOSIT, STAKE, Market, Program, make_spec, run_market, worker_options
 from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows
 from verifier.collector import SECOND_COPY
 from verifier.timeouts import LOST_CONTACT
-from worker.service import WorkerOptions, serve
+from worker.service import serve
 from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
@@ -131,7 +130,7 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
     market.wait_until(lambda: len(market.client.get_listings()) == 5)
     settings = Settings(home=tmp_path, network_file=tmp_path / "network.json", password=PasswordSource(value="x"))
     network = replace(market.net.network, coordinator=market.coordinator.url)
-    replace(network, local=False).save(settings.network_file)
+    network.save(settings.network_file)
     account = Keystore(settings.keys_dir).create("sam", "x", light=True).account
     market.net.chain.fund(network, gas=[account], amounts={account: UNIT})
 
@@ -208,7 +207,7 @@ def test_a_worker_is_told_that_a_second_copy_of_its_key_runs(
         market.wait_until(has_begun.is_set)
         market.start(
             party,
-            lambda copy: serve(replace(copy, directory=tmp_path / "copy"), WorkerOptions(), hanging_trainer(1, wake)),
+            lambda copy: serve(replace(copy, directory=tmp_path / "copy"), worker_options(), hanging_trainer(1, wake)),
         )
         market.wait_until(lambda: market.messages(job_id, UpdateMessage))
         is_overtaken.set()
@@ -226,8 +225,6 @@ def test_a_worker_that_is_stopped_finishes_its_round_and_keeps_its_deposit(marke
     spec = make_spec(model, steps=20, rounds=RoundsSection(steps=4))
     job_id = market.post(spec, [market.start_verifier().party])
     party = market.party()
-    # On a local network, a worker that is stopped does not wait for the end of a slow round.
-    party = replace(party, chain=ChainClient.connect(replace(market.net.network, local=False), key=party.key))
 
     class StoppedEarly(StageTrainer):
         def load_weights(self, weights: Tensor) -> None:
@@ -238,8 +235,7 @@ def test_a_worker_that_is_stopped_finishes_its_round_and_keeps_its_deposit(marke
                 time.sleep(1)  # The first step is uploaded meanwhile. Then the worker sees that it has left.
             super().load_weights(weights)
 
-    policy = JobPolicy(private_submitters=(market.submitter.account,))
-    leaver = market.start_worker(party, trainer=StoppedEarly, policy=policy)
+    leaver = market.start_worker(party, trainer=StoppedEarly, stop_seconds=None)
     market.wait_until(lambda: not leaver.thread.is_alive())
     assert not market.job(job_id).holders
     assert not (leaver.participant.directory / job_id).exists()

@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.throttle import Throttle
 from tests.integration.programs.test_prices import make_policy
 from tests.support.localnet import LocalNet
-from tests.support.market import STAKE, Market, Program, make_spec, run_market
+from tests.support.market import STAKE, Market, Program, make_spec, open_policy, run_market, worker_options
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -57,7 +57,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
             return put_blob(*args, **options)
 
         def start_worker() -> Program:
-            options = worker_service.WorkerOptions(policy=policy)
+            options = worker_options(policy=policy)
             return market.start(
                 party, lambda own: worker_service.serve(replace(own, pause_switch=switch), options, Trainer), client
             )
@@ -114,7 +114,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
 def test_a_paused_verifier_refuses_new_jobs(market: Market, model: ModelSection, tmp_path: Path) -> None:
     party, switch = market.verifier(), PauseSwitch(tmp_path / "paused")
     switch.pause()
-    market.start(party, lambda own: verifier_service.serve(replace(own, pause_switch=switch)))
+    market.start(party, lambda own: verifier_service.serve(replace(own, pause_switch=switch), open_policy()))
     job_id = market.post(make_spec(model), [party])
 
     market.wait_until(lambda: any(seen.status.state == "refused" for seen in market.client.get_statuses(job_id)))

@@ -46,7 +46,7 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
     market.wait_until(lambda: len(market.client.get_listings()) == 5)
     settings = Settings(home=tmp_path, network_file=tmp_path / "network.json", password=PasswordSource(value="x"))
     network = replace(market.net.network, coordinator=market.coordinator.url)
-    replace(network, local=False).save(settings.network_file)
+    network.save(settings.network_file)
     account = Keystore(settings.keys_dir).create("sam", "x", light=True).account
     market.net.chain.fund(network, gas=[account], amounts={account: UNIT})
 

@@ -85,8 +85,8 @@ def market(tmp_path: Path) -> Iterator[Market]:
 
 
 def share_network(market: Market) -> str:
-    """Replace the local coordinator by that of a shared test network, and return its join line."""
-    network = replace(market.net.network, local=False, faucet=True)
+    """Replace the coordinator by one that has a faucet, and return its join line."""
+    network = replace(market.net.network, faucet=True)
     market.client.close()
     market.coordinator.stop()
     market.coordinator = RunningCoordinator(network, market.directory / "shared")

@@ -64,7 +64,7 @@ class Submitter:
         return self.market.chain.token.balance_of(self.client.identity.account)
 
     def use_network(self, *, local: bool) -> None:
-        network = replace(self.market.net.network, coordinator=self.coordinator.url, local=local)
+        network = replace(self.market.net.network, coordinator=self.coordinator.url)
         network.save(load_settings().network_file)
         self.client.close()
 

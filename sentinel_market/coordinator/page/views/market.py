@@ -103,7 +103,6 @@ class MarketView:
     """The front page. `listings` and `open_jobs` may be shorter than the counts say.
 
     Attributes:
-        is_local: Whether the chain is a throwaway chain on the coordinator's machine.
         slashable_seconds: How long a worker can still be reported after it has left a job.
         fee_bps: The coordinator's fee, in basis points of the pay.
         contracts: The address of each contract, by its name.
@@ -114,7 +113,6 @@ class MarketView:
         names: The names that owners have chosen, by account.
     """
 
-    is_local: bool
     has_faucet: bool
     symbol: str
     min_stake: str
@@ -170,7 +168,6 @@ def build_market_view(
     verifiers = [listing for listing in ranked if listing.role == "verifier"]
     shown = workers[:_LISTINGS_PER_ROLE] + verifiers[:_LISTINGS_PER_ROLE]
     return MarketView(
-        is_local=network.local,
         has_faucet=network.faucet,
         symbol=network.symbol,
         min_stake=show_amount(deployment.min_stake),

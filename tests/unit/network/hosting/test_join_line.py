@@ -15,7 +15,7 @@ from sentinel_market.utils.settings import load_settings
 from tests.unit.network.chain.test_files_and_errors import NETWORK
 
 URL = "https://market.invalid"
-SHARED = replace(NETWORK, local=False, certificate=None)
+SHARED = replace(NETWORK, certificate=None)
 
 
 @pytest.fixture(autouse=True)
