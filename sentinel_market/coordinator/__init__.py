@@ -3,7 +3,7 @@
 Clients verify digests and signatures themselves, but trust the coordinator for availability and confidentiality. By
 default they also read the chain through it, so it can lie to them about the chain. See docs/security.md.
 
-A request passes through `gateway` (limits), `api` (routes) and `services` (logic) to `database` and `storage`.
-`history` indexes the chain. `page` is the public web page, and `static` has its JavaScript.
+A request passes through `gateway` (rate limits), `api` (routes) and `services` (logic) to `database` and `storage`.
+`history` indexes the chain's events, `page` and `static` are the web page, and `wheel.py` packs the release.
 Start reading at `app.py`, then `api/jobs.py`.
 """

@@ -1,4 +1,4 @@
-"""Builds the coordinator's FastAPI application, which `server.py` runs.
+"""Build the coordinator's FastAPI application, which `server.py` runs.
 
 It joins the routes of `api` and `page`, starts the background tasks, and turns each expected error into a response with
 one sentence of plain text.
@@ -56,9 +56,9 @@ def get_openapi_schema() -> dict[str, Any]:
 
 
 def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
-    """Return the application.
+    """Create the application.
 
-    While it runs, background tasks delete expired data, follow the chain, and listen for what other coordinators write
+    While it runs, background tasks delete expired data, follow the chain, and listen for other coordinators' writes
     to a shared database.
 
     Args:

@@ -1,4 +1,4 @@
-"""Runs a coordinator under uvicorn. The command line (`cli/coordinator.py`) starts it.
+"""Run a coordinator under uvicorn. `cli/coordinator.py` starts it.
 
 uvicorn does not accept the connections itself. `gateway.connections.Listener` accepts them, applies the connection
 limits and TLS, and then hands each connection to uvicorn's HTTP protocol.
@@ -135,7 +135,7 @@ def _hide_cancelled_requests(record: logging.LogRecord) -> bool:
 
 
 def _fit_open_file_limit(settings: GatewaySettings) -> GatewaySettings:
-    """Raise the limit of open files, or else allow fewer connections. A connection needs a socket and a file."""
+    """Raise RLIMIT_NOFILE, or else lower the connection limit. A connection needs a socket and a file."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = 2 * settings.max_connections + _SPARE_FILES
     if soft == resource.RLIM_INFINITY or soft >= needed:

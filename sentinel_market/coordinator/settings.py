@@ -17,7 +17,7 @@ IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 @dataclass(frozen=True, kw_only=True)
 class CoordinatorSettings:
-    """Where a coordinator keeps its data, and how much it accepts.
+    """The storage backends and the quotas of a coordinator.
 
     The storage limits of a job follow from its own plan (see `storage/limits.py`), and these settings cap them.
 
@@ -30,7 +30,7 @@ class CoordinatorSettings:
         max_blob_bytes: The size limit of one blob.
         max_job_bytes: The storage limit of one job.
         max_job_messages: The maximum number of messages in one job.
-        max_unaccepted_job_bytes: What a submitter may upload before a job's acceptance: its data and a checkpoint.
+        max_unaccepted_job_bytes: The upload quota of a job before its acceptance, for its data and a checkpoint.
         max_unaccepted_account_bytes: The same for all unaccepted jobs of one submitter.
         max_unaccepted_bytes: The same for all unaccepted jobs. It does not apply to small jobs.
         min_free_bytes: A blob is refused if it would leave less free disk space. This keeps room for messages.

@@ -1,4 +1,4 @@
-"""Packs the running program into the wheel that the coordinator serves to its members.
+"""Pack the running program into the wheel that the coordinator serves to its members.
 
 A checkout, an installation and the Docker image hold the same files, so they give the same bytes, without a build
 backend or a network. The folder `project` links to pyproject.toml and the license, so that the package has them.

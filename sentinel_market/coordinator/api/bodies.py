@@ -1,4 +1,4 @@
-"""Streams the bodies of requests and responses for the routes, with limits on their size and their time.
+"""Stream request and response bodies, with size limits and timeouts.
 
 The limits keep a slow or hostile client from holding the coordinator's memory and open files. FastAPI reads a body
 parameter before it runs any dependency, and without a deadline. So a route takes a `BodyDep` instead, and reads it
@@ -34,7 +34,7 @@ class RequestBody:
 
     @property
     def size(self) -> int:
-        """The declared size in bytes. The HTTP server has checked the header, and lets no more bytes through."""
+        """The Content-Length in bytes. The HTTP server has validated the header, and enforces it."""
         headers = self._request.headers
         if "transfer-encoding" in headers or "content-length" not in headers:
             raise HTTPException(411, "the request must state the size of its body in Content-Length")
@@ -46,7 +46,7 @@ class RequestBody:
             raise HTTPException(413, f"the body has {self.size:,} bytes, and the limit is {max_bytes:,}")
 
     async def stream(self) -> AsyncIterator[bytes]:
-        """Yield the chunks, unless the client is too slow or hangs up. The caller must bound `size`."""
+        """Yield the body's chunks. A slow client times out with 408. The caller must bound `size`."""
         deadline = _TransferDeadline(self._request.app.state.coordinator.settings.idle_seconds)
         has_more = True
         while has_more:
@@ -82,7 +82,7 @@ BodyDep = Annotated[RequestBody, Depends(_get_body)]
 
 
 class BlobResponse(Response):
-    """Streams a blob (a stored file of a job) as fast as the client reads it. A client that is too slow is cut off."""
+    """Streams a blob with backpressure, and disconnects a client that reads too slowly."""
 
     def __init__(self, coordinator: Coordinator, access: JobAccess, digest: str, *, size: int) -> None:
         super().__init__(media_type="application/octet-stream", headers={"Content-Length": str(size)})
@@ -124,14 +124,14 @@ async def _wait_for_disconnect(receive: Receive) -> None:
 
 
 class _TransferDeadline:
-    """Ends a transfer that is silent for `idle_seconds`, or that is slower than MIN_BYTES_PER_SECOND on average."""
+    """An idle timeout, combined with a minimum average throughput of MIN_BYTES_PER_SECOND."""
 
     def __init__(self, idle_seconds: float) -> None:
         self._idle_seconds = idle_seconds
         self._ends_at = time.monotonic() + idle_seconds
 
     def extend(self, num_bytes: int) -> None:
-        """Move the deadline by the time that these bytes may take at the minimum speed."""
+        """Extend the deadline by the transfer time of these bytes at the minimum throughput."""
         self._ends_at += num_bytes / MIN_BYTES_PER_SECOND
 
     def timeout(self) -> asyncio.Timeout:

@@ -1,4 +1,4 @@
-"""Caches the *views* (JSON responses) of the web page and the history, and limits the time spent on building them.
+"""Cache the *views* (JSON responses) of the web page and the history, within a time budget for building them.
 
 Anybody can ask for a view, and building one reads the chain and the database. The time budget keeps visitors from
 slowing down the jobs. `page/routes.py` has one cache for each kind of view. See decision 0049 in docs/decisions.
@@ -40,12 +40,12 @@ class _CachedResponse:
 
 
 class ViewCache:
-    """Caches the responses for one kind of view. It runs on one event loop.
+    """An LRU cache of the responses for one kind of view. It belongs to one event loop.
 
     One thread builds the views. It has a budget of BURST_SECONDS, which refills by TIME_SHARE seconds each second.
 
     Args:
-        max_age: A response is used for this many seconds.
+        max_age: The time to live of a response, in seconds.
     """
 
     def __init__(self, max_age: float) -> None:
@@ -69,7 +69,7 @@ class ViewCache:
         return max(0, self._budget_full_at - time.monotonic()) * TIME_SHARE
 
     def _find_usable(self, key: Hashable) -> _CachedResponse | None:
-        """Return a cached response that is new enough. Once half of the budget is used, older ones are accepted."""
+        """Return a fresh cached response. Once half of the budget is used, a stale one is accepted too."""
         max_age = _MAX_STALE_SECONDS if self._used_budget_seconds > BURST_SECONDS / 2 else self._max_age
         cached = self._responses.get(key)
         if cached is None or time.monotonic() - cached.built_at > max_age:

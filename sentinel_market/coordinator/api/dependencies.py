@@ -1,4 +1,4 @@
-"""The dependencies and the parameters that the routes share.
+"""FastAPI dependencies and parameter types that the routes share.
 
 Every dependency is a coroutine, because FastAPI would send a plain function to a thread for each request. Resolving one
 still costs CPU time, so those that authorize a sender call the getters themselves.
@@ -55,7 +55,7 @@ ContextDep = Annotated[RequestContext, Depends(get_context)]
 async def authenticate(
     credentials: Annotated[HTTPAuthorizationCredentials | None, Depends(_BEARER)], request: Request
 ) -> AccessToken:
-    """Return the bearer token of a request. Its signer's right to act for its account is not checked yet."""
+    """Parse and verify a request's bearer token. The caller must check that its signer may act for its account."""
     coordinator = await get_coordinator(request)
     text = credentials.credentials if credentials else ""
     try:

@@ -1,4 +1,4 @@
-"""The HTTP routes by which machines and jobs find each other. The logic is in `services/directory.py`.
+"""The discovery routes: listings, open jobs and the speed test. The logic is in `services/directory.py`.
 
 Anybody may read the listings and the open jobs. Only a worker with stake or an admitted verifier may publish a listing,
 or run a speed test.
@@ -81,7 +81,7 @@ async def get_open_jobs(
 
 @router.post("/speed-test", status_code=204, responses=errors(401, 403, *BODY_ERRORS), openapi_extra=BINARY_BODY)
 async def post_speed_test(*, account: _MachineAccount, gateway: GatewayDep, context: ContextDep, body: BodyDep) -> None:
-    """Read and drop the bytes with which a worker or a verifier measures its uplink."""
+    """Discard the body, so that a worker or a verifier can measure its upload bandwidth."""
     body.require_at_most(MAX_SPEED_TEST_BYTES)
     gateway.admit_speed_test(context, account, body.size)
     async for _ in body.stream():

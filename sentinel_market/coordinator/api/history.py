@@ -1,4 +1,4 @@
-"""The HTTP routes by which the commands read the event index. Anybody may use them, as anybody may read the chain."""
+"""The routes of the event index. They need no access token, because the chain is public too."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def get_job_page(
 
 @router.get("/verifiers", response_model=VerifierHistories)
 async def get_verifier_histories(coordinator: CoordinatorDep, cache: _CacheDep) -> Response:
-    """Return what each admitted verifier has done in all jobs."""
+    """Return the track record of each admitted verifier, over all jobs."""
     await coordinator.indexer.refresh()
     admitted = await coordinator.chain.list_verifiers(FRESH)
 

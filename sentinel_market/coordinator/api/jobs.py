@@ -42,7 +42,7 @@ _UPLOAD_ERRORS = _PARTY_ERRORS | errors(*BODY_ERRORS)
 
 
 class _RequireRole:
-    """A dependency that admits the senders with one of these roles in the job, at the rate limit of their accounts."""
+    """A dependency that requires one of these roles in the job, and applies the account's rate limit."""
 
     def __init__(self, roles: Collection[Role]) -> None:
         self._roles = roles
@@ -57,7 +57,7 @@ class _RequireRole:
 async def _require_status_reader(job: JobId, token: TokenDep, request: Request) -> Job:
     coordinator = await get_coordinator(request)
     chain_job = await coordinator.authorizer.require_status_reader(await coordinator.jobs.find_job(job), token)
-    # A worker's key is authorized whichever account its token names, so the key is what is counted.
+    # A worker's key is authorized whichever account its token names, so the rate limit applies to the key.
     await _admit_party(request, token.signer)
     return chain_job
 
@@ -167,7 +167,7 @@ async def start_signed_upload(
     digest: _BlobDigest,
     size: Annotated[int, Query(ge=0, lt=2**53, description="The size of the blob in bytes.")],
 ) -> SignedUpload | Response:
-    """Return a signed URL with which a large blob goes straight to S3."""
+    """Return a presigned URL for uploading a large blob directly to S3."""
     async with _storing(coordinator, access):
         return await coordinator.blobs.start_signed_upload(access, digest, size=size) or Response(status_code=204)
 
@@ -179,14 +179,14 @@ async def finish_signed_upload(
     coordinator: CoordinatorDep,
     upload: Annotated[Digest, Path(description="The `name` that came with the signed URL.")],
 ) -> None:
-    """Check and store the blob that was put to a signed URL."""
+    """Verify the digest of a blob that was uploaded to a presigned URL, and store it."""
     with coordinator.jobs.count_request(access):
         await coordinator.blobs.finish_signed_upload(access, upload)
 
 
 @router.get("/jobs/{job}/file", responses=errors(404, 422))
 async def get_job_file(*, job: JobId, coordinator: CoordinatorDep) -> Response:
-    """Return the job file, byte for byte as the job's terms on the chain name it."""
+    """Return the job file, whose digest is in the job's terms on the chain."""
     file = await asyncio.to_thread(coordinator.database.jobs.get_file, job)
     if file is None:
         raise HTTPException(404, "nobody has uploaded the file of this job")
@@ -235,7 +235,7 @@ async def _require_blob_size(coordinator: Coordinator, access: JobAccess, digest
 
 @contextlib.asynccontextmanager
 async def _storing(coordinator: Coordinator, access: JobAccess) -> AsyncIterator[None]:
-    """Count a request that stores something. If the workers' space is full, make room for the sender's next try."""
+    """Count an upload as in progress. If the workers' quota is full, evict a former worker's blobs for the retry."""
     with coordinator.jobs.count_request(access):
         try:
             yield

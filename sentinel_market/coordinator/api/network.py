@@ -51,7 +51,7 @@ async def get_manifest(gateway: GatewayDep) -> Response:
 
 @router.post("/faucet", status_code=204, responses=errors(404, *BODY_ERRORS), openapi_extra=json_body(FaucetRequest))
 async def post_faucet(*, gateway: GatewayDep, context: ContextDep, body: BodyDep) -> None:
-    """Give test money and gas. Only a test network has a faucet."""
+    """Send test tokens and gas to an account. Only a test network has a faucet."""
     if gateway.faucet is None:
         raise HTTPException(404, "this network has no faucet; ask its operator how to get its currency")
     gateway.charge_address(context, _FAUCET_COST)

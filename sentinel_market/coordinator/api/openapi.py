@@ -1,4 +1,4 @@
-"""Describes the errors and the bodies of the routes, and builds the OpenAPI schema."""
+"""Build the OpenAPI schema, with the error responses and request bodies of the routes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ERRORS: Final = {
     503: "The coordinator cannot read the chain.",
     507: "The coordinator's storage is full or has failed.",
 }
-"""What each error status means. The body of an error is one sentence of plain text."""
+"""The description of each error status. The body of an error is one sentence of plain text."""
 BODY_ERRORS: Final = (400, 408, 411, 413, 422)
 """The errors of every route that reads a body."""
 BINARY: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}

@@ -1,4 +1,4 @@
-"""The route from which members install the program."""
+"""The route that serves the network's release as a wheel, for `pip install`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SQL queries that account for blobs, whose bytes are in the blob store.
+"""SQL queries for the quota accounting of blobs, whose bytes are in the blob store.
 
 The party that first uploads a blob is *charged*: its size counts against that party's quota. An upload to S3 with a
 presigned URL is charged in advance, by a reservation.
@@ -20,13 +20,13 @@ from sentinel_market.coordinator.storage.blob_store import StagedUpload
 from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
 from sentinel_market.protocol.costs.storage import Usage
 
-_DELETIONS_AT_ONCE: Final = 1000
+_DELETE_BATCH_SIZE: Final = 1000
 _SELECT_BLOB: Final = select(BLOBS).where(BLOBS.c.job == bindparam("job"), BLOBS.c.digest == bindparam("digest"))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reservation:
-    """The space that a party holds for a blob while it uploads the blob to a signed URL."""
+    """The quota that a party holds for a blob while it uploads to a presigned URL."""
 
     staged: StagedUpload
     digest: str
@@ -68,7 +68,7 @@ class BlobRepository:
         """Charge a party for a blob, unless the job has it already. This replaces the reservation of `staged`.
 
         Raises:
-            StorageLimitError: The party may store no more.
+            StorageLimitError: The party's quota is exhausted.
         """
         key = {"job": job_id, "digest": digest}
         usage = Usage(size, messages=0)
@@ -84,12 +84,12 @@ class BlobRepository:
             charge_party(connection, job_id, party, usage=usage)
 
     def delete(self, job_id: str, digests: Sequence[str]) -> None:
-        """Forget blobs, and give their space back to their uploaders."""
+        """Delete the rows of blobs, and release their uploaders' quota."""
         with self._engine.begin() as connection:
             lock_submitter(connection, job_id)
             freed: Counter[Party] = Counter()
-            for start in range(0, len(digests), _DELETIONS_AT_ONCE):
-                is_listed = BLOBS.c.digest.in_(digests[start : start + _DELETIONS_AT_ONCE])
+            for start in range(0, len(digests), _DELETE_BATCH_SIZE):
+                is_listed = BLOBS.c.digest.in_(digests[start : start + _DELETE_BATCH_SIZE])
                 for row in connection.execute(delete(BLOBS).where(BLOBS.c.job == job_id, is_listed).returning(BLOBS)):
                     freed[Party(Role(row.role), row.party)] += row.size
             for uploader, size in freed.items():
@@ -113,10 +113,10 @@ class BlobRepository:
     def add_reservation(
         self, job_id: str, party: Party, reservation: Reservation, *, limits: StorageLimits, expires_at: int
     ) -> None:
-        """Charge a party for a signed upload before it begins.
+        """Reserve a party's quota for a presigned upload.
 
         Raises:
-            StorageLimitError: The party may store no more.
+            StorageLimitError: The party's quota is exhausted.
         """
         usage = Usage(reservation.size, messages=0)
         new_row = insert(UPLOADS).values(
@@ -150,13 +150,13 @@ class BlobRepository:
             return Reservation(staged=StagedUpload(name, row.upload_id), digest=row.digest, size=row.size)
 
     def delete_reservation(self, staged: StagedUpload) -> None:
-        """Forget an upload whose bytes are deleted, and give its space back."""
+        """Delete the row of an upload whose bytes are gone, and release its quota."""
         with self._engine.begin() as connection:
             _release_reserved_space(connection, staged)
             connection.execute(delete(UPLOADS).where(UPLOADS.c.name == staged.name))
 
     def list_expired_uploads(self, *, now: int, limit: int) -> list[StagedUpload]:
-        """Return signed uploads that were not finished in time."""
+        """Return the presigned uploads that were not finished in time."""
         query = select(UPLOADS.c.name, UPLOADS.c.upload_id).where(UPLOADS.c.expires_at < now).limit(limit)
         with self._engine.begin() as connection:
             return [StagedUpload(name, upload_id) for name, upload_id in connection.execute(query)]

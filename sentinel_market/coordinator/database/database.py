@@ -1,4 +1,4 @@
-"""Opens the coordinator's database, and groups its SQL queries into one repository object for each subject."""
+"""Open the coordinator's database, and group its SQL queries into repositories."""
 
 from __future__ import annotations
 

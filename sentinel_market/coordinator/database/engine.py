@@ -1,4 +1,4 @@
-"""Opens SQLite or PostgreSQL, migrates the tables, and runs the transactions of the other modules in this package.
+"""Open SQLite or PostgreSQL, migrate the schema, and run transactions.
 
 SQLite serves one coordinator, through one connection behind a lock. PostgreSQL can serve several coordinators.
 """
@@ -21,7 +21,7 @@ from sentinel_market.utils.files import sqlite_os_error
 
 
 class DatabaseEngine:
-    """Hides the differences between SQLite and PostgreSQL. Threads may share it.
+    """A thread-safe wrapper of an SQLAlchemy engine, which hides the differences between SQLite and PostgreSQL.
 
     psycopg is optional, so the module `postgres` is imported only when it is needed.
 
@@ -73,7 +73,7 @@ class DatabaseEngine:
 
     @contextmanager
     def begin(self) -> Iterator[Connection]:
-        """Run a transaction. It is on the disk when the block ends. On SQLite, one runs at a time."""
+        """Run a transaction, which is durable when the block ends. On SQLite, transactions are serialized."""
         if self._sqlite_connection is None:
             with self._engine.begin() as connection:
                 yield connection
@@ -90,7 +90,7 @@ class DatabaseEngine:
         self._engine.dispose()
 
     def notify(self, connection: Connection, notification: Notification) -> None:
-        """Tell the other coordinators of a write when the transaction commits."""
+        """Send a NOTIFY to the other coordinators, which is delivered when the transaction commits."""
         if self.is_shared:
             from sentinel_market.coordinator.database import postgres
 

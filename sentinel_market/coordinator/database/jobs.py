@@ -62,7 +62,7 @@ class JobRepository:
             return list(connection.scalars(select(JOBS.c.job).where(JOBS.c.file.is_not(None))))
 
     def mark_accepted(self, job_id: str) -> None:
-        """Note that a job no longer counts against the limits for unaccepted jobs."""
+        """Mark a job as accepted, which exempts it from the quotas for unaccepted jobs."""
         with self._engine.begin() as connection:
             connection.execute(update(JOBS).where(JOBS.c.job == job_id).values(is_accepted=True))
 

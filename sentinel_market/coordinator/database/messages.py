@@ -32,7 +32,7 @@ from sentinel_market.protocol.messages import (
 )
 
 _JSON_OVERHEAD_BYTES: Final = 256
-"""This bounds what a page needs besides the texts: once for its own fields, and once for each signature."""
+"""An upper bound on a page's JSON besides the texts: once for its own fields, and once for each signature."""
 
 # These statements run in every training step. They are built once, because building costs more than running them.
 _IS_IN_JOB: Final = MESSAGES.c.job == bindparam("job")
@@ -80,7 +80,7 @@ class MessageRepository:
         """Append a message to its job's feed, unless it is there.
 
         Raises:
-            StorageLimitError: The author may store no more.
+            StorageLimitError: The author's quota is exhausted.
         """
         job_id = signed.message.job
         usage = Usage(size=len(signed.envelope.text), messages=1)
@@ -138,11 +138,11 @@ class MessageRepository:
         Returns:
             The digests of the detached blobs that no other message names.
         """
-        return self._release(job_id, [_HAS_EXPIRING_BLOB & is_passed for is_passed in _select_passed(cursors)])
+        return self._release(job_id, [_HAS_EXPIRING_BLOB & is_before for is_before in _select_steps_before(cursors)])
 
     def release_updates(self, job_id: str, cursors: Sequence[int]) -> list[str]:
         """Like `release_tensors`, for the updates of the steps before these cursors."""
-        return self._release(job_id, [(MESSAGES.c.kind == "update") & passed for passed in _select_passed(cursors)])
+        return self._release(job_id, [(MESSAGES.c.kind == "update") & old for old in _select_steps_before(cursors)])
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
         """Like `release_tensors`, for the manifests of the votes with fewer steps. Those in `kept` stay attached."""
@@ -160,8 +160,8 @@ class MessageRepository:
             return [digest for digest in released if not _is_blob_used(connection, job_id, digest)]
 
 
-def _select_passed(cursors: Sequence[int]) -> list[ColumnElement[bool]]:
-    """Return for each replica the condition that a message is about a step before its cursor."""
+def _select_steps_before(cursors: Sequence[int]) -> list[ColumnElement[bool]]:
+    """Return one SQL condition per replica, which selects the messages of the steps before its cursor."""
     return [(MESSAGES.c.replica == replica) & (MESSAGES.c.cursor < cursor) for replica, cursor in enumerate(cursors)]
 
 

@@ -1,4 +1,4 @@
-"""What a coordinator tells the others on its database when it commits a write, so that they need no query to see it."""
+"""The NOTIFY payloads with which coordinators on a shared database announce their writes, to save a query."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The code for PostgreSQL only. `engine.py` imports it when the operator gives a database URL.
+"""PostgreSQL support. `engine.py` imports it lazily, because psycopg is optional.
 
 Several coordinators may share such a database. With LISTEN and NOTIFY, they tell each other of each new message and
 status, so that all of them can answer their readers from memory.
@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ConfigError
 
 _CHANNEL: Final = "sentinel_writes"
 _NOTIFY: Final = text(f"SELECT pg_notify('{_CHANNEL}', :payload)")
-_SCHEMA_LOCK: Final = 0x53454E54  # Any number would do that all coordinators agree on.
+_SCHEMA_LOCK: Final = 0x53454E54  # An arbitrary id for the advisory lock.
 _DEFAULT_PARAMETERS: Final = {
     "connect_timeout": "10",
     # A machine that vanishes closes no connection. These settings let each side notice that within half a minute.
@@ -55,7 +55,7 @@ def _parse_url(address: str) -> URL | None:
 
 
 def describe_failure(engine: Engine, error: BaseException | None) -> str:
-    """Return one sentence for a database that cannot be used."""
+    """Format a connection error as one sentence, without the password."""
     first_line = str(error).partition("\n")[0]
     reason = first_line.rpartition("failed: ")[2].removeprefix("FATAL:").strip()
     name = engine.url.set(drivername="postgresql", query={}).render_as_string(hide_password=True)
@@ -63,12 +63,12 @@ def describe_failure(engine: Engine, error: BaseException | None) -> str:
 
 
 def lock_schema(connection: Connection) -> None:
-    """Wait until no other coordinator is migrating the tables. The lock ends with the transaction."""
+    """Take the advisory lock that serializes migrations. It is released with the transaction."""
     connection.execute(text(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK})"))
 
 
 def notify(connection: Connection, notification: Notification) -> None:
-    """Tell all coordinators of a write, at the moment at which the transaction is committed."""
+    """Send a NOTIFY, which all coordinators receive when the transaction commits."""
     connection.execute(_NOTIFY, {"payload": encode_notification(notification)})
 
 

@@ -42,13 +42,13 @@ class HeldOutLoss:
 
 
 class ProgressRepository:
-    """Reads how far the jobs have come. Each method is one transaction."""
+    """Reads the losses, votes and findings of jobs from their feeds. Each method is one transaction."""
 
     def __init__(self, engine: DatabaseEngine) -> None:
         self._engine = engine
 
     def list_training_losses(self, job_id: str, max_points: int) -> list[tuple[int, float]]:
-        """Return evenly spaced points of the loss curve.
+        """Return the training loss curve, downsampled to evenly spaced points.
 
         A point is the number of steps of all replicas so far, and their mean loss in millionths of a nat. If a step
         was done twice, the later loss counts.

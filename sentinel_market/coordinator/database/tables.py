@@ -17,10 +17,10 @@ JOBS: Final = Table(
     METADATA,
     Column("job", String, primary_key=True),
     Column("submitter", String, nullable=False),
-    Column("feed_id", String, nullable=False),  # It is random, so that readers notice when a feed was lost.
-    Column("file", LargeBinary),  # This is the job file with the training settings, or NULL until it is uploaded.
+    Column("feed_id", String, nullable=False),  # Random, so that readers notice when a feed was lost.
+    Column("file", LargeBinary),  # The job file, or NULL until it is uploaded.
     Column("is_accepted", Boolean, nullable=False, default=False, index=True),
-    Column("reported_at", BigInteger, index=True),  # This is the Unix time of the newest report, or NULL.
+    Column("reported_at", BigInteger, index=True),  # The Unix time of the newest report, or NULL.
 )
 
 MESSAGES: Final = Table(
@@ -34,8 +34,8 @@ MESSAGES: Final = Table(
     Column("kind", String, nullable=False),
     Column("topic", String),  # Readers select by it. Steps from before protocol version 11 have none.
     Column("replica", BigInteger),
-    Column("cursor", BigInteger),  # This is the cursor of a worker's step, or the steps of a vote's checkpoint.
-    Column("loss", BigInteger),  # This is the training loss of a step, in millionths of a nat.
+    Column("cursor", BigInteger),  # The cursor of a worker's step, or the steps of a vote's checkpoint.
+    Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
     Column("blob", String),  # The message keeps this blob from being deleted.
     Column("expires", Boolean, nullable=False),  # If true, the blob is freed once the step is recorded on the chain.
     Column("signature", String, nullable=False),
@@ -55,7 +55,7 @@ BLOBS: Final = Table(
     Column("role", String, nullable=False),
     Column("party", String, nullable=False),  # The blob counts against the storage limit of its first uploader.
     Column("size", BigInteger, nullable=False),
-    Column("stored_at", BigInteger, nullable=False),  # This is the chain's time.
+    Column("stored_at", BigInteger, nullable=False),  # Block time.
 )
 
 UPLOADS: Final = Table(
@@ -67,11 +67,11 @@ UPLOADS: Final = Table(
     Column("digest", String, nullable=False),
     Column("role", String, nullable=False),
     Column("party", String, nullable=False),
-    Column("size", BigInteger, nullable=False),  # This much is reserved. It becomes 0 when the charge is released.
-    Column("is_claimed", Boolean, nullable=False),  # It is true once a request has begun to finish the upload.
-    Column("expires_at", BigInteger, nullable=False, index=True),  # This is in Unix seconds.
+    Column("size", BigInteger, nullable=False),  # The reserved bytes, or 0 once they are released.
+    Column("is_claimed", Boolean, nullable=False),  # True once a request has begun to finish the upload.
+    Column("expires_at", BigInteger, nullable=False, index=True),  # Unix seconds.
 )
-"""Uploads straight to S3, by a signed URL, that are not finished yet."""
+"""The pending uploads to presigned S3 URLs."""
 
 PARTY_USAGE: Final = Table(
     "party_usage",
@@ -88,7 +88,7 @@ SUBMITTER_USAGE: Final = Table(
     "submitter_usage",
     METADATA,
     Column("submitter", String, primary_key=True),
-    Column("size", BigInteger, nullable=False),  # This is the sum over all jobs of the submitter.
+    Column("size", BigInteger, nullable=False),  # The sum over all jobs of the submitter.
 )
 
 STATUSES: Final = Table(
@@ -96,7 +96,7 @@ STATUSES: Final = Table(
     METADATA,
     Column("job", String, primary_key=True),
     Column("key", String, primary_key=True),
-    Column("seen_at", Double, nullable=False),  # This is in Unix seconds.
+    Column("seen_at", Double, nullable=False),  # Unix seconds.
     Column("text", Text, nullable=False),
 )
 
@@ -105,11 +105,11 @@ LISTINGS: Final = Table(
     METADATA,
     Column("account", String, primary_key=True),
     Column("role", String, primary_key=True),
-    Column("listed_at", BigInteger, nullable=False),  # This is the first `expires_at`. It orders the listings by age.
+    Column("listed_at", BigInteger, nullable=False),  # The first `expires_at`, which orders the listings by age.
     Column("expires_at", BigInteger, nullable=False),
     Column("text", Text, nullable=False),
 )
-"""The machines that are online. `text` is the JSON in which a worker or verifier states its machine and its price."""
+"""The last listing of each account and role. `text` is the JSON of a `Listing`."""
 
 AMOUNT_DIGITS: Final = 48
 """Amounts exceed SQLite's integers. They are stored as this many decimal digits, so that they sort like numbers."""
@@ -117,7 +117,7 @@ AMOUNT_DIGITS: Final = 48
 INDEX_HEAD: Final = Table(
     "index_head",
     METADATA,
-    Column("deployment", String, primary_key=True),  # It names the chain and the contracts.
+    Column("deployment", String, primary_key=True),  # Identifies the chain and the contracts.
     Column("block", BigInteger, nullable=False),
     Column("block_hash", String, nullable=False),
     Column("time", BigInteger, nullable=False),
@@ -128,7 +128,7 @@ INDEX_HEAD: Final = Table(
 INDEX_EVENTS: Final = Table(
     "index_events",
     METADATA,
-    Column("id", BigInteger, primary_key=True, autoincrement=False),  # It rises in the order of the chain.
+    Column("id", BigInteger, primary_key=True, autoincrement=False),  # Increases in the order of the chain.
     Column("block", BigInteger, nullable=False, index=True),
     Column("block_hash", String, nullable=False),
     Column("transaction", String, nullable=False),
@@ -141,7 +141,7 @@ INDEX_EVENTS: Final = Table(
     Column("amount", String, nullable=False),
     Column("steps", BigInteger, nullable=False),
     Column("case", String, index=True),
-    Column("details", Text),  # This is the JSON of a `Slash` or a `Round`.
+    Column("details", Text),  # The JSON of a `Slash` or a `Round`.
     Index("index_events_by_job", "job", "kind", "id"),
 )
 """The contracts' events. `protocol.history.Event` explains the columns."""
@@ -150,8 +150,8 @@ INDEX_TOTALS: Final = Table(
     "index_totals",
     METADATA,
     Column("account", String, primary_key=True),
-    Column("day", BigInteger, primary_key=True),  # This is the Unix time of a midnight in UTC, or -1 for all days.
-    Column("job", String, primary_key=True),  # It is empty for all jobs.
+    Column("day", BigInteger, primary_key=True),  # The Unix time of a midnight in UTC, or -1 for all days.
+    Column("job", String, primary_key=True),  # Empty for all jobs.
     Column("kind", String, primary_key=True),
     Column("events", BigInteger, nullable=False),
     Column("amount", String, nullable=False),
@@ -165,7 +165,7 @@ INDEX_JOBS: Final = Table(
     METADATA,
     Column("job", String, primary_key=True),
     Column("number", BigInteger, nullable=False, index=True),
-    Column("state", Text),  # This is the JSON of a `Job`, or NULL until it is read from the contract.
-    Column("stale_at", BigInteger, index=True),  # From this time of the chain on, it must be read again.
+    Column("state", Text),  # The JSON of a `Job`, or NULL until it is read from the contract.
+    Column("stale_at", BigInteger, index=True),  # The block time from which it must be read again.
 )
 """The state of each job. If `Job` changes, a revision must empty `index_head`, so that the states are read again."""

@@ -1,8 +1,7 @@
-"""Counts the stored bytes and messages, and enforces the limits from `storage/limits.py`.
+"""Count the stored bytes and messages, and enforce the quotas of `storage/limits.py`.
 
-Usage is counted for each party of a job, and for each
-submitter over all its jobs. To *charge* means to add to these counts. The other modules of this package call these
-functions inside their transactions.
+Usage is counted for each party of a job, and for each submitter over all its jobs. To *charge* means to add to these
+counts. The other modules of this package call these functions inside their transactions.
 
 Every transaction that changes a job's messages or usage first locks the row of the job's submitter. So messages are
 committed in order and without gaps, and no two requests get the same free space, even on different coordinators.
@@ -79,7 +78,7 @@ def require_space(
     limits: StorageLimits,
     submitter_bytes: int | None,
 ) -> None:
-    """Check that a party may store `usage` more. `submitter_bytes` is the result of `lock_submitter`.
+    """Check that `usage` fits into a party's quotas. `submitter_bytes` is the result of `lock_submitter`.
 
     Raises:
         StorageLimitError: A limit would be exceeded.

@@ -1,4 +1,4 @@
-"""Finds the IP address of a client, also behind a reverse proxy. Nothing here does I/O.
+"""Resolve a client's IP address, also behind a reverse proxy.
 
 `connections.py` and `middleware.py` apply their limits to this address.
 """
@@ -31,7 +31,7 @@ class ClientAddress:
 
 @lru_cache(maxsize=4096)
 def classify_peer(peer: str, settings: GatewaySettings) -> ClientAddress:
-    """Return the client at the other end of a socket, given that end's IP address."""
+    """Classify a socket's peer address as a trusted proxy, an exempt loopback client, or an ordinary client."""
     address = _parse_address(peer)
     if address is None:
         return ClientAddress("unknown")

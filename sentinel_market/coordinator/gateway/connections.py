@@ -1,4 +1,4 @@
-"""Accepts the coordinator's TCP connections, and ends those that are too many, too slow, or send unwanted data.
+"""Accept the coordinator's TCP connections, with connection limits and timeouts against slow clients.
 
 uvicorn has no such limits, and it would learn of a connection only after the TLS handshake. So `server.py` runs
 `Listener`, which accepts the sockets and checks their deadlines. It hands each socket to a `GuardedHttpProtocol`, which
@@ -28,10 +28,10 @@ from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_
 
 MAX_HEADER_BYTES: Final = 16 * 1024
 WRITE_BYTES: Final = 64 * 1024
-"""A response is written in pieces of this size, and waits while as much is buffered for a slow client."""
+"""The chunk size of a response, and the high-water mark of the write buffer."""
 _HEADER_SLICE_BYTES: Final = 1024
 _LINGER_SECONDS: Final = 2
-"""A client whose upload is no longer read has this long to receive the answer."""
+"""The lingering close: a client whose upload is no longer read has this long to receive the response."""
 _CONNECTIONS_PER_SECOND: Final = 20
 _SWEEP_SECONDS: Final = 0.5
 # Every TLS connection begins with this byte.
@@ -43,7 +43,7 @@ _USE_TLS_RESPONSE: Final = (
 
 
 class _TransportWithClose:
-    """Forwards everything to a transport, but replaces its `close`. See `GuardedHttpProtocol.connection_made`."""
+    """A proxy of a transport that overrides `close`. See `GuardedHttpProtocol.connection_made`."""
 
     def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
         self._transport = transport
@@ -54,7 +54,7 @@ class _TransportWithClose:
 
 
 class GuardedHttpProtocol(H11Protocol):
-    """uvicorn's HTTP protocol, with deadlines for the client and bounds on what is read from it.
+    """uvicorn's HTTP protocol, with read and write timeouts and limits on headers and pipelining.
 
     Attributes:
         idle_deadline: The monotonic time by which the headers of the next request must be complete.
@@ -68,7 +68,7 @@ class GuardedHttpProtocol(H11Protocol):
     ended: asyncio.Event
 
     def is_overdue(self, now: float) -> bool:
-        """Return whether the client is late with its next request, or with reading an answer."""
+        """Return whether the client has timed out, in sending its next request or in reading a response."""
         return now > self._write_deadline or (now > self.idle_deadline and not self._is_serving())
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -113,7 +113,7 @@ class GuardedHttpProtocol(H11Protocol):
             self._stop_reading()
 
     def send_400_response(self, msg: str) -> None:
-        """Answer bytes that are not HTTP, unless another answer is in progress or was sent."""
+        """Respond to a malformed request with 400, or abort if a response has already begun."""
         if self.conn.our_state is h11.IDLE:
             super().send_400_response(msg)
             return
@@ -122,12 +122,12 @@ class GuardedHttpProtocol(H11Protocol):
         self.transport.abort()
 
     def pause_writing(self) -> None:
-        """Set the deadline by which the client must read."""
+        """Start the write timeout."""
         self._write_deadline = time.monotonic() + KEEP_ALIVE_SECONDS + self._flush_seconds()
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        """Note that the client has read."""
+        """Cancel the write timeout."""
         self._write_deadline = math.inf
         super().resume_writing()
 
@@ -154,7 +154,7 @@ class GuardedHttpProtocol(H11Protocol):
         return 0 if self.transport.is_closing() else self.transport.get_write_buffer_size() / MIN_BYTES_PER_SECOND
 
     def _stop_reading(self) -> None:
-        """Read no more from the client, and let the connection end soon."""
+        """Stop reading, and close the connection after the linger time."""
         self._has_stopped_reading = True
         self.idle_deadline = min(self.idle_deadline, time.monotonic() + _LINGER_SECONDS)
         if not self.transport.is_closing():

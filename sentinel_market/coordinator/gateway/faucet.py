@@ -42,7 +42,7 @@ class _Payout:
 
 
 class Faucet:
-    """The faucet of a test network. It serves one request at a time, on a thread of its own."""
+    """Pays out test tokens and gas. One thread serves the requests in turn."""
 
     def __init__(self, chain: ChainClient, settings: GatewaySettings) -> None:
         self._chain = chain
@@ -53,7 +53,7 @@ class Faucet:
         self._paid_at: dict[str, float] = {}
 
     def close(self) -> None:
-        """Cancel the requests that have not begun."""
+        """Cancel the queued requests."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def pay_in_thread(self, request: FaucetRequest, client: ClientAddress) -> None:
@@ -62,7 +62,7 @@ class Faucet:
         await loop.run_in_executor(self._thread, lambda: self.pay(request, client, now=time.monotonic()))
 
     def pay(self, request: FaucetRequest, client: ClientAddress, *, now: float) -> None:
-        """Give money to an account once a day, and gas to the keys that are low on it. Raises HTTPException."""
+        """Send test tokens to an account once a day, and gas to the keys that are low on it. Raises HTTPException."""
         self._payouts = [payout for payout in self._payouts if now - payout.paid_at < DAY_SECONDS]
         self._paid_at = {account: paid_at for account, paid_at in self._paid_at.items() if now - paid_at < DAY_SECONDS}
         account, hot_key = (to_checksum_address(key) for key in (request.account, request.hot_key))

@@ -30,7 +30,7 @@ _SPEED_TEST_BYTES_PER_HOUR: Final = 32 * MAX_SPEED_TEST_BYTES
 
 @dataclass
 class RequestContext:
-    """What the gateway learns about a request while it is served. The byte counts are those of the bodies."""
+    """The per-request state for rate limits and metrics. The byte counts are those of the bodies."""
 
     client: ClientAddress
     is_party: bool = False
@@ -65,13 +65,13 @@ class Gateway:
         )
 
     def close(self) -> None:
-        """Cancel the work that has not begun."""
+        """Cancel the queued requests of the relay and the faucet."""
         self.relay.close()
         if self.faucet is not None:
             self.faucet.close()
 
     def charge_address(self, context: RequestContext, cost: float) -> None:
-        """Add to the cost of a request for its IP address."""
+        """Charge an additional cost to the rate limit of the request's IP address."""
         if not context.client.is_exempt:
             self.address_limiter.charge(context.client.ip, cost, now=time.monotonic())
 
@@ -82,7 +82,7 @@ class Gateway:
         self.charge_address(context, _PARTY_COST - 1)  # The middleware has charged 1, so this gives the rest back.
 
     def admit_listing(self, context: RequestContext, account: str) -> None:
-        """Count a change of a listing (a machine's description and price) against the rate limit of its account."""
+        """Count an update of a listing against the rate limit of its account."""
         self._admit(self._listing_limiter, context, account, cost=1, subject="listings")
 
     def admit_speed_test(self, context: RequestContext, account: str, num_bytes: int) -> None:

@@ -34,7 +34,7 @@ class _SlowReaderError(Exception):
 
 
 class GatewayMiddleware:
-    """Refuses the requests of an address that asks too much, and counts the others for the metrics."""
+    """Rejects requests above an IP address's limits with 429, and records metrics for the others."""
 
     def __init__(self, app: ASGIApp, gateway: Gateway) -> None:
         self._app = app
@@ -64,7 +64,7 @@ class GatewayMiddleware:
                     message = {**message, "headers": [*message["headers"], (b"connection", b"close")]}
             if scope["method"] != "HEAD":
                 context.sent_bytes += len(message.get("body", b""))
-            await _send_in_pieces(send, message)
+            await _send_in_chunks(send, message)
 
         if exceeded_limit := self._check_limits(client):
             self._gateway.metrics.refusals.labels(exceeded_limit).inc()
@@ -116,8 +116,8 @@ class GatewayMiddleware:
         )
 
 
-async def _send_in_pieces(send: Send, message: Message) -> None:
-    """Send a large body in pieces, because all that is sent at once is copied into the connection's buffers."""
+async def _send_in_chunks(send: Send, message: Message) -> None:
+    """Send a large body in chunks, because each `send` is copied whole into the connection's buffers."""
     body = message.get("body", b"")
     if len(body) <= WRITE_BYTES:
         await send(message)

@@ -16,14 +16,14 @@ def allocate_buckets() -> Buckets:
 
 
 class RateLimiter:
-    """Keeps one bucket for each key. Times are monotonic seconds.
+    """A token bucket for each key. Times are monotonic seconds.
 
     A bucket is stored as the time at which it will be full again. Its place follows from Python's randomized hash of
     the key, so nobody can aim at another's bucket. There is no lock, because a lost charge lets only one request pass.
 
     Args:
-        rate: The credit that a bucket gains in a second.
-        burst: The credit of a full bucket.
+        rate: The refill rate, in credits per second.
+        burst: The capacity of a bucket.
         name: Limiters with the same name and the same memory share their buckets.
     """
 
@@ -34,7 +34,7 @@ class RateLimiter:
         self._name = name
 
     def acquire(self, key: str, cost: float, *, now: float) -> float:
-        """Take credit and return 0. If there is too little, take none, and return the seconds until there is enough."""
+        """Take `cost` credits and return 0. If there are too few, take none, and return the seconds to wait."""
         # The missing credit is measured in seconds of refill. With this cost, it must not exceed a whole bucket.
         refill_seconds = max(0, self._full_at[self._locate(key)] - now)
         retry_seconds = refill_seconds + cost / self._rate - self._burst_seconds
@@ -44,7 +44,7 @@ class RateLimiter:
         return 0
 
     def charge(self, key: str, cost: float, *, now: float) -> None:
-        """Take credit for what has happened already, even if that leaves a debt. A negative cost gives credit back."""
+        """Take `cost` credits unconditionally, even if that leaves a debt. A negative cost is a refund."""
         index = self._locate(key)
         self._full_at[index] = max(now, self._full_at[index]) + cost / self._rate
 

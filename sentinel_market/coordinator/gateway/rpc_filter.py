@@ -61,7 +61,7 @@ METHODS: Final = tuple(_PARAMETER_SCHEMAS)
 
 
 class RefusedCallError(Exception):
-    """A request may not reach the node. `code` is a JSON-RPC error code."""
+    """The allowlist rejects a request. `code` is a JSON-RPC error code."""
 
     def __init__(self, code: int, message: str) -> None:
         self.code = code
@@ -77,7 +77,7 @@ class RpcRequest(BaseModel, frozen=True, strict=True):
 
 
 def filter_parameters(request: RpcRequest, contracts: Mapping[str, str]) -> list[Any]:
-    """Return the parameters that the node gets. Raises RefusedCallError.
+    """Validate a request against the allowlist, and return the parameters to forward. Raises RefusedCallError.
 
     Args:
         contracts: The name of the contract for each address in lower case.

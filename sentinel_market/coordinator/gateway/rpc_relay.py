@@ -1,4 +1,4 @@
-"""Relays JSON-RPC requests from `POST /rpc` to the chain's node, so that clients need no node of their own.
+"""Relay JSON-RPC requests from `POST /rpc` to the chain's node, so that clients need no node of their own.
 
 `rpc_filter.py` decides which requests may pass. Identical reads share one call to the node. The relay has its own
 threads, so a slow node never delays the transfer of a job's files and messages.
@@ -46,7 +46,7 @@ class RpcResponse(BaseModel):
 
 
 class RpcRelay:
-    """Passes requests on to the chain's node. Equal reads share an answer for a quarter of a block."""
+    """Forwards requests to the RPC node. Identical reads are coalesced, and cached for a quarter of a block."""
 
     def __init__(self, network: Network) -> None:
         self._provider = FallbackProvider(network.rpc, certificates=network.pinned_endpoints, pauses=())
@@ -59,11 +59,11 @@ class RpcRelay:
         self._num_waiting = 0
 
     def close(self) -> None:
-        """Cancel the calls that have not begun."""
+        """Cancel the queued calls."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def clear_shared_reads(self) -> None:
-        """Stop sharing the reads that have begun. A client that has just changed the chain must see its change."""
+        """Invalidate the cached reads, so that a client reads its own writes."""
         self._shared_reads.clear()
 
     async def forward(self, request: RpcRequest, client: ClientAddress) -> str:
@@ -80,7 +80,7 @@ class RpcRelay:
         return _format_response(request.id, outcome)
 
     async def _share_or_call(self, method: str, params: list[Any], client: ClientAddress) -> _Outcome:
-        """Join an equal read, or else call the node. One address may use only some of the threads."""
+        """Coalesce with an identical read, or else call the node. One address may use only some of the threads."""
         # An empty key means that the call is never shared.
         key = json.dumps([method, params]) if method in _SHARED_METHODS else ""
         if key not in self._shared_reads:

@@ -1,4 +1,4 @@
-"""Turns the contracts' logs into the events of the index. It does no I/O.
+"""Convert the contracts' logs into the events of the index, without I/O.
 
 The vault's `Credited` does not say what a payment is for. That follows from the log before it, and from the order in
 which contracts/Market.sol and contracts/Court.sol pay.
@@ -28,7 +28,7 @@ JOB_LOGS: Final = {
 
 @dataclass
 class JobPast:
-    """What the earlier events of a job say: the worker and the price of each claim, and the newest round."""
+    """The state that a job's earlier events leave: the worker and the price of each lease, and the newest round."""
 
     claims: dict[LeaseId, tuple[str, int]] = field(default_factory=dict)
     newest_round: Round | None = None
@@ -36,7 +36,7 @@ class JobPast:
 
 @dataclass(frozen=True)
 class Entry:
-    """An event with all that is stored beside it."""
+    """A row of the index: an event with its block hash and its details."""
 
     event: Event
     block_hash: str
@@ -55,7 +55,7 @@ def interpret_logs(
 
     Args:
         logs: The logs of jobs, in the order of the chain.
-        pasts: The past of each of these jobs. It is updated.
+        pasts: The state of each of these jobs before the logs. It is updated in place.
         coordinator: The account that gets the coordinator's fees.
     """
     entries: list[Entry] = []
@@ -75,7 +75,7 @@ def interpret_logs(
 
 
 def _attach_credits(logs: Sequence[ChainEvent]) -> list[tuple[ChainEvent, list[tuple[str, int]]]]:
-    """Return the other logs, each with the accounts and amounts of the credits that follow it."""
+    """Group each `Credited` log, as an account and an amount, with the log that precedes it."""
     groups: list[tuple[ChainEvent, list[tuple[str, int]]]] = []
     for log in logs:
         if log.name != "Credited":

@@ -1,4 +1,4 @@
-"""Follows the chain, and keeps the event index at its newest block. `app.py` runs `Indexer.run` in the background."""
+"""Follow the chain, and keep the event index at its head. `app.py` runs `Indexer.run` in the background."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ _MAX_READS: Final = 50
 """One step reads at most this many block headers, and as many jobs."""
 _MIN_STEP_SECONDS: Final = 0.25
 _MAX_WAIT_SECONDS: Final = 5
-_CAUSES: Final = frozenset({*JOB_LOGS, "RoundClosed", "StakeSlashed"})
-"""Each of these logs leads to at least one event."""
+_EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "StakeSlashed"})
+"""The logs that always yield at least one event."""
 
 
 class Indexer:
@@ -39,51 +39,51 @@ class Indexer:
         self._chain = chain
         self._store = IndexStore(engine, chain.label, chain.network.deployed_block)
         self._blocks_per_request = MAX_BLOCKS
-        self._finished_hash = ""  # The newest block of the chain when nothing was left to do.
+        self._caught_up_hash = ""  # The chain's head when the index last caught up.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="index")
-        self._wanted = asyncio.Event()
-        self._finished = asyncio.Condition()
-        self._finished_at = -math.inf  # When the last step began that left nothing to do, or failed.
+        self._refresh_requested = asyncio.Event()
+        self._caught_up = asyncio.Condition()
+        self._caught_up_at = -math.inf  # The start of the last step that caught up or failed.
 
     async def run(self, poll_seconds: float) -> None:
         """Index new blocks until the task is cancelled. While there are none, a poll is one request to the node."""
         has_failed = False
         while True:
-            self._wanted.clear()
+            self._refresh_requested.clear()
             began_at = time.monotonic()
             try:
-                is_finished = await asyncio.get_running_loop().run_in_executor(self._thread, self.step)
+                is_caught_up = await asyncio.get_running_loop().run_in_executor(self._thread, self.step)
                 has_failed = False
             except Exception as error:  # noqa: BLE001
                 # No failure of the chain or the database may end this task.
                 if not has_failed:
                     log.warning("The event index cannot be updated now: %s", getattr(error, "orig", error))
-                is_finished = has_failed = True
-            if is_finished:
-                async with self._finished:
-                    self._finished_at = began_at
-                    self._finished.notify_all()
+                is_caught_up = has_failed = True
+            if is_caught_up:
+                async with self._caught_up:
+                    self._caught_up_at = began_at
+                    self._caught_up.notify_all()
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._wanted.wait(), poll_seconds)
+                    await asyncio.wait_for(self._refresh_requested.wait(), poll_seconds)
             await asyncio.sleep(began_at + _MIN_STEP_SECONDS - time.monotonic())
 
     async def refresh(self) -> None:
-        """Wait for a few seconds at most, until the index has all blocks that exist now."""
+        """Wait until the index has caught up with the chain, for a few seconds at most."""
         asked_at = time.monotonic()
-        self._wanted.set()
+        self._refresh_requested.set()
         with suppress(TimeoutError):
-            async with asyncio.timeout(_MAX_WAIT_SECONDS), self._finished:
-                await self._finished.wait_for(lambda: self._finished_at >= asked_at)
+            async with asyncio.timeout(_MAX_WAIT_SECONDS), self._caught_up:
+                await self._caught_up.wait_for(lambda: self._caught_up_at >= asked_at)
 
     def close(self) -> None:
-        """Begin no further step."""
+        """Cancel the queued steps."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def step(self) -> bool:
-        """Do a bounded part of the work, and return whether none is left. Raises ChainUnavailableError."""
+        """Index one batch, and return whether the index has caught up. Raises ChainUnavailableError."""
         newest = self._chain.block_number()
         newest_hash = self._chain.block_hash(newest)
-        if newest_hash == self._finished_hash:
+        if newest_hash == self._caught_up_hash:
             return True
         head = self._store.open_head()
         if head.block > newest:  # Another coordinator's node is ahead of ours.
@@ -99,11 +99,11 @@ class Indexer:
             self._store.put_jobs(head, {job_id: self._read_job(job_id, newest) for job_id in stale})
         if len(stale) == _MAX_READS:
             return False
-        self._finished_hash = newest_hash
+        self._caught_up_hash = newest_hash
         return True
 
     def _index_blocks(self, head: IndexHead, newest: int) -> None:
-        """Add the next blocks, or take back the last ones if the chain no longer agrees with them."""
+        """Index the next blocks, or roll back the last ones after a reorganization."""
         chain, network = self._chain, self._chain.network
         # Unconfirmed blocks are read again, because a node that lags answers with no logs for the blocks that it lacks.
         first = max(network.deployed_block, head.block + 1 - min(network.confirmations, self._blocks_per_request // 2))
@@ -123,7 +123,7 @@ class Indexer:
             return
         self._blocks_per_request = min(MAX_BLOCKS, self._blocks_per_request * 9 // 8 + 1)
 
-        read_again = {entry.transaction for entry in logs if entry.block <= head.block and entry.name in _CAUSES}
+        read_again = {entry.transaction for entry in logs if entry.block <= head.block and entry.name in _EVENT_LOGS}
         if read_again and not read_again <= self._store.list_transactions(first):
             self._store.roll_back(head)
             return

@@ -1,4 +1,4 @@
-"""Reads the event index, for the web page and the API. Nothing here asks the chain."""
+"""Query the event index for the web page and the API, without reading the chain."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class JobCase:
 
 
 class History:
-    """The queries on the index. They block, and threads may share them. Lists are ordered from the newest.
+    """Blocking, thread-safe queries on the index. Lists are ordered newest first.
 
     A `Job` is as the contract showed it after its newest event, with the block and the time of the index's head. So the
     auction price of a vacant slot may be out of date. Addresses must be checksummed.
@@ -103,7 +103,7 @@ class History:
         return rows[0].account if rows else None
 
     def get_account(self, account: str) -> AccountHistory:
-        """Return the sums over all jobs of an account."""
+        """Return an account's totals over all jobs."""
         of_account = (INDEX_TOTALS.c.account == account, _OVER_ALL_DAYS)
         totals = {row.kind: row for row in self._fetch(select(INDEX_TOTALS).where(*of_account).filter_by(job=ALL_JOBS))}
         paid_jobs = select(INDEX_TOTALS.c.kind, func.count()).where(
@@ -126,7 +126,7 @@ class History:
         )
 
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
-        """Return the account's part in its newest jobs."""
+        """Return an account's roles, steps and earnings in its newest jobs."""
         jobs = self.list_jobs(limit=limit, account=account)
         query = select(INDEX_TOTALS).where(_OVER_ALL_DAYS, INDEX_TOTALS.c.job.in_([job.id for job in jobs]))
         totals = self._fetch(query.filter_by(account=account))

@@ -1,4 +1,4 @@
-"""Writes the event index.
+"""Write the event index, with optimistic concurrency control.
 
 Each write names the head on which it builds, and does nothing if that has changed. So when several coordinators index
 the same blocks, exactly one of them writes, and none needs a lock while it waits for the chain.
@@ -38,7 +38,7 @@ class IndexStore:
     """The writer's side of the index. Each method is one transaction.
 
     Args:
-        deployment: It names the chain and the contracts. An index of another deployment is deleted.
+        deployment: The `ChainClient.label` of the chain and its contracts. An index of another one is deleted.
         first_block: The block in which the contracts were deployed.
     """
 
@@ -60,7 +60,7 @@ class IndexStore:
         return self._start
 
     def read_pasts(self, job_ids: Iterable[str]) -> tuple[dict[str, JobPast], int]:
-        """Return the past of each job, and the id of the next event."""
+        """Return the indexed state of each job, and the id of the next event."""
         pasts = {}
         with self._engine.begin() as connection:
             for job_id in job_ids:
@@ -108,7 +108,7 @@ class IndexStore:
                 connection.execute(_MARK_RUNNING_JOBS_STALE)
 
     def roll_back(self, head: IndexHead) -> None:
-        """Move the head back to the previous block that has an event, and forget all that came after it."""
+        """Move the head back to the previous block that has an event, and delete the later events."""
         earlier = select(INDEX_EVENTS).where(INDEX_EVENTS.c.block < head.block).order_by(INDEX_EVENTS.c.block.desc())
         with self._engine.begin() as connection:
             new_head = self._start
@@ -144,7 +144,7 @@ class IndexStore:
                 connection.execute(update(INDEX_JOBS).where(INDEX_JOBS.c.job == job_id).values(values))
 
     def _move_head(self, connection: Connection, head: IndexHead, new_head: IndexHead) -> bool:
-        """Return whether the head was still the given one. Its row stays locked until the transaction ends."""
+        """Compare and swap the head, and return whether that succeeded. Its row stays locked until the commit."""
         is_unchanged = (INDEX_HEAD.c.deployment == self._deployment, INDEX_HEAD.c.block_hash == head.block_hash)
         return connection.execute(update(INDEX_HEAD).where(*is_unchanged).values(asdict(new_head))).rowcount == 1
 
@@ -187,7 +187,7 @@ def read_rounds(connection: Connection, job_id: str, limit: int) -> list[Round]:
 
 
 def decode_event(row: Row[Any]) -> Event:
-    """Return the event in a row of its table."""
+    """Decode a row of `INDEX_EVENTS`."""
     values = {field.name: getattr(row, field.name) for field in fields(Event)}
     return Event(**values | {"amount": int(row.amount)})
 

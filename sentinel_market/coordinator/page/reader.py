@@ -1,4 +1,4 @@
-"""Reads the event index, the feeds and the chain for the views of the public web page.
+"""Read the event index, the feeds and the chain for the views of the public web page.
 
 `routes.py` calls it through a cache, and the pure functions in `views` shape the results. It does not use `ChainCache`,
 so that visitors cannot slow down the reads that running jobs need.

@@ -1,4 +1,4 @@
-"""Decides who may use a job's blobs, messages and statuses, and who may sign which message.
+"""Authorize access to a job's blobs, feed and statuses, and check the signer of each message.
 
 A verifier counts only while it is admitted. A worker that has left its slot keeps its rights until the round ends,
 because it still owes that round's steps. Afterwards it may read the feed, which says why it was dropped.
@@ -50,7 +50,7 @@ class Authorizer:
         self._database = database
 
     async def require_party(self, job: Job, token: AccessToken, roles: Collection[Role]) -> tuple[Job, Party]:
-        """Check that a token has one of these roles. Return the job, which may have been read again, and the party."""
+        """Require one of these roles. Return the job, which may have been refreshed, and the sender's party."""
         return await self._require(
             job,
             lambda job, max_age: self._find_party(job, token, roles, max_age),
@@ -58,7 +58,7 @@ class Authorizer:
         )
 
     async def require_status_reader(self, job: Job, token: AccessToken) -> Job:
-        """Check that a token is of a party of the job, or of an account with stake."""
+        """Require a party of the job, or an account with stake."""
 
         async def may_read(job: Job, max_age: float | None) -> bool:
             if await self._find_party(job, token, MEMBERS, max_age) or await self._is_staker(token, max_age):
@@ -69,7 +69,7 @@ class Authorizer:
         return job
 
     async def require_status_author(self, job: Job, token: AccessToken, status: Status) -> Job:
-        """Check that a status is the sender's own, as one of the job's verifiers or as a worker."""
+        """Require that a status is the sender's own, as one of the job's verifiers or as a worker."""
 
         async def is_author(job: Job, max_age: float | None) -> bool:
             if status.role == "verifier":
@@ -109,7 +109,7 @@ class Authorizer:
         return author
 
     async def require_listed_role(self, token: AccessToken, roles: Collection[str]) -> None:
-        """Check that a token is of a worker with stake or of an admitted verifier, as far as `roles` names them."""
+        """Require a worker with stake or an admitted verifier, whichever `roles` allows."""
         for max_age in (None, FRESH):
             if "verifier" in roles and await self._is_verifier(token, max_age):
                 return
@@ -119,7 +119,7 @@ class Authorizer:
         raise HTTPException(403, f"the key {token.signer} acts for no {' and no '.join(wanted[r] for r in roles)}")
 
     async def require_judge_or_owner(self, token: AccessToken) -> None:
-        """Check that a token is of an admitted verifier, or of the network's owner."""
+        """Require an admitted verifier, or the network's owner."""
         for max_age in (None, FRESH):
             if await self._is_verifier(token, max_age) or await self._is_owner(token, max_age):
                 return

@@ -1,4 +1,4 @@
-"""Uploads and downloads blobs for the parties of a job.
+"""Upload and download the blobs of a job.
 
 A blob streams through the coordinator (`put`), or a large one goes directly to S3 (`start_signed_upload`, then
 `finish_signed_upload`). It becomes readable only after its digest is verified and its size is charged to the uploader.
@@ -41,11 +41,11 @@ T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 _WRITE_BYTES: Final = 1 << 20
-_EXPIRED_UPLOADS_AT_ONCE: Final = 100
+_EXPIRY_BATCH_SIZE: Final = 100
 
 
 class BlobService:
-    """Moves blobs between the parties and the blob store, within each party's storage limits."""
+    """Transfers blobs between the parties and the blob store, within each party's quota."""
 
     def __init__(
         self, store: BlobStore, database: Database, jobs: JobService, *, settings: CoordinatorSettings
@@ -57,7 +57,7 @@ class BlobService:
         self._threads = ThreadPoolExecutor(STORE_THREADS, thread_name_prefix="blobs")
 
     async def run_in_thread(self, function: Callable[[*Arguments], T], *args: *Arguments) -> T:
-        """Run a function that uses the store. The store has its own threads, so it cannot delay messages."""
+        """Run a blocking call in the store's own thread pool, so that slow storage cannot delay messages."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *args)
 
     async def get_size(self, job_id: str, digest: str) -> int | None:
@@ -128,13 +128,13 @@ class BlobService:
             await self.run_in_thread(write_and_commit, bytes(buffer))
 
     async def sign_download(self, access: JobAccess, digest: str, *, size: int) -> str | None:
-        """Return a URL from which a party can read a blob, or None if the blob must go through the coordinator."""
+        """Return a presigned download URL, or None if the blob must go through the coordinator."""
         if not isinstance(self.store, SigningBlobStore) or size < MIN_SIGNED_BYTES:
             return None
         return await self.run_in_thread(self.store.sign_download, access.job.id, digest)
 
     async def start_signed_upload(self, access: JobAccess, digest: str, *, size: int) -> SignedUpload | None:
-        """Reserve space for a blob and return its URL, or None if the blob must go through the coordinator."""
+        """Reserve quota and return a presigned upload URL, or None if the blob must go through the coordinator."""
         self._require_allowed_size(size)
         store = self.store
         if not isinstance(store, SigningBlobStore) or not MIN_SIGNED_BYTES <= size <= MAX_SIGNED_BYTES:
@@ -157,7 +157,7 @@ class BlobService:
         return await self.run_in_thread(stage_and_sign)
 
     async def finish_signed_upload(self, access: JobAccess, name: str) -> None:
-        """Check the bytes that a party has put to its URL, and store them as a blob. The upload ends in any case."""
+        """Verify the digest of a presigned upload, and publish it as a blob. The staged copy is always deleted."""
         store = self.store
         job = access.job
         limits = self._jobs.get_limits(access, access.party)
@@ -184,16 +184,16 @@ class BlobService:
         await self.run_in_thread(seal_and_publish)
 
     async def delete_expired_uploads(self) -> None:
-        """Delete some of the signed uploads that were not finished in time."""
+        """Delete one batch of expired presigned uploads."""
         if isinstance(self.store, SigningBlobStore):
             await self.run_in_thread(self._discard_expired_uploads, self.store)
 
     def _discard_expired_uploads(self, store: SigningBlobStore) -> None:
-        for staged in self._database.blobs.list_expired_uploads(now=int(time.time()), limit=_EXPIRED_UPLOADS_AT_ONCE):
+        for staged in self._database.blobs.list_expired_uploads(now=int(time.time()), limit=_EXPIRY_BATCH_SIZE):
             self._discard_upload(store, staged)
 
     def _discard_upload(self, store: SigningBlobStore, staged: StagedUpload) -> None:
-        """Delete the bytes of a signed upload, and only then give its space back."""
+        """Delete a staged upload, and only then release its quota."""
         store.discard_upload(staged)
         self._database.blobs.delete_reservation(staged)
 

@@ -1,4 +1,4 @@
-"""Caches what the coordinator's services read from the contracts: jobs, accounts, keys and court cases.
+"""Cache the services' reads of the contracts: jobs, accounts, keys and verifiers.
 
 A value is read only when a request needs it, and then about once a block. The blocking reads run in threads. If the
 chain's node fails or is slow, an older value is used for some minutes, unless the caller asks for `FRESH` state.
@@ -29,7 +29,7 @@ FRESH: Final = 0.0
 """As `max_age`, this asks for a read that begins after the call."""
 _MAX_ENTRIES: Final = 4096
 _OUTAGE_SECONDS: Final = 300
-"""While the chain does not answer, a value is used for this much longer. So jobs train on through a short outage."""
+"""While the chain is unreachable, a stale value is served for this much longer, so jobs survive a short outage."""
 _SLOW_READ_SECONDS: Final = 2
 _QUIET_JOB_POLLS: Final = 20
 _HOT_KEY_BLOCKS: Final = 10
@@ -43,7 +43,7 @@ class _CacheEntry:
     Attributes:
         read_at: When the last successful read began.
         tried_at: When the last read began, successful or not.
-        error: Why the last read failed or is late, or "" if it succeeded.
+        error: The reason that the last read failed or is late, or "" if it succeeded.
         task: The read that is in progress.
     """
 
@@ -87,7 +87,7 @@ class ChainCache:
         self._accounts = _CachePartition(ThreadPoolExecutor(2, thread_name_prefix="accounts"))
 
     def close(self) -> None:
-        """Cancel the reads that have not begun."""
+        """Cancel the queued reads."""
         for partition in (self._jobs, self._accounts):
             partition.threads.shutdown(wait=False, cancel_futures=True)
 
@@ -99,7 +99,7 @@ class ChainCache:
         return await self._read_cached(("job", job_id), lambda: self._read_job(job_id), max_age)
 
     def peek_job(self, job_id: str) -> Job | None:
-        """Return a job as it was last read, without asking the chain."""
+        """Return the cached job, however stale, without reading the chain."""
         entry = self._jobs.entries.get(("job", job_id))
         return None if entry is None else cast("Job | None", entry.value)
 
@@ -112,7 +112,7 @@ class ChainCache:
         return await self._read_cached("count", self.client.market.job_count, max_age)
 
     async def get_hot_key(self, account: str, max_age: float | None = None) -> str | None:
-        """Return the online key that signs for an account. It rarely changes, so it is cached for ten blocks."""
+        """Return an account's hot key. It rarely changes, so it is cached for ten blocks."""
         max_age = _HOT_KEY_BLOCKS * self.block_seconds if max_age is None else max_age
         return await self._read_cached(
             ("key", account), lambda: self.client.vault.get_account(account).hot_key, max_age
@@ -125,7 +125,7 @@ class ChainCache:
         )
 
     async def get_lease(self, job_id: str, worker: LeaseId) -> Lease:
-        """Return a lease (the time that one worker holds a slot). The caller must know that it exists."""
+        """Return a lease. The caller must know that it exists."""
         return await self._read_cached(
             ("lease", job_id, worker),
             lambda: self.client.market.get_lease(job_id, worker),
@@ -161,12 +161,11 @@ class ChainCache:
     async def _read_cached(
         self, key: Hashable, read: Callable[[], T], max_age: float | None, *, partition: _CachePartition | None = None
     ) -> T:
-        """Return a value that is at most `max_age` old. If the chain fails or is slow, fall back to an older one."""
+        """Return a value that is at most `max_age` old. If the chain fails or is slow, fall back to a stale one."""
         partition = partition or self._jobs
         entry = partition.get_entry(key)
         now = time.monotonic()
         oldest_usable = now - (self.block_seconds if max_age is None else max_age)
-        # A fallback is an older value that may stand in while the chain fails or is slow.
         has_fallback = max_age != FRESH and entry.read_at >= oldest_usable - _OUTAGE_SECONDS
         while entry.read_at < oldest_usable:
             if entry.task is None:

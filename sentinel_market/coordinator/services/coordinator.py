@@ -1,4 +1,4 @@
-"""Builds the services of one coordinator from its settings. The HTTP routes reach them through `Coordinator`."""
+"""Build the services of one coordinator from its settings. The HTTP routes reach them through `Coordinator`."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ class Coordinator:
 
     Attributes:
         chain: Cached reads of the contracts.
-        authorizer: Decides who may do what.
+        authorizer: Checks access tokens and signers against the chain.
         jobs: Finds the job of a request, and stores job files.
-        statuses: Keeps what each participant says that it is doing about a job.
-        blobs: Uploads and downloads blobs, which are files named by their digests.
+        statuses: Keeps the heartbeat status of each worker and verifier in a job.
+        blobs: Uploads and downloads the content-addressed files of jobs.
         feeds: Keeps each job's ordered list of signed messages.
         directory: Lists the machines that are online, and the jobs that need workers.
         indexer: Copies the events of the chain into the database.
-        history: Reads them.
+        history: Queries the indexed events.
     """
 
     def __init__(self, chain: ChainCache, settings: CoordinatorSettings) -> None:
@@ -59,7 +59,7 @@ class Coordinator:
         self.history = History(self.database, chain.domain, chain.client.label)
 
     async def follow_other_coordinators(self) -> None:
-        """Keep the feeds and the statuses in memory current with a shared database, until the task is cancelled."""
+        """Apply other coordinators' writes to the in-memory feeds and statuses, until the task is cancelled."""
         engine = self.database.engine
         is_connected = True
         while engine.is_shared:
@@ -69,7 +69,7 @@ class Coordinator:
                         engine.drop_connections()
                         log.info("The database answers again.")
                     is_connected = True
-                    self._forget_database()
+                    self._invalidate_caches()
                     async for notification in notifications:
                         if isinstance(notification, NewMessage):
                             self.feeds.note_message(notification)
@@ -82,8 +82,8 @@ class Coordinator:
                 is_connected = False
             await asyncio.sleep(_RECONNECT_SECONDS)
 
-    def _forget_database(self) -> None:
-        """Make requests read the database again. Notifications may have been missed, and rows may have been lost."""
+    def _invalidate_caches(self) -> None:
+        """Invalidate the in-memory state. Notifications may have been missed, and rows may have been lost."""
         for state in self.jobs.states.values():
             state.has_file = False
             state.has_statuses = False

@@ -1,4 +1,4 @@
-"""The directory, through which machines and jobs find each other. `api/directory.py` and the web page use it.
+"""Discovery of machines and open jobs, for `api/directory.py` and the web page.
 
 A worker needs the minimum stake to publish a listing, and a verifier's listing counts only while it is admitted. An
 *open job* is accepted, has its job file, is not closed, and has a vacant slot.
@@ -67,7 +67,7 @@ class DirectoryService:
         self._invalidate_listings_if_few()
 
     def _invalidate_listings_if_few(self) -> None:
-        """Show a change at once. A long list stays cached, so that stakers cannot force many expensive reads."""
+        """Invalidate a short list at once. A long one stays cached, so that stakers cannot force expensive reads."""
         if len(self._listings.listings) <= _MAX_LISTINGS_FOR_INSTANT_REFRESH:
             self._listings_expire_at = -math.inf
 

@@ -1,4 +1,4 @@
-"""Appends to and reads the feed of each job, whose positions count from 1.
+"""Append to and read the feed of each job, whose positions count from 1.
 
 The parties reach it through `api/jobs.py`. They follow the feed by long polling: a read waits until a new message
 comes. The blobs that a message names must be uploaded first.
@@ -34,7 +34,7 @@ _RECENT_BYTES: Final = 32 << 20
 
 @dataclass
 class _FeedHead:
-    """What this process knows about a feed.
+    """The in-memory head of a feed.
 
     Attributes:
         feed_id: Its id, or None until a page has been read from the database.
@@ -93,7 +93,7 @@ class FeedService:
         self.note_message(await asyncio.to_thread(self._database.messages.append, signed, author, limits, topic=topic))
 
     def note_message(self, message: NewMessage) -> None:
-        """Remember a committed message, and wake its readers. Messages may be noted twice, and in any order."""
+        """Cache a committed message, and wake its readers. Duplicates and reordering are harmless."""
         key = (message.job, message.position)
         if self._recent.get(key) is None:
             self._recent.put(key, message, size=0 if message.content is None else len(message.content[0]))
@@ -169,12 +169,12 @@ class FeedService:
             raise
 
     def wake(self, job_id: str | None = None) -> None:
-        """Let the long polls of one job, or of all, read again."""
+        """Wake the long polls of one job, or of all."""
         for head in self._heads.values() if job_id is None else filter(None, [self._heads.get(job_id)]):
             head.wake()
 
     def forget_all(self) -> None:
-        """Make all readers query the database again."""
+        """Invalidate the cached feeds, so that all readers query the database again."""
         self.wake()
         self._heads.clear()
         self._recent = RecentCache(_RECENT_BYTES)

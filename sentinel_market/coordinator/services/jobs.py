@@ -1,4 +1,4 @@
-"""Finds the job of a request, authorizes its sender, and keeps the job's state in memory.
+"""Look up the job of a request, authorize its sender, and keep the job's state in memory.
 
 The routes in `api/jobs.py` call `JobService.authorize`, and pass the resulting `JobAccess` to the other services.
 """
@@ -107,7 +107,7 @@ class JobService:
         return JobAccess(job=job, token=token, party=party, state=await self.load_state(job))
 
     def kept_until(self, job: Job) -> int:
-        """Return the time of the chain at which the last of a job is deleted."""
+        """Return the block time at which a job's retention ends."""
         if not job.is_accepted:
             return job.ends_at + KEEP_STEPS_SECONDS  # Until then its submitter can read why it was refused.
         return job.ends_at + max(KEEP_RESULT_SECONDS, self._chain.slashable_period)
@@ -131,7 +131,7 @@ class JobService:
 
     @contextlib.contextmanager
     def count_request(self, access: JobAccess) -> Iterator[None]:
-        """Count a request that may take long, so that one party cannot use up the server's files and memory."""
+        """Limit a party's concurrent requests, so that it cannot exhaust the server's files and memory."""
         active_requests = access.state.active_requests
         if active_requests[access.party] >= self._settings.max_requests:
             raise HTTPException(429, f"a party may have at most {self._settings.max_requests} requests in progress")
@@ -142,7 +142,7 @@ class JobService:
             active_requests[access.party] -= 1
 
     def get_limits(self, access: JobAccess, party: Party) -> StorageLimits:
-        """Return how much a party may store in the job of `access`. Raises HTTPException (410) if it was refused."""
+        """Return a party's quotas in the job of `access`. Raises HTTPException (410) if the job was refused."""
         if access.job.has_ended and not access.job.is_accepted:
             raise HTTPException(410, f"job {access.job.number} has ended without being accepted, and stores nothing")
         num_slots = count_slots(access.job, party.address) if party.role is Role.WORKER else 1

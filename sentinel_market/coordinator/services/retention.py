@@ -1,4 +1,4 @@
-"""A background task that deletes the stored data of jobs when it is no longer needed. `app.py` starts it.
+"""The retention policy: a background task that deletes expired data of jobs. `app.py` starts it.
 
 - Activations and their gradients are deleted when a confirmed *round record* (the transaction that ends a round)
   covers their step.
@@ -50,10 +50,10 @@ _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_momen
 
 @dataclass
 class _Pruning:
-    """How far the history of a job is deleted.
+    """The progress of pruning one job's history.
 
     Attributes:
-        base: The digest of the record before whose checkpoint all is deleted.
+        base: The digest of the record up to whose checkpoint the history is pruned.
         steps: The steps in that checkpoint.
         seen: The digest of the newest record that was considered.
     """
@@ -64,7 +64,7 @@ class _Pruning:
 
 
 async def run_retention(coordinator: Coordinator) -> None:
-    """Delete what is due, until the task is cancelled. Between two sweeps, an idle job costs no read of the chain."""
+    """Apply the retention policy until the task is cancelled. Between sweeps, an idle job costs no chain read."""
     # This maps a job's id to the digest of the round record up to which its tensors are deleted.
     # Before the first record, that digest is the job's id, as in `Job.newest_record`.
     handled_records: dict[str, str] = {}
@@ -109,7 +109,7 @@ async def _delete_recorded_tensors(coordinator: Coordinator, job_id: str) -> str
 
 
 async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Pruning) -> None:
-    """After a new record, delete what a later checkpoint has replaced, if that is due and the checkpoint is here."""
+    """Prune the updates and checkpoints that a newer, fully uploaded checkpoint supersedes, once per interval."""
     job, state = coordinator.chain.peek_job(job_id), coordinator.jobs.states.get(job_id)
     if job is None or state is None or state.spec is None or state.spec.rounds.keep_history:
         return
@@ -160,7 +160,7 @@ def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> N
 def _select_blobs(
     coordinator: Coordinator, job_id: str, digests: Iterable[str], is_of_kind: Callable[[bytes], bool]
 ) -> list[str]:
-    """Return the blobs that begin like those of one kind.
+    """Filter blobs by their headers, keeping those of one kind.
 
     A hostile party can name any blob in its message, to have that blob deleted with the others. This check protects the
     training data, checkpoint files and evidence tensors, which no message names directly.
@@ -170,19 +170,19 @@ def _select_blobs(
 
 
 def is_microbatch(prefix: bytes) -> bool:
-    """Return whether a blob begins like the outputs of one microbatch."""
+    """Return whether a blob's header is that of a microbatch's outputs."""
     names = _read_tensor_names(prefix)
     return bool(names) and names <= _MICROBATCH_TENSORS
 
 
 def is_update(prefix: bytes) -> bool:
-    """Return whether a blob begins like an update."""
+    """Return whether a blob's header is that of an update."""
     names = {name for name in _read_tensor_names(prefix) if not name.startswith(("losses.", "completions."))}
     return bool(names) and names <= _GRADIENT_TENSORS
 
 
 def is_part_of_checkpoint(prefix: bytes) -> bool:
-    """Return whether a blob is a manifest, or begins like the state of a stage."""
+    """Return whether a blob is a checkpoint manifest, or has the header of a stage's state."""
     with contextlib.suppress(MalformedError):
         CheckpointManifest.from_bytes(prefix)
         return True
@@ -201,7 +201,7 @@ def _read_tensor_names(prefix: bytes) -> set[str]:
 
 
 async def _sweep_unaccepted_jobs(coordinator: Coordinator) -> None:
-    """Free the storage for unaccepted jobs, of those that are accepted by now or never will be."""
+    """Release the quota for unaccepted jobs: mark the accepted ones, and delete the blobs of those that ended."""
     database = coordinator.database
     job_ids = await asyncio.to_thread(database.jobs.list_unaccepted_with_blobs)
     max_age = max(coordinator.chain.block_seconds, len(job_ids) / _JOB_READS_PER_SECOND)

@@ -1,4 +1,4 @@
-"""Stores and serves the statuses of a job's workers and verifiers. `api/jobs.py` uses it.
+"""Store and serve the statuses of a job's workers and verifiers. `api/jobs.py` uses it.
 
 Every participant renews its status and reads the others several times in a contact period. So a renewal is one UPDATE,
 and reads come from memory, which notifications keep current.
@@ -62,7 +62,7 @@ class StatusService:
 
 
 def note_status(state: JobState, change: NewStatus) -> None:
-    """Apply a committed write to the statuses in memory, or make the next reader query them."""
+    """Apply a committed write to the cached statuses, or invalidate them."""
     stored = change.content
     if stored is None or stored.key not in state.statuses or state.statuses_lock.locked():
         state.has_statuses = False

@@ -1,4 +1,4 @@
-"""Watches the chain for all jobs at once, so that their parties need not read each job in every block.
+"""Watch the chain for all jobs at once, so that their parties need not read each job in every block.
 
 The result is only a hint. A party reads the job itself when the hint changes, and now and then without one.
 """
@@ -25,7 +25,7 @@ _TIME_JUMP_SECONDS: Final = 60
 
 
 class ChainWatcher:
-    """Knows the newest block that may have changed each job. It reads the chain only while somebody asks."""
+    """Tracks the newest block that may have changed each job. It polls the chain only while clients are waiting."""
 
     def __init__(self, chain: ChainClient) -> None:
         self._chain = chain

@@ -1,6 +1,6 @@
 """The interface of a blob store, which `files.py` and `s3.py` implement.
 
-A store checks neither permissions nor quotas, which `services/blobs.py` does. Decision 0053 says why it is our own.
+A store checks neither permissions nor quotas, which `services/blobs.py` does. See decision 0053 in docs/decisions.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import BinaryIO, Final
 MAX_SIGNED_BYTES: Final = 5 * 10**9
 """S3 takes or copies no more than this in one request."""
 STORE_THREADS: Final = 32
-"""This many calls to a store may run at the same time."""
+"""The maximum number of concurrent calls to a store."""
 
 
 class BlobWriter(ABC):
@@ -29,7 +29,7 @@ class BlobWriter(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Throw away what was not committed."""
+        """Release the writer, and discard any uncommitted bytes."""
 
 
 class BlobStore(ABC):
@@ -49,7 +49,7 @@ class BlobStore(ABC):
 
     @abstractmethod
     def delete(self, job_id: str, *digests: str) -> None:
-        """Delete blobs, as far as they exist."""
+        """Delete blobs, ignoring missing ones."""
 
     @abstractmethod
     def delete_job(self, job_id: str) -> None:
@@ -77,7 +77,7 @@ class StagedUpload:
 
 
 class SigningBlobStore(BlobStore):
-    """A store on another machine, which clients can reach directly by signed (presigned) URLs.
+    """A remote store that clients can reach directly, by presigned URLs.
 
     An upload begins with `stage_upload` and `sign_upload`. When the client has sent its bytes, the coordinator calls
     `seal_upload`, then `publish_upload` if the digest is right, and `discard_upload` in any case.
@@ -85,7 +85,7 @@ class SigningBlobStore(BlobStore):
 
     @abstractmethod
     def sign_download(self, job_id: str, digest: str) -> str:
-        """Return a URL from which its holder can read one blob."""
+        """Return a presigned URL for downloading one blob."""
 
     @abstractmethod
     def stage_upload(self, name: str) -> StagedUpload:
@@ -93,11 +93,11 @@ class SigningBlobStore(BlobStore):
 
     @abstractmethod
     def sign_upload(self, staged: StagedUpload, size: int) -> str:
-        """Return a URL to which its holder can put exactly `size` bytes."""
+        """Return a presigned URL for uploading exactly `size` bytes."""
 
     @abstractmethod
     def seal_upload(self, staged: StagedUpload, size: int) -> str | None:
-        """Make the bytes unchangeable and return their digest, or None unless `size` bytes are there."""
+        """Make the upload immutable and return its digest, or None if it does not have `size` bytes."""
 
     @abstractmethod
     def publish_upload(self, staged: StagedUpload, job_id: str, digest: str) -> None:
@@ -105,4 +105,4 @@ class SigningBlobStore(BlobStore):
 
     @abstractmethod
     def discard_upload(self, staged: StagedUpload) -> None:
-        """Delete what is left of a staged upload, sealed or not."""
+        """Abort a staged upload, and delete its bytes, sealed or not."""

@@ -47,7 +47,7 @@ class FileBlobStore(BlobStore):
             return None
 
     def delete(self, job_id: str, *digests: str) -> None:
-        """Delete blobs, as far as they exist."""
+        """Delete blobs, ignoring missing ones."""
         for digest in digests:
             (self._directory / job_id / digest).unlink(missing_ok=True)
 

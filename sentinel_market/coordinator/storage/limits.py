@@ -1,7 +1,7 @@
-"""Computes how much each party of a job may store. `database/usage.py` enforces the limits.
+"""Compute the storage quota of each party of a job. `database/usage.py` enforces them.
 
-They follow the job's own plan (`costs.storage`), for which its storage fee pays, up to the operator's caps. Every
-party has its own limit, so none can use up the space of another. Until its acceptance a job has paid nothing, so its
+They follow the job's plan (`protocol.costs.storage`), for which its storage fee pays, up to the operator's caps. Every
+party has its own quota, so none can use up the space of another. Until its acceptance a job has paid nothing, so its
 submitter may store only a little.
 """
 
@@ -52,7 +52,7 @@ class Party:
 
 @dataclass(frozen=True, kw_only=True)
 class UnacceptedLimits:
-    """The bytes that jobs may store together before their acceptance: those of one submitter, and those of all.
+    """The shared quotas of unaccepted jobs, in bytes: per submitter, and in total.
 
     Attributes:
         has_plan: Whether the party's limit follows from a job file. Otherwise it holds only until that file arrives.
@@ -65,7 +65,7 @@ class UnacceptedLimits:
 
 @dataclass(frozen=True, kw_only=True)
 class StorageLimits:
-    """The limits that apply when a party stores something.
+    """The quotas that apply to one upload.
 
     Attributes:
         party: The limit for this party in this job.
@@ -81,11 +81,11 @@ class StorageLimits:
 
 
 class StorageLimitError(Exception):
-    """A party may not store this much. The message says what it has used."""
+    """A storage quota is exceeded. The message gives the quota and the usage."""
 
 
 class RoleLimitError(StorageLimitError):
-    """The parties of one role have together stored all that they may."""
+    """The shared quota of all parties of one role is exceeded."""
 
 
 def compute_storage_limits(
@@ -150,7 +150,7 @@ def require_room_for_workers(terms: Terms, spec: JobSpec, settings: CoordinatorS
 def max_message_bytes(kind: str, terms: Terms) -> int:
     """Return the size limit of a message's text, in bytes. A vote is the largest kind."""
     if kind == "vote":
-        # A vote has entries for each slot, the audited steps, and up to 8 kB of the screen's metrics.
+        # A vote has entries for each slot, the audited steps, and up to 8 kB of the EMA check's metrics.
         return min(MAX_MESSAGE_BYTES, 16_384 + 2400 * terms.stages * terms.replicas + 16 * terms.steps)
     return {"finding": 8192, "ruling": _RULING_BYTES}.get(kind, MESSAGE_BYTES)
 

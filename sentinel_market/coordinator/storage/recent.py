@@ -1,4 +1,4 @@
-"""A bounded cache of what was stored a moment ago, since most messages and blobs are read right after their upload."""
+"""A size-bounded TTL cache of recent writes, since most messages and blobs are read right after their upload."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores blobs in an S3 bucket, under the key `PREFIX/JOB_ID/DIGEST`.
+"""Store blobs in an S3 bucket, under the key `PREFIX/JOB_ID/DIGEST`.
 
 The endpoint, the region and the credentials come from the usual AWS_* variables. Clients transfer large blobs directly,
 by signed URLs. S3 cannot check a BLAKE3 digest, so no client ever gets a URL that writes to a blob's key. Instead, an
@@ -43,7 +43,7 @@ _URL: Final = re.compile(r"s3://([A-Za-z0-9._-]{3,63})(?:/([A-Za-z0-9._/-]*))?")
 _SIGNED_URL_SECONDS: Final = 60
 """A transfer must begin within this time. It may take longer."""
 _CHUNK_BYTES: Final = 1 << 20
-_DELETIONS_AT_ONCE: Final = 1000
+_DELETE_BATCH_SIZE: Final = 1000
 _RECENT_BYTES: Final = 64 << 20
 _NOT_FOUND_CODES: Final = frozenset({"404", "NoSuchKey", "NoSuchUpload"})
 _S3_ERRORS: Final = (BotoCoreError, Boto3Error, ClientError, urllib3.exceptions.HTTPError)
@@ -64,7 +64,7 @@ class S3BlobStore(SigningBlobStore):
     A small blob is read from memory right after its upload, because a request to S3 costs more CPU than one of ours.
 
     Args:
-        directory: Where a blob that comes through the coordinator waits until its digest is checked.
+        directory: The spool folder, in which a relayed upload waits until its digest is checked.
         public_url: The endpoint under which clients reach S3, if that is not the coordinator's endpoint.
 
     Raises:
@@ -127,11 +127,11 @@ class S3BlobStore(SigningBlobStore):
         return None
 
     def delete(self, job_id: str, *digests: str) -> None:
-        """Delete blobs, as far as they exist."""
+        """Delete blobs, ignoring missing ones."""
         for digest in digests:
             self._recent.discard((job_id, digest))
-        for start in range(0, len(digests), _DELETIONS_AT_ONCE):
-            locations = [self._locate_blob(job_id, digest) for digest in digests[start : start + _DELETIONS_AT_ONCE]]
+        for start in range(0, len(digests), _DELETE_BATCH_SIZE):
+            locations = [self._locate_blob(job_id, digest) for digest in digests[start : start + _DELETE_BATCH_SIZE]]
             batch = {"Objects": [{"Key": location["Key"]} for location in locations], "Quiet": True}
             with contextlib.suppress(OSError), _as_os_error():
                 if not self._client.delete_objects(Bucket=self._bucket, Delete=batch).get("Errors"):
@@ -148,7 +148,7 @@ class S3BlobStore(SigningBlobStore):
                 self.delete(job_id, *(entry["Key"].rpartition("/")[2] for entry in page.get("Contents", [])))
 
     def sign_download(self, job_id: str, digest: str) -> str:
-        """Return a URL from which its holder can read one blob."""
+        """Return a presigned URL for downloading one blob."""
         return self._sign("get_object", self._locate_blob(job_id, digest))
 
     def stage_upload(self, name: str) -> StagedUpload:
@@ -157,12 +157,12 @@ class S3BlobStore(SigningBlobStore):
             return StagedUpload(name, self._client.create_multipart_upload(**self._locate_staged(name))["UploadId"])
 
     def sign_upload(self, staged: StagedUpload, size: int) -> str:
-        """Return a URL to which its holder can put exactly `size` bytes."""
+        """Return a presigned URL for uploading exactly `size` bytes."""
         part = {"UploadId": staged.upload_id, "PartNumber": 1, "ContentLength": size}
         return self._sign("upload_part", self._locate_staged(staged.name) | part)
 
     def seal_upload(self, staged: StagedUpload, size: int) -> str | None:
-        """Make the bytes unchangeable and return their digest, or None unless `size` bytes are there."""
+        """Make the upload immutable and return its digest, or None if it does not have `size` bytes."""
         location = self._locate_staged(staged.name)
         with contextlib.suppress(FileNotFoundError), _as_os_error():
             parts = self._client.list_parts(**location, UploadId=staged.upload_id).get("Parts", [])
@@ -181,12 +181,12 @@ class S3BlobStore(SigningBlobStore):
         return None
 
     def publish_upload(self, staged: StagedUpload, job_id: str, digest: str) -> None:
-        """Copy sealed bytes to the key of their blob. They do not leave S3 for that."""
+        """Copy a sealed upload to the key of its blob, server-side."""
         with _as_os_error():
             self._client.copy_object(**self._locate_blob(job_id, digest), CopySource=self._locate_staged(staged.name))
 
     def discard_upload(self, staged: StagedUpload) -> None:
-        """Delete what is left of a staged upload, sealed or not."""
+        """Abort a staged upload, and delete its bytes, sealed or not."""
         with contextlib.suppress(FileNotFoundError), _as_os_error():
             self._client.abort_multipart_upload(**self._locate_staged(staged.name), UploadId=staged.upload_id)
         with contextlib.suppress(FileNotFoundError), _as_os_error():
@@ -204,7 +204,7 @@ class S3BlobStore(SigningBlobStore):
 
 
 class _SpooledWriter(BlobWriter):
-    """Keeps a blob in memory, or in a temporary file, and uploads it on commit. `keep` then gets a small one."""
+    """Spools a blob to memory or a temporary file, and uploads it on commit. `keep` caches a small one."""
 
     def __init__(
         self, client: Any, location: dict[str, Any], directory: Path, *, keep: Callable[[bytes], None]

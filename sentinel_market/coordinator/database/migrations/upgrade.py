@@ -1,4 +1,4 @@
-"""Brings a database to the schema of `tables.py` when a coordinator starts. There are no downgrades."""
+"""Migrate a database to the schema of `tables.py` when a coordinator starts. There are no downgrades."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ logging.getLogger("alembic").setLevel(logging.WARNING)
 
 
 def make_config(connection: Connection) -> Config:
-    """Return the configuration with which Alembic's commands work on this connection."""
+    """Return the Alembic configuration for this connection."""
     config = Config(attributes={"connection": connection})
     config.set_main_option("script_location", str(_DIRECTORY).replace("%", "%%"))
     return config

@@ -67,10 +67,10 @@ class AccountView:
         is_verifier: Whether the account is an admitted verifier.
         is_owner: Whether it admits and removes the verifiers.
         time: The time of the block that was read.
-        balance: What it can withdraw from the vault now.
+        balance: The amount that it can withdraw from the vault now.
         stake: All its bonded stake, which includes `reserved_stake`.
         unbonding_ends_at: When `unbonding` can be withdrawn, or None if nothing is unbonding.
-        burnt_deposits: What its drops have burnt.
+        burnt_deposits: The sum of the deposits that it has lost in drops.
         daily_earnings: Pairs of a day, counted from 1970 in UTC, and an approximate amount in `symbol`, for a plot.
         jobs: Its newest jobs.
         names: The names that owners have chosen, by account.
@@ -99,7 +99,7 @@ class AccountView:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountFacts:
-    """What the chain, the event index and the listings say of an account.
+    """The inputs of an account's view, from the chain, the event index and the listings.
 
     Attributes:
         time: The time of the block that was read.

@@ -1,4 +1,4 @@
-"""The JSON for an accusation on the public web page. It explains in sentences what happened, and who lost money.
+"""The JSON for an accusation on the public web page, with sentences on the audit, the ruling and the slash.
 
 A verifier that refuses a step publishes a finding. If it also reports the step, that is a case, on which other
 verifiers rule. `page/reader.py` calls `build_case_view`.
@@ -25,7 +25,7 @@ _CAUSE_DESCRIPTIONS: Final = {
     "first step": "A worker's first step is always audited, to confirm that its machine is in the job's compute class.",
     "screen": "The EMA check flagged this step as an outlier among the recent ones, so it was audited.",
     "rule": "The step violated an invariant that holds for every honest step.",
-    "random audit": "The EMA check did not flag this step, but the verifier's secret sample selected it for an audit.",
+    "random audit": "The EMA check did not flag this step, but the verifier's secret draw selected it for an audit.",
     "suspect": "The EMA check did not flag this step. It was audited because the worker was under suspicion.",
 }
 
@@ -36,7 +36,7 @@ class Accusation:
 
     Attributes:
         id: The case's id. Without a case, it is the numbers of the job and of the finding, such as `7-1`.
-        accused: The worker's slot (its place in the job), and its lease, which counts the holders of that slot.
+        accused: The lease of the accused worker.
         worker: The account of the accused worker.
         reporter: The account of the accuser.
     """
@@ -61,7 +61,7 @@ class Accusation:
 
 @dataclass(frozen=True, kw_only=True)
 class ScreenView:
-    """A metric of the screen. Its values are natural logarithms if `is_logarithm`."""
+    """The plot of one metric of the EMA check. Its values are natural logarithms if `is_logarithm`."""
 
     stage: int
     tensor: str
@@ -71,7 +71,7 @@ class ScreenView:
 
     @property
     def key(self) -> tuple[int, str, str]:
-        """What it measures."""
+        """The stage, the tensor and the metric, which identify the curve."""
         return self.stage, self.tensor, self.metric
 
 
@@ -87,7 +87,7 @@ class RulingView:
 
 @dataclass(frozen=True, kw_only=True)
 class TransferView:
-    """What a slash took from a party, or gave to it."""
+    """A party's loss or reward in a slash."""
 
     party: str
     amount: str
@@ -103,13 +103,13 @@ class CaseView:
     Attributes:
         job: The job's number.
         headline: The outcome in one sentence.
-        screening: Why the step was checked.
-        screen: The data for a plot of the screen's metric, if the finding has any.
-        details: The verifier's text on what the screen measured, or on the rule that was broken.
-        audit: How the step was checked. It introduces `reason`.
-        reason: The verifier's text on what the audit found.
-        ruling: How the case stands.
-        money: What has happened to the worker's stake.
+        screening: The reason for the audit.
+        screen: The plot of the EMA check's metric, if the finding has one.
+        details: The verifier's text on the outlying metric, or on the broken rule.
+        audit: The method of the check. It introduces `reason`.
+        reason: The verifier's text on the audit's result.
+        ruling: The state of the case.
+        money: The consequences for the worker's stake.
         names: The names that owners have chosen, by account.
     """
 

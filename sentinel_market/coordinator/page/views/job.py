@@ -31,7 +31,7 @@ from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.utils.amounts import show_amount
 
 _LATE_STEP_FACTOR: Final = 2
-"""A job stands still when a worker is awaited for this many times the planned duration of a step."""
+"""A job is stalled after waiting for a worker for this many times the planned step time."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +96,7 @@ class JobDetailView:
 
     Attributes:
         threshold: The number of verifiers that must sign a round record.
-        waits_for: What the job is waiting for or why it has ended early, or "".
+        waits_for: The reason for a stall or for an early end, or "".
         seconds_left: The remaining time, at the pace that the job has had since it was posted.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
@@ -139,7 +139,7 @@ class JobDetailView:
 
 @dataclass(frozen=True, kw_only=True)
 class JobProgress:
-    """What the newest round record and the job's messages say of a job. Losses are in millionths of a nat.
+    """A job's progress, from its newest round record and its feed. Losses are in millionths of a nat.
 
     Attributes:
         recorded_at: The time of the newest record, or the time of posting if there is none.
@@ -163,7 +163,7 @@ class JobProgress:
 
 
 def explain_wait(job: Job, spec: JobSpec | None, statuses: Sequence[SeenStatus], *, contact_seconds: int) -> str:
-    """Return why a job stands still, or "" while it trains and after a normal end."""
+    """Return the reason for a stall or an early end, or "" while the job trains and after a normal end."""
     if job.has_ended:
         if job.lacks_verifiers and job.recorded_steps < job.terms.steps:
             return "The job has ended, because too few of its verifiers are still admitted."

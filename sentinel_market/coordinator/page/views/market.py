@@ -1,4 +1,4 @@
-"""The JSON for the front page of the public web page: how to join, who is online, and which jobs need workers.
+"""The JSON for the front page: the join commands, the listings, and the jobs that need workers.
 
 `page/reader.py` calls `build_market_view`. Amounts are text with the currency's symbol.
 """
@@ -28,12 +28,12 @@ _MAX_CLASSES: Final = 20
 
 @dataclass(frozen=True, kw_only=True)
 class ListingView:
-    """A listing: what a worker or a verifier says about its machine and its price. Nobody checks it.
+    """The self-reported machine and price of a worker or a verifier. Nobody verifies them.
 
     Attributes:
         memory_bytes: The free memory of its GPU, or the free main memory if it has no GPU.
         flops: The higher of its speeds in fp32 and in bf16, in FLOPs per second.
-        uplink: Its upload speed, in bits per second.
+        uplink: Its upload bandwidth, in bits per second.
         classes: The compute classes whose jobs it serves, each as its name and the start of its id.
     """
 
@@ -54,10 +54,10 @@ class OpenJobView:
     """A job that needs workers.
 
     Attributes:
-        slots: The number of places for workers: one for each stage of each replica.
-        stake: What a worker must reserve for one slot.
+        slots: The number of slots: one for each stage of each replica.
+        stake: The stake that one slot reserves.
         step_price: The highest pay for one step among the vacant slots.
-        hourly_pay: What that comes to in an hour, at the pace that the job plans for.
+        hourly_pay: That price per hour, at the job's planned step time.
     """
 
     summary: JobSummary
@@ -72,7 +72,7 @@ class OpenJobView:
 
 @dataclass(frozen=True, kw_only=True)
 class ClassView:
-    """A compute class, and how many machines that are online serve it."""
+    """A compute class, with the number of online machines that serve it."""
 
     name: str
     workers: int

@@ -1,4 +1,4 @@
-"""What a job's page derives from its newest rounds: throughput, audits, EMA distances and the event log.
+"""Derive a job's throughput, audits, EMA distances and event log from its newest rounds.
 
 Audits and distances come from the verifiers' votes. Only a vote whose record is on the chain counts.
 """
@@ -87,7 +87,7 @@ def list_audits(rounds: Sequence[VotedRound]) -> list[tuple[int, int, bool]]:
 
 
 def list_distances(rounds: Sequence[VotedRound], accusations: Sequence[Accusation]) -> list[DistanceView]:
-    """Join the summaries in the votes into one curve for each tensor. Each round uses its first vote."""
+    """Concatenate the EMA summaries of the rounds into one curve per tensor. Each round uses its first vote."""
     points: defaultdict[tuple[int, str, str], dict[int, ScreenPoint]] = defaultdict(dict)
     screens = {}
     for voted in rounds:

@@ -1,4 +1,4 @@
-"""Name the lease of an event."""
+"""Rename the column of an event's lease to `lease`."""
 
 from alembic import op
 
