@@ -1,7 +1,7 @@
 """Connections to a network: its chain, its coordinator and its keys, and the programs that host one.
 
-- `manifest` describes a network, and `join` downloads that from a join line.
-- `chain` is the client of the contracts, and `transport` that of the coordinator.
-- `keys`, `identity` and `funds` give a user an account with gas and money.
+- `manifest` describes a network, and `join` downloads it from a join line.
+- `chain` is the client of the contracts, and `transport` that of the coordinator. `connect` opens the latter.
+- `keys`, `identity` and `funds` give a user an account with gas and money. `retry` backs off after errors.
 - `hosting` runs a network for `sentinel network up`, on a chain from `testnet`.
 """

@@ -1,4 +1,4 @@
-"""Requests test funds from a faucet, plans the first stake, and prepares transfers.
+"""Request test funds from a faucet, plan the first stake, and prepare transfers.
 
 Each function is safe to repeat after a crash. ERC-20 amounts are in base units, and gas is in wei. Both the account and
 its hot key need gas.
@@ -29,7 +29,7 @@ _MIN_STAKE_MULTIPLE: Final = 10
 
 @dataclass(frozen=True)
 class Shortfall:
-    """What an address lacks: money in base units, and gas in wei."""
+    """The missing funds of an address: money in base units, and gas in wei."""
 
     address: str
     money: int
@@ -46,12 +46,12 @@ class Shortfall:
 
 @dataclass(frozen=True, kw_only=True)
 class StakePlan:
-    """What `sentinel join` must send before an identity can serve its role.
+    """The deposit and the registration that `sentinel join` must send before an identity can serve its role.
 
     Attributes:
         deposit: The stake to add, in base units.
         needs_transaction: Whether there is a deposit, or the hot key is not registered yet.
-        risks_own_money: Whether the transaction spends more than what the faucet has just given.
+        risks_own_money: Whether the transaction spends more than the faucet's gift.
     """
 
     deposit: int
@@ -60,7 +60,7 @@ class StakePlan:
 
 
 def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: str | None = None) -> list[Shortfall]:
-    """Return what must be sent, so that the account has `money` in its wallet, and the keys have gas.
+    """Return the top-ups that give the account `money` in its wallet, and both keys gas.
 
     A key lacks gas if it has less than half of `gas_reserve`, and the shortfall then fills the whole reserve. So a user
     who has sent that amount is not asked again after a few transactions.
@@ -119,7 +119,7 @@ def has_open_job(chain: ChainClient, submitter: str) -> bool:
 
 
 def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, wanted_stake: int | None) -> StakePlan:
-    """Work out an identity's deposit, and make sure that its wallet and its gas cover it. Nothing is deposited yet.
+    """Compute an identity's deposit, and ensure that its wallet and its gas cover it. Nothing is deposited yet.
 
     Args:
         wanted_stake: The stake to reach, in base units. With None, a stake that has the network's minimum stays as it
@@ -155,7 +155,7 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
 
 
 def missing_stake(chain: ChainClient, account: Account, wanted: int | None) -> int:
-    """Return what to deposit, so that the stake is `wanted`. For None, see `prepare_stake`.
+    """Return the deposit that raises the stake to `wanted`. For None, see `prepare_stake`.
 
     Raises:
         ConfigError: The wanted stake is below the network's minimum.
@@ -189,7 +189,7 @@ def require_can_receive(chain: ChainClient, recipient: str, *, keystore: Keystor
 
 
 def move_all_to_wallet(chain: ChainClient) -> None:
-    """Withdraw all that the client's account can take out of the vault now, and start to unbond its free stake.
+    """Withdraw the account's available funds from the vault, and start to unbond its free stake.
 
     If the account has named a recipient, the money goes there instead of to the wallet.
     """

@@ -1,4 +1,4 @@
-"""Chooses the identity that a command uses, writes the first password, and rotates hot keys."""
+"""Choose the identity that a command uses, write the first password, and rotate hot keys."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def resolve_account(keystore: Keystore, name_or_address: str) -> str:
 
 
 def resolve_submitters(keystore: Keystore, texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the accounts of `--private-for`, sorted and each once. `*` stays as it is."""
+    """Resolve the values of `--private-for` to sorted, distinct accounts. `*` is passed through."""
     return tuple(sorted({text if text == ANY_SUBMITTER else resolve_account(keystore, text) for text in texts}))
 
 
@@ -62,7 +62,7 @@ def choose_only_identity(keystore: Keystore) -> str:
 
 @contextmanager
 def lock_key_creation(settings: Settings) -> Iterator[None]:
-    """Let one command at a time make the password and the keys of a home, so that none overwrites another's."""
+    """Serialize the creation of a home's password and keys, so that no command overwrites another's."""
     settings.home.mkdir(parents=True, exist_ok=True, mode=0o700)
     with (settings.home / "keys.lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

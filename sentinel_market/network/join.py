@@ -1,4 +1,4 @@
-"""Joins a network: downloads its manifest, verifies it against the join line, and saves the network file.
+"""Join a network: download its manifest, verify it against the join line, and save the network file.
 
 Because the join line has the manifest's digest, an impostor cannot replace the contracts' addresses or the pinned TLS
 certificate. A home uses one network at a time.
@@ -41,7 +41,7 @@ class JoinLine:
 
 
 def parse_join_line(text: str) -> JoinLine:
-    """Read a join line. Raises ConfigError."""
+    """Parse a join line. Raises ConfigError."""
     url, _, digest = text.strip().partition("#")
     try:
         parts = urlsplit(url)
@@ -58,7 +58,7 @@ def parse_join_line(text: str) -> JoinLine:
 
 
 def fetch_manifest(line: JoinLine) -> Manifest:
-    """Return the manifest that has the line's digest, from a server that has the manifest's certificate.
+    """Download the manifest, and verify its digest and the server's pinned certificate.
 
     Raises:
         ConfigError: The server is not that of the line.

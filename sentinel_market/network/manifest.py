@@ -1,4 +1,4 @@
-"""The network file, which tells a program which chain, contracts and coordinator to use.
+"""The network file, with the chain, the contracts and the coordinator that a program uses.
 
 The `Manifest` is the same for all members, and the digest in the join line authenticates it. A `Network` adds this
 machine's URLs, and is saved as the network file.
@@ -52,7 +52,7 @@ _Url = Annotated[str, Field(pattern=r"^https?://[!-~]+$")]
 @with_config(ConfigDict(strict=True, extra="forbid"))
 @dataclass(frozen=True, kw_only=True)
 class Manifest:
-    """What all members of a network agree on. It names no host, so its digest survives a change of address.
+    """The shared configuration of a network. It names no host, so its digest survives a change of address.
 
     Attributes:
         contracts: The address of each contract, by its name.
@@ -61,11 +61,11 @@ class Manifest:
         symbol: The symbol of the ERC-20 in which the network stakes and pays.
         decimals: The decimals of that ERC-20.
         confirmations: A block counts as final when this many blocks follow it.
-        poll_seconds: How often programs poll the chain. It is about the time of a block.
-        certificate: The only certificate (PEM) that the coordinator may show. None trusts public authorities.
+        poll_seconds: The interval at which programs poll the chain, which is about the block time.
+        certificate: The coordinator's pinned TLS certificate (PEM). None trusts public authorities.
         contact_seconds: Verifiers drop a worker that has been out of contact for this long.
-        gas_price: What a million gas is worth, in base units. Verifiers accept only jobs that pay for their records.
-        storage_price: What the coordinator asks for a gigabyte and a day, in base units.
+        gas_price: The value of a million gas, in base units. Verifiers accept only jobs that pay for their records.
+        storage_price: The coordinator's price per gigabyte and day, in base units.
         slashing_classes: The ids of the compute classes in which the operator has enabled slashing. A GPU's native
             class needs that, and so does the portable class unless the currency is a test token.
         test_token: Whether the currency is the test token, which anybody can mint.
@@ -97,7 +97,7 @@ class Manifest:
         return _MANIFEST_ADAPTER.dump_json(Manifest(**_manifest_fields(self)), indent=2) + b"\n"
 
     def join_line(self, url: str) -> str:
-        """Return what others give to `sentinel join`, for a coordinator at this URL."""
+        """Return the join line `URL#DIGEST` for a coordinator at this URL."""
         return f"{url.rstrip('/')}#{digest_manifest(self.manifest_bytes())}"
 
     def served_at(self, url: str) -> Network:
@@ -131,13 +131,13 @@ class Network(Manifest):
 
     @property
     def pinned_endpoints(self) -> dict[str, str]:
-        """The RPC endpoints that the coordinator serves, each with the certificate that it must show."""
+        """The pinned certificate of each RPC endpoint that the coordinator relays."""
         if self.certificate is None or self.coordinator is None:
             return {}
         return {url: self.certificate for url in self.rpc if host_of(url) == host_of(self.coordinator)}
 
     def redacted(self) -> Network:
-        """Return a copy that anybody may see. It keeps only the hosts of the RPC endpoints."""
+        """Return a copy without API keys, which keeps only the hosts of the RPC endpoints."""
         return replace(self, rpc=tuple(map(host_of, self.rpc)))
 
     def require_coordinator(self) -> str:
@@ -174,7 +174,7 @@ def parse_manifest(content: bytes, *, ignore_unknown: bool = False) -> Manifest:
 
 
 def parse_network(content: bytes, source: str) -> Network:
-    """Parse a network file. The ConfigError names `source` and all that is wrong."""
+    """Parse a network file. The ConfigError names `source` and the invalid fields."""
     if len(content) > MAX_FILE_BYTES:
         raise ConfigError(f"{source} is too large for a network file")
     try:

@@ -1,4 +1,4 @@
-"""Helpers for the loops of long-running programs, which log an error and try again later."""
+"""Backoff and log throttling for the retry loops of long-running programs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _REPEAT_SECONDS: Final = 600
 
 
 class WarningLog:
-    """A log for the errors of a retry loop. It repeats the same warning only every ten minutes."""
+    """Logs the errors of a retry loop, and suppresses a repeated one for ten minutes."""
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger
@@ -33,14 +33,14 @@ class WarningLog:
             self._logger.warning("%s; trying again", error)
 
     def note_success(self, sentence: str) -> None:
-        """Log a sentence if the previous try has failed."""
+        """Log a recovery message if the previous attempt has failed."""
         if self._previous:
             self._previous = ""
             self._logger.info(sentence)
 
 
 class SkippedJobs:
-    """The jobs that a program skips: for a while if the obstacle may go away, and otherwise forever."""
+    """The jobs that a program skips: with exponential backoff after a transient error, and otherwise forever."""
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger

@@ -12,9 +12,8 @@ These modules combine several calls of a `ChainClient`:
 - `submitter.py` finds, closes and refunds jobs for the submitter, the account that posts a job and pays for it.
 
 `plan.py` collects the transactions of one command, to announce them or to show them in a dry run.
-`deployer.py` puts new contracts on a chain. `deployment.py` only reads the constants of contracts that are there.
-`network.py` reads and writes the network file, which names the chain and the contracts' addresses.
-`keys/` has the keystores, and `testnet/` runs test chains.
+`deployer.py` deploys new contracts, and `deployment.py` reads the constants of deployed ones.
+`abis.py`, `structs.py` and `reverts.py` convert calls, structs and errors between Solidity and Python.
 """
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before eth-account.

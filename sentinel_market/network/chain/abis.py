@@ -1,4 +1,4 @@
-"""Loads the ABIs that `make abi` exports, and encodes and decodes calls. Structs are dicts keyed by field name."""
+"""Load the ABIs that `make abi` exports, and encode and decode calls. Structs are dicts keyed by field name."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def load_contract(w3: Web3, name: str, address: str) -> Contract:
 
 @cache
 def abi_version() -> str:
-    """Return a digest of all functions, events and errors. It tells whether a deployment fits this program."""
+    """Return a digest of all functions, events and errors, to detect a deployment that does not fit this program."""
     lines = []
     for name in CONTRACTS:
         for entry in load_artifact(name).abi:

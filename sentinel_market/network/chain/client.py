@@ -29,7 +29,7 @@ from sentinel_market.utils.amounts import use_currency
 from sentinel_market.utils.errors import ChainMismatchError
 
 RETRY_SECONDS: Final = 120.0
-"""A read is repeated for this long while the node fails or answers wrongly."""
+"""The time for which a read is retried while the node fails or returns invalid responses."""
 
 
 class ChainClient:
@@ -68,7 +68,7 @@ class ChainClient:
         journal_dir: Path | None = None,
         plan: TransactionPlan | None = None,
     ) -> ChainClient:
-        """Check the chain, and send again the journal's transactions that are not mined yet.
+        """Verify the chain and its contracts, and rebroadcast the journal's pending transactions.
 
         From now on, the whole process parses and shows amounts in the network's currency.
 
@@ -125,11 +125,11 @@ class ChainClient:
         return self.reader.block_number()
 
     def confirmed_block(self) -> int:
-        """Return the newest block that has its confirmations. It is never before the deployment."""
+        """Return the newest block with enough confirmations, but none before the deployment."""
         return max(self.network.deployed_block, self.block_number() - self.network.confirmations)
 
     def block_hash(self, number: int) -> str:
-        """Return the hash of the block that has this number now."""
+        """Return the hash of the canonical block with this number."""
         return self.reader.block_hash(number)
 
     def head_time(self) -> int:

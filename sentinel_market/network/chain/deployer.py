@@ -1,4 +1,4 @@
-"""Deploys the contracts on an EVM chain.
+"""Deploy the contracts on an EVM chain.
 
 This takes one transaction, because the Court creates the other contracts, plus one for a test token.
 """
@@ -87,7 +87,7 @@ def require_safe_periods(parameters: DeploymentParameters) -> None:
 
 
 def read_currency(rpc: Sequence[str], token: str) -> Currency:
-    """Ask an ERC-20 for its symbol and its decimals. Raises ConfigError if `token` is not a usable ERC-20."""
+    """Read an ERC-20's symbol and decimals. Raises ConfigError if `token` is not a usable ERC-20."""
     provider = FallbackProvider(rpc)
     read_chain_id(provider)
     erc20 = load_contract(provider.w3, "Token", token).functions
@@ -170,7 +170,7 @@ def _require_cancun(provider: FallbackProvider, chain_id: int) -> None:
 
 
 def _measure_block_seconds(reader: ChainReader, newest: int) -> float:
-    """Return the mean time of the last hundred blocks, kept between 1 and 15 seconds."""
+    """Return the mean block time of the last hundred blocks, clamped to between 1 and 15 seconds."""
     oldest = max(1, newest - 100)
     seconds = (reader.block_time(newest) - reader.block_time(oldest)) / max(1, newest - oldest)
     return round(min(15.0, max(1.0, seconds)), 1)

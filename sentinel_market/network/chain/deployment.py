@@ -1,4 +1,4 @@
-"""Reads the immutable parameters of the deployed contracts. Amounts are in base units, and periods in seconds."""
+"""Read the immutable parameters of the deployed contracts. Amounts are in base units, and periods in seconds."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class Deployment:
         min_hold_period: A worker cannot leave an open job for this long after its claim.
         grace_period: How long finished steps can still be paid after a job is closed.
         slashable_period: How long a lease can still be slashed after its end. Unbonding takes as long.
-        coordinator: The account that gets the fee of the coordinator, the server that passes on the jobs' data.
-        coordinator_fee_bps: The fee in hundredths of a percent, on top of all pay.
+        coordinator: The account that receives the coordinator's fee.
+        coordinator_fee_bps: The fee in basis points, on top of all pay.
     """
 
     min_stake: int

@@ -49,12 +49,12 @@ CREATE TABLE IF NOT EXISTS replacement (hash TEXT PRIMARY KEY, original TEXT NOT
 
 @dataclass(frozen=True, slots=True)
 class JournalEntry:
-    """A signed transaction. Each rise of its fee makes a new version of it.
+    """A signed transaction. Each fee bump makes a new version of it.
 
     Attributes:
         hash: The hash of its first version.
-        intent: What it does, such as "claim slot 3".
-        target: The address that it goes to. It is empty if the transaction deploys a contract.
+        intent: Its description, such as "claim slot 3".
+        target: The recipient's address. It is empty if the transaction deploys a contract.
         data: The calldata.
         raw: The signed bytes of its newest version.
         block: The block in which it was mined, if any.
@@ -108,7 +108,7 @@ class Journal:
 
     @contextmanager
     def exclusive(self) -> Iterator[None]:
-        """Let only one thread of one process send. A user may run a command beside a worker with the same key."""
+        """Lock the journal across threads and processes, since a command may run beside a worker with the same key."""
         with self._thread_lock:
             if self.path == _MEMORY:
                 yield
@@ -140,7 +140,7 @@ class Journal:
             self._db.execute("UPDATE tx SET state = 'prepared', block = NULL WHERE hash = ?", (tx_hash,))
 
     def finish(self, tx_hash: str, state: State, block: int | None = None) -> None:
-        """Record how a transaction ended."""
+        """Record a transaction's final state."""
         with self._writing():
             self._db.execute("UPDATE tx SET state = ?, block = ? WHERE hash = ?", (state, block, tx_hash))
 
@@ -159,7 +159,7 @@ class Journal:
         return next(iter(self._select(condition, target, intent)), None)
 
     def list_unfinished(self) -> list[JournalEntry]:
-        """Return the transactions whose end is not known."""
+        """Return the pending transactions."""
         return self._select("state = 'prepared'")
 
     def list_mined(self, first_nonce: int) -> list[JournalEntry]:

@@ -1,4 +1,4 @@
-"""Fetches the contracts' events with eth_getLogs, and decodes them. Use it as `ChainReader.logs`."""
+"""Fetch the contracts' events with eth_getLogs, and decode them. Use it as `ChainReader.logs`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class LogReader:
         """Return the events of these kinds in a range of blocks, oldest first. A dishonest node can leave some out.
 
         Args:
-            job_id: If it is given, only the events whose first indexed argument is this job are asked for.
+            job_id: If given, filter by this job, which is the events' first indexed argument.
         """
         topics: list[Any] = [[event.topic for event in events]]
         if job_id is not None:

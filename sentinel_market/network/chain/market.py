@@ -44,7 +44,7 @@ class Market(ContractClient):
         return job_id.hex() if any(job_id) else None
 
     def job_count(self, *, block: int | None = None) -> int:
-        """Return how many jobs were posted. That is the number of the newest."""
+        """Return the number of posted jobs, which is also the number of the newest."""
         return int(self._reader.call(self.functions.jobCount(), block=block))
 
     def list_jobs(self, *, block: int | None = None) -> list[str]:
@@ -79,7 +79,7 @@ class Market(ContractClient):
         return list(self.iter_records(job, after))[::-1]
 
     def iter_records(self, job: Job, after: str = "") -> Iterator[RoundRecord]:
-        """Yield the records of `list_records`, newest first. Each is read only when it is asked for."""
+        """Yield the records of `list_records` lazily, newest first."""
         digest, block = job.newest_record, job.newest_record_block
         while digest not in (job.id, after):
             record, block = self._fetch_record(job, digest, block)
@@ -101,7 +101,7 @@ class Market(ContractClient):
 
         Args:
             terms: The job's size, prices and verifiers. The verifiers' addresses must be in ascending order.
-            salt: 32 bytes that tell jobs with equal terms apart.
+            salt: 32 bytes that distinguish jobs with equal terms.
         """
         struct = encode_terms(terms)
         require_in_range(self.functions.postJob.abi, struct, salt)
@@ -117,7 +117,7 @@ class Market(ContractClient):
         return self._transactor.send(self.functions.closeJob(bytes.fromhex(job_id)), intent="close the job")
 
     def refund_job(self, job_id: str) -> TransactionReceipt:
-        """Credit the submitter of an ended job with what was not spent."""
+        """Credit the unspent budget of an ended job to its submitter."""
         return self._transactor.send(self.functions.refundJob(bytes.fromhex(job_id)), intent="refund the job")
 
     def claim_slot(self, job_id: str, slot: int, account: str) -> LeaseId:

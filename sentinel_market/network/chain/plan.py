@@ -16,13 +16,13 @@ class PlannedTransaction:
     """A transaction before it is sent.
 
     Attributes:
-        to: The address that it goes to. It is empty for a deployment.
+        to: The recipient's address. It is empty for a deployment.
         data: The calldata in hex, which a multisig needs to propose the transaction.
-        intent: What the transaction does, such as "claim slot 3".
+        intent: Its description, such as "claim slot 3".
         gas: The gas limit. It is None if the call fails before the earlier transactions of the plan are sent.
-        price: The highest price of a unit of gas, in wei.
-        balance: What the sender has, in wei.
-        problem: What the contract says now, if the call fails.
+        price: The maximum fee per gas, in wei.
+        balance: The sender's native token balance, in wei.
+        problem: The revert reason, if the simulation fails.
     """
 
     contract: str

@@ -1,4 +1,4 @@
-"""Reads blocks, views and events for the contract clients, and retries while the node fails or responds wrongly.
+"""Read blocks, views and events for the contract clients, and retry while the node fails or responds wrongly.
 
 Views are called at a block number that never decreases, so a lagging node cannot return stale state. Their results are
 cached until the next block.
@@ -62,7 +62,7 @@ class ChainReader:
         return self.provider.retry(self.provider.header, block)
 
     def block_hash(self, block: int) -> str:
-        """Return the hash of the block that has this number now."""
+        """Return the hash of the canonical block with this number."""
         return self.header(block)["hash"].to_0x_hex()
 
     def block_time(self, block: int) -> int:

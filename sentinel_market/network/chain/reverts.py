@@ -1,4 +1,4 @@
-"""Decodes a contract's custom error into a message that says what is wrong and how to fix it.
+"""Decode a contract's custom error into an actionable message.
 
 `decode_revert` looks up the Solidity error by its selector, and fills its arguments into the template in `SENTENCES`.
 """
@@ -134,7 +134,7 @@ def build_rejection(name: str, values: dict[str, Any], intent: str = "") -> Tran
 
 
 def decode_revert(data: bytes, *, intent: str = "", fallback: str = "") -> TransactionRejectedError:
-    """Return the error for revert data. `intent` says what was tried, and `fallback` stands in for unknown data."""
+    """Decode revert data. `intent` describes the failed call, and `fallback` is the message for unknown data."""
     entry = errors_by_selector().get(data[:4])
     try:
         if entry is not None:

@@ -149,7 +149,7 @@ class FallbackProvider(JSONBaseProvider):
         self._headers: dict[int, BlockData] = {}  # The latest headers by number. Each is the parent of the next.
         self._head_endpoint = -1  # The index of the endpoint that has reported the highest block.
         self._head_lock = threading.Lock()
-        self._node_is_listening = False  # Whether some node seems to be running, so that a retry can help.
+        self._node_is_listening = False  # Whether any node seems to be up, so that a retry can help.
         self._preferred_endpoint = 0
         self._local = threading.local()  # The endpoint that gave each thread its last response.
 
@@ -173,7 +173,7 @@ class FallbackProvider(JSONBaseProvider):
         return None if header is None else header["hash"]
 
     def retry(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Repeat `read` while it raises ChainUnavailableError, for at most `retry_seconds`."""
+        """Retry `read` with exponential backoff on ChainUnavailableError, for at most `retry_seconds`."""
         has_warned = False
 
         def warn_once(state: RetryCallState) -> None:
@@ -236,12 +236,12 @@ class FallbackProvider(JSONBaseProvider):
             return self.highest_block
 
     def next_endpoint(self) -> None:
-        """Switch away from the endpoint that gave this thread its last answer, and forget the cached headers."""
+        """Fail over from the endpoint of this thread's last response, and invalidate the cached headers."""
         self._preferred_endpoint = getattr(self._local, "endpoint", self._preferred_endpoint) + 1
         self._headers = {}
 
     def reject_answer(self, reason: str) -> ChainUnavailableError:
-        """Return the error for this thread's last answer. The next request goes to another endpoint."""
+        """Fail over to the next endpoint, and return the error to raise for this thread's last response."""
         host = host_of(self.urls[getattr(self._local, "endpoint", 0)])
         self.next_endpoint()
         return ChainUnavailableError(f"{host}: {reason}")
@@ -297,7 +297,7 @@ class FallbackProvider(JSONBaseProvider):
         raise ChainUnavailableError(f"no RPC endpoint answers ({reasons})")
 
     def _is_worth_retrying(self, error: BaseException) -> bool:
-        """Return whether waiting can help. It cannot if the address is wrong, or if the node was stopped."""
+        """Return whether an error is transient. A wrong address, a stopped node and a reorganization are not."""
         if isinstance(error, ReorganizationError):
             return False
         return isinstance(error, ChainUnavailableError) and self._node_is_listening

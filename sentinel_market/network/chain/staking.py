@@ -1,4 +1,4 @@
-"""Deposits and withdraws stake and earnings, in base units. A function may send several transactions."""
+"""Deposit and withdraw stake and earnings, in base units. A function may send several transactions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sentinel_market.network.chain.vault import Account
 from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
 
 _RESERVE_GAS: Final = 20 * 300_000
-"""This is the gas for twenty transactions of 300,000 gas each."""
+"""The gas for twenty typical transactions."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,7 +70,7 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
 
 
 def list_reservations(chain: ChainClient, account: str, *, block: int) -> list[Reservation]:
-    """Return what each of an account's slots reserves, by job and slot."""
+    """Return the stake that each of an account's slots reserves, sorted by job and slot."""
     reservations = []
     for lease in chain.market.list_held_leases(account, block=block):
         job = chain.market.get_job(lease.job, block=block)
@@ -98,7 +98,7 @@ def withdraw_all_due(chain: ChainClient, account: str) -> int:
 
 @contextmanager
 def _ignore_revert(error_name: str) -> Iterator[None]:
-    """Ignore one revert, which means that a running program of the account has done the same thing first."""
+    """Suppress the revert that occurs when another process of the account has sent the same call first."""
     try:
         yield
     except TransactionRejectedError as error:

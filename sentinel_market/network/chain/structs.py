@@ -1,4 +1,4 @@
-"""Converts between the contracts' Solidity structs and the dataclasses of `protocol.market`.
+"""Convert between the contracts' Solidity structs and the dataclasses of `protocol.market`.
 
 A struct is a dict with Solidity's field names. Digests are bytes in a struct, and hex strings in a dataclass.
 """
@@ -15,7 +15,7 @@ Struct = dict[str, Any]
 
 
 def encode_terms(terms: Terms) -> Struct:
-    """Return the struct `Terms`."""
+    """Encode the struct `Terms`."""
     return {
         "jobFile": bytes.fromhex(terms.job_file),
         "stages": terms.stages,
@@ -37,7 +37,7 @@ def encode_terms(terms: Terms) -> Struct:
 
 
 def decode_terms(struct: Struct) -> Terms:
-    """Read the struct `Terms`."""
+    """Decode the struct `Terms`."""
     return Terms(
         job_file=struct["jobFile"].hex(),
         stages=struct["stages"],
@@ -59,7 +59,7 @@ def decode_terms(struct: Struct) -> Terms:
 
 
 def decode_record(struct: Struct) -> RoundRecord:
-    """Read the struct `RoundRecord`."""
+    """Decode the struct `RoundRecord`."""
     return RoundRecord(
         job=struct["job"].hex(),
         parent=struct["parent"].hex(),
@@ -73,7 +73,7 @@ def decode_record(struct: Struct) -> RoundRecord:
 
 
 def decode_lease(struct: Struct) -> Lease:
-    """Read the struct `Market.Lease`."""
+    """Decode the struct `Market.Lease`."""
     return Lease(
         job=struct["job"].hex(),
         id=LeaseId(**struct["id"]),
@@ -89,7 +89,7 @@ def decode_lease(struct: Struct) -> Lease:
 
 
 def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
-    """Read the result of `Market.getJob`. `block` is the block that was read, and `time` is its timestamp."""
+    """Decode the result of `Market.getJob`. `block` is the block that was read, and `time` is its timestamp."""
     struct, terms = result["job"], decode_terms(result["terms"])
     if not 0 < len(result["slots"]) == terms.stages * terms.replicas:
         raise ChainUnavailableError("the RPC node describes a job whose slots do not fit its terms")
@@ -118,7 +118,7 @@ def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
 
 
 def decode_slash(event: Mapping[str, Any]) -> Slash:
-    """Read the arguments of the event `Court.StakeSlashed`."""
+    """Decode the arguments of the event `Court.StakeSlashed`."""
     report = event["report"]
     return Slash(
         case=event["caseId"].hex(),

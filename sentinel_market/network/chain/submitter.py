@@ -1,4 +1,4 @@
-"""Finds, closes and refunds a submitter's jobs.
+"""Find, close and refund a submitter's jobs.
 
 A closed job takes no new workers, but accepts round records for a grace period. After that, the remaining escrow can be
 refunded.
@@ -20,7 +20,7 @@ JobState = Literal["waiting", "running", "closing", "ended", "done"]
 
 
 def get_job(chain: ChainClient, number: int) -> Job:
-    """Return the job that people know by this number. Raises ConfigError if there is none."""
+    """Return the job with this short number. Raises ConfigError if there is none."""
     job_id = chain.market.find_job_id(number)
     if job_id is None:
         raise ConfigError(f"there is no job {number} on this chain; see `sentinel job list`")
@@ -40,7 +40,7 @@ def find_funded_jobs(chain: ChainClient, submitter: str) -> Iterator[Job]:
 
 
 def get_job_state(job: Job) -> JobState:
-    """Return the word for a job's state.
+    """Return a job's lifecycle state.
 
     A job is `done` when all steps are paid. Before that, an open job is `running` if it has a worker, or else
     `waiting`, for its acceptance or for workers. A closed job is `closing` in its grace period, and `ended` after it.

@@ -15,7 +15,7 @@ class Token(ContractClient):
     NAME = "Token"
 
     def balance_of(self, account: str, *, block: int | None = None) -> int:
-        """Return what an account has in its wallet."""
+        """Return an account's wallet balance, in base units."""
         return int(self._reader.call(self.functions.balanceOf(account), block=block))
 
     def transfer(self, recipient: str, amount: int, *, once: bool = True) -> TransactionReceipt:

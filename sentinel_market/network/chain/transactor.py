@@ -1,4 +1,4 @@
-"""Sends transactions: simulate, write to the journal, broadcast, wait for confirmations, and check the receipt.
+"""Send transactions: simulate, write to the journal, broadcast, wait for confirmations, and check the receipt.
 
 Because the journal keeps each signed transaction, a call that is repeated after a crash or a timeout waits for the
 first transaction instead of sending a second. A transaction that is not mined is rebroadcast, with a higher fee if
@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 GAS_MARGIN_PERCENT: Final = 130
 """The gas limit exceeds the estimate, because the state may change before the transaction is mined."""
 GAS_EXTRA: Final = 60_000
-"""This much gas is added on top of the margin."""
+"""A constant amount of gas on top of the margin."""
 MAX_TRANSACTION_GAS: Final = 2**24
 """Ethereum refuses a higher limit (EIP-7825), so the margin stops here."""
 RECEIPT_TIMEOUT_SECONDS: Final = 60.0
@@ -133,7 +133,7 @@ class Transactor:
 
         Args:
             function: A function with bound arguments, such as `market.functions.claimSlot(job, 3, worker)`.
-            intent: What the transaction does, such as "claim slot 3". It appears in errors.
+            intent: Its description, such as "claim slot 3", for errors.
             once: Set it for a call that would take effect twice. For example, a command is killed after its deposit
                 was mined, and the user runs it again. The second call has the same contract and intent, so it returns
                 the first one's receipt and deposits nothing. That lasts until the user has seen the result: until
@@ -172,12 +172,12 @@ class Transactor:
             return self.journal.find_unacknowledged(target, intent) is not None
 
     def gas_price(self) -> int:
-        """Return the most that a transaction would now pay for a unit of gas, in wei."""
+        """Return the maximum fee per gas that a new transaction would offer, in wei."""
         base_fee, tip = self._read_fees()
         return 2 * base_fee + tip  # This leaves room for the base fee to double before the transaction is mined.
 
     def reconcile(self) -> None:
-        """Bring the journal up to date with the chain, and send again what is not mined."""
+        """Sync the journal with the chain, and rebroadcast the pending transactions."""
         with self.journal.exclusive():
             self._update_journal()
             self._resend_unfinished()
@@ -203,7 +203,7 @@ class Transactor:
         return receipt
 
     def _find_earlier_attempt(self, call: _Call, *, once: bool) -> JournalEntry | None:
-        """Return the transaction of the journal that makes this call already, if there is one."""
+        """Return the journal's earlier transaction for the same call, if there is one."""
         attempts = self._update_journal()
         if once:
             return self.journal.find_unacknowledged(call.target, call.intent)
@@ -280,7 +280,7 @@ class Transactor:
         return request
 
     def _read_fees(self) -> tuple[int, int]:
-        """Return the base fee and the usual tip, in wei for a unit of gas."""
+        """Return the base fee and the suggested priority fee, in wei per gas."""
         base_fee = self._reader.header(self._reader.block_number())["baseFeePerGas"] or 0
 
         def read_tip() -> int:
@@ -292,7 +292,7 @@ class Transactor:
         return base_fee, self._provider.retry(read_tip)
 
     def _read_mined_nonce(self, depth: int = 0) -> int:
-        """Return how many of our transactions are at least `depth` blocks below the newest."""
+        """Return our nonce at `depth` blocks below the head."""
 
         def read() -> int:
             block = max(0, self._provider.head() - depth)
@@ -301,7 +301,7 @@ class Transactor:
         return self._provider.retry(read)
 
     def _update_journal(self) -> list[JournalEntry]:
-        """Record what became of our transactions.
+        """Update the state of each transaction from its receipt, and reopen those that a reorganization undid.
 
         Returns:
             The entries that were unfinished and are not lost. Those that turn out to be mined are included, because
@@ -338,7 +338,7 @@ class Transactor:
                 log.warning("%s could not be sent again: %s", entry.hash, error)
 
     def _reprice(self, entry: JournalEntry) -> JournalEntry:
-        """Return the transaction with a higher fee, if it pays less than the chain asks now."""
+        """Bump the fees of a pending transaction if they are below the current ones."""
         fields = TypedTransaction.from_bytes(HexBytes(entry.raw)).as_dict()
         base_fee, tip = self._read_fees()
         if fields["maxFeePerGas"] >= base_fee + tip and fields["maxPriorityFeePerGas"] >= tip:
@@ -370,7 +370,7 @@ class Transactor:
         return self._key.sign_transaction(transaction)
 
     def _broadcast(self, entry: JournalEntry) -> None:
-        """Send a signed transaction. Raise only if it is invalid. Otherwise the receipt tells what became of it."""
+        """Broadcast a signed transaction. Raise only if it is invalid, since otherwise it may still be mined."""
         try:
             self._eth.send_raw_transaction(entry.raw)
         except RevertError:
@@ -387,7 +387,7 @@ class Transactor:
                 log.warning("%s: %s; the same transaction is sent again until it is mined", entry.intent, error)
 
     def _find_receipt(self, entry: JournalEntry) -> TxReceipt | None:
-        """Return the receipt of the entry or of a replacement with a higher fee, if the present chain has its block."""
+        """Return the receipt of the entry or of one of its fee bumps, if its block is canonical."""
         for tx_hash in self.journal.list_versions(entry.hash):
             with suppress(TransactionNotFound):
                 receipt = self._provider.retry(self._eth.get_transaction_receipt, HexBytes(tx_hash))
@@ -438,7 +438,7 @@ class Transactor:
         )
 
     def _explain_failure(self, entry: JournalEntry, block: int) -> TransactionRejectedError:
-        """Replay a failed transaction to learn why it reverted, because a receipt has no revert data."""
+        """Replay a failed transaction to get its revert reason, which a receipt lacks."""
         # If the call succeeds before its block, another transaction in that block may have made it fail.
         for replay_block in (max(0, block - 1), block):
             try:

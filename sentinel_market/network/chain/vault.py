@@ -30,7 +30,7 @@ class Account:
         unbonding: Unbonding stake, which is still slashable. It can be withdrawn from `unbonding_ends_at` on.
         hot_key: The address of a key on a running machine. It acts for the account, but cannot redirect its money.
         hot_key_limit: The hot key cannot raise the reserved stake above this.
-        recipient: Where withdrawals go. None means the account itself.
+        recipient: The address that receives withdrawals. None means the account itself.
     """
 
     balance: int
@@ -50,11 +50,11 @@ class Account:
 
     @property
     def reservable_stake(self) -> int:
-        """The free stake, up to what is left of the limit that the owner has set for the hot key."""
+        """The free stake, capped by the remaining limit of the hot key."""
         return 0 if self.banned else max(0, min(self.free_stake, self.hot_key_limit - self.reserved_stake))
 
     def withdrawable(self, time: int) -> int:
-        """Return what a withdrawal pays out at this time of the chain's clock."""
+        """Return the amount that can be withdrawn at this block time."""
         return self.balance + (self.unbonding if time >= self.unbonding_ends_at else 0)
 
 
@@ -100,7 +100,7 @@ class StakeVault(ContractClient):
         return self._transactor.send(self.functions.deposit(amount), intent=intent, once=True)
 
     def unbond(self, account: str, amount: int) -> TransactionReceipt:
-        """Start to unbond free stake. What is still unbonding waits a whole slashable period again."""
+        """Start to unbond free stake. This restarts the slashable period for all unbonding stake."""
         require_in_range(self.functions.unbond.abi, account, amount)
         intent = f"unbond {exact_amount(amount)}"
         return self._transactor.send(self.functions.unbond(account, amount), intent=intent, once=True)
@@ -110,12 +110,12 @@ class StakeVault(ContractClient):
         return self._transactor.send(self.functions.withdraw(account), intent="withdraw the balance")
 
     def set_hot_key(self, key: str | None, limit: int) -> TransactionReceipt:
-        """Let the key with this address act for the sender, in place of any earlier key. None revokes the key."""
+        """Register a hot key for the sender, in place of any earlier one. None revokes the key."""
         require_in_range(self.functions.setHotKey.abi, key, limit)
         intent = f"register the hot key {key} with a limit of {exact_amount(limit)}" if key else "revoke the hot key"
         return self._transactor.send(self.functions.setHotKey(key or ZERO_ADDRESS, limit), intent=intent)
 
     def set_recipient(self, address: str | None) -> TransactionReceipt:
-        """Name where the sender's withdrawals go. None means the sender itself."""
+        """Set the recipient of the sender's withdrawals. None means the sender itself."""
         intent = f"direct withdrawals to {address or 'the account'}"
         return self._transactor.send(self.functions.setRecipient(address or ZERO_ADDRESS), intent=intent)

@@ -22,7 +22,7 @@ class KeyLock:
         self._descriptor: int | None = None
 
     def acquire(self) -> KeyLock:
-        """Take the lock. If another process has it, the KeystoreError names that process."""
+        """Acquire the lock without blocking. If another process holds it, the KeystoreError has its pid."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -40,11 +40,11 @@ class KeyLock:
         return self
 
     def find_holder(self) -> int | None:
-        """Return the id of the process that has the lock, or None."""
+        """Return the pid of the lock's holder, or None."""
         return find_lock_holder(self.path)
 
     def release(self) -> None:
-        """Give the lock back, if it is taken. The file stays, because removing it would race with another process."""
+        """Release the lock, if it is held. The file stays, because removing it would race with another process."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

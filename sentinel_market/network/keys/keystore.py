@@ -68,7 +68,7 @@ class Keystore:
         return self.complete(name, password, light=light)
 
     def complete(self, name: str, password: str, *, light: bool = False) -> Identity:
-        """Make the keys that an identity lacks, for example after a crash. The password must open its cold key."""
+        """Create an identity's missing keys, for example after a crash. The password must decrypt its cold key."""
         if not password:
             raise KeystoreError("the password is empty; choose one, because it protects your funds")
         cold, hot = self.path(name, "cold"), self.path(name, "hot")
@@ -80,7 +80,7 @@ class Keystore:
         return self.get(name)
 
     def has(self, name: str) -> bool:
-        """Return whether both keys of an identity are there."""
+        """Return whether both keys of an identity exist."""
         return self.path(name, "cold").exists() and self.path(name, "hot").exists()
 
     def identities(self) -> list[Identity]:
@@ -157,7 +157,7 @@ class Keystore:
         return SigningKey(self._decrypt_file(file, name, password))
 
     def rotate(self, name: str) -> Path:
-        """Put the next hot key in the place of the present one, and return the file of the retired key."""
+        """Promote the next hot key, and return the file of the retired one."""
         present = self.path(name, "hot")
         retired = self.directory / f"{name}.hot-{self._read_address(present, name).lower()}.json"
         if not retired.exists():
@@ -169,7 +169,7 @@ class Keystore:
         return self.directory / f"{_require_name(name)}.hot-next.json"
 
     def list_exposed_files(self) -> list[Path]:
-        """Return the files and folders that others than their owner can read."""
+        """Return the key files and folders with permissions for the group or for others."""
         paths = [self.directory, *sorted(self.directory.glob("*.json"))]
         return [path for path in paths if path.exists() and path.stat().st_mode & 0o077]
 

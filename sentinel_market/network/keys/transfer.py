@@ -1,4 +1,4 @@
-"""Exports, imports and backs up identities, for the `sentinel key` commands.
+"""Export, import and back up identities, for the `sentinel key` commands.
 
 An export contains the encrypted keys unchanged, so only their password protects it. An import is untrusted: its format
 and the cost of its key derivation are validated first, and all keys must decrypt before any is written.
@@ -28,9 +28,9 @@ VERSION: Final = 1
 MAX_FILE_BYTES: Final = 1 << 20
 MAX_RETIRED: Final = 64
 MAX_SCRYPT_BYTES: Final = 1 << 29
-"""A key derivation may take this much memory. It needs 128 x n x r bytes."""
+"""The memory limit of scrypt, which needs 128 x n x r bytes."""
 MAX_ROUNDS: Final = 10_000_000
-"""PBKDF2 may take this many iterations."""
+"""The iteration limit of PBKDF2."""
 _CIPHER: Final = "aes-128-ctr"
 _PRF: Final = "hmac-sha256"
 
@@ -51,7 +51,7 @@ def export_identity(keystore: Keystore, name: str) -> dict[str, Any]:
 
 
 def write_private(file: Path, data: Mapping[str, Any]) -> bytes:
-    """Write JSON that only its owner can read, and return the bytes. It is atomic, and overwrites no file."""
+    """Write JSON atomically with mode 0600, and return the bytes. An existing file is never overwritten."""
     body = (json.dumps(data, indent=1) + "\n").encode()
     if os.path.lexists(file):
         raise KeystoreError(f"{file} already exists; name another file")
@@ -117,7 +117,7 @@ def import_key(keystore: Keystore, data: Mapping[str, Any], file: Path, *, name:
 
 
 def parse_keyfile(content: Any, where: str) -> dict[str, Any]:
-    """Return the fields of an untrusted keystore that its decryption needs. All other fields are left out.
+    """Validate an untrusted keystore, and return only the fields that its decryption needs.
 
     Raises:
         KeystoreError: It is not of version 3, or its key derivation would take too much memory or time.

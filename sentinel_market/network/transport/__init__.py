@@ -1,1 +1,1 @@
-"""HTTP transport. Start at `client.py`, the coordinator's client. `api.py` has what it shares with the server."""
+"""HTTP transport. Start at `client.py`, the coordinator's client. `api.py` is the interface that both sides share."""

@@ -20,14 +20,14 @@ from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 
 TOKEN_SECONDS: Final = 15 * 60
-"""An access token is valid while the coordinator's clock is this near to the time at which it was signed."""
+"""The maximum difference between an access token's signing time and the coordinator's clock."""
 MAX_WAIT_SECONDS: Final = 50.0
-"""A long poll is answered after this time at the latest."""
+"""The maximum duration of a long poll."""
 KEEP_ALIVE_SECONDS: Final = 75
 """An idle connection outlasts the minute between two renewals of a listing, which saves a TLS handshake."""
 MAX_SPEED_TEST_BYTES: Final = 4 << 20
 MIN_BYTES_PER_SECOND: Final = 16 * 1024
-"""Both sides give up a transfer that is slower than this on average."""
+"""The minimum average throughput, below which both sides abort a transfer."""
 MIN_SIGNED_BYTES: Final = 4 << 20
 """A smaller blob goes through the coordinator, because a signed URL costs more requests."""
 MIN_SEAL_BYTES_PER_SECOND: Final = 5 << 20
@@ -85,20 +85,20 @@ def _digest_token(domain: Domain, account: str, signed_at: int) -> bytes:
 
 
 class FaucetRequest(JsonModel):
-    """A request for test money. `account` gets the money. Both it and `hot_key`, its online signing key, get gas."""
+    """A request for test tokens. `account` gets the tokens, and both it and `hot_key` get gas."""
 
     account: Address
     hot_key: Address
 
 
 class Health(JsonModel):
-    """The answer of a coordinator that can read the chain and its storage."""
+    """The response of a coordinator that can read the chain and its storage."""
 
     ok: bool
 
 
 class SignedUpload(JsonModel):
-    """A signed URL for a large blob. After the upload, the client passes `name` to the coordinator to finish it."""
+    """A presigned URL for a large blob. After the upload, the client passes `name` to the coordinator to finish it."""
 
     name: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     url: str

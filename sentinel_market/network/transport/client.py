@@ -77,7 +77,7 @@ class RequestRefusedError(CoordinatorUnavailableError):
 
 @dataclass(frozen=True)
 class FeedPage:
-    """Some messages of a job's feed, oldest first. The reader must check that each signer may send its message.
+    """A page of a job's feed, oldest first. The reader must check that each signer may send its message.
 
     Attributes:
         feed_id: The feed's id. It changes when the coordinator has lost the feed. Then read again from 0.
@@ -116,17 +116,17 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
 
 
 class CoordinatorClient:
-    """A connection to the coordinator that threads may share.
+    """A thread-safe client of the coordinator's HTTP API.
 
     Each method raises CoordinatorUnavailableError or its subclass RequestRefusedError. No method retries, because
     only its caller knows how long a retry is useful.
 
     Args:
         domain: The chain and the contracts for which the access tokens are valid.
-        key: The key that signs the access tokens. Without it, only what is public can be read.
+        key: The key that signs the access tokens. Without it, only the public routes can be used.
         account: The account for which the key acts, if that is not the key's own address.
-        certificate: The only TLS certificate (PEM) that the coordinator may show. See `network.manifest.Manifest`.
-        timeout: The coordinator may be silent for this many seconds.
+        certificate: The coordinator's pinned TLS certificate (PEM). See `network.manifest.Manifest`.
+        timeout: The idle timeout, in seconds.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class CoordinatorClient:
         self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
-        """Limit the speed of all blobs together, in each direction. Messages and statuses never wait for them."""
+        """Throttle the blob transfers, in each direction. Messages and statuses are exempt."""
         self._uplink, self._downlink = Throttle(bits_per_second), Throttle(bits_per_second)
 
     def close(self) -> None:
@@ -323,7 +323,7 @@ class CoordinatorClient:
         return self._parse_response(response, JobPage, "a list of jobs").jobs
 
     def get_verifier_histories(self) -> VerifierHistories:
-        """Return what the admitted verifiers have done, from the event index. It is for display only."""
+        """Return the track record of each admitted verifier, from the event index. It is for display only."""
         response = self._request("GET", "/history/verifiers", max_bytes=_MAX_HISTORIES_BYTES)
         return self._parse_response(response, VerifierHistories, "the history of verifiers")
 
@@ -357,7 +357,7 @@ class CoordinatorClient:
         self._require_success(self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes)))
 
     def use_faucet(self, *, account: str, hot_key: str) -> None:
-        """Request test funds for an account, and for gas for both keys. Only a test network has a faucet."""
+        """Request test tokens for an account, and gas for both keys. Only a test network has a faucet."""
         body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
         self._require_success(self._request("POST", "/faucet", body=body))
 

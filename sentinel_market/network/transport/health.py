@@ -13,7 +13,7 @@ _TIMEOUT_SECONDS: Final = 5
 
 
 def find_coordinator_problem(url: str, certificate: str | None = None) -> str | None:
-    """Return why the coordinator at a URL cannot be used, or None. With a certificate (PEM), it must show that one."""
+    """Run the health check, and return the error message or None. `certificate` is the pinned one (PEM)."""
     try:
         tls = client_context(certificate)
         with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=tls, is_coordinator=True)) as http:
@@ -24,5 +24,5 @@ def find_coordinator_problem(url: str, certificate: str | None = None) -> str | 
 
 
 def coordinator_answers(url: str, certificate: str | None = None) -> bool:
-    """Return whether a coordinator runs at a URL, and can be used."""
+    """Return whether the coordinator at a URL passes its health check."""
     return find_coordinator_problem(url, certificate) is None

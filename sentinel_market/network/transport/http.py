@@ -40,14 +40,14 @@ NETWORK_ERRORS: Final = (
 
 @dataclass(frozen=True)
 class Response:
-    """The status and the body of an answer. The body is None if it is larger than the request allowed."""
+    """The status and the body of a response. The body is None if it exceeds the request's size limit."""
 
     status: int
     body: bytes | None
 
 
 class _RequestDeadline(threading.local):
-    """The time by which this thread's request must end.
+    """The deadline of this thread's request.
 
     Each byte of a body extends it by the time that the byte may take at the minimum speed.
     """
@@ -123,11 +123,11 @@ class _DeadlineBackend(httpcore.NetworkBackend):
 
 
 class HttpClient:
-    """Connections to one server, which stay open between requests. Threads may share it.
+    """A thread-safe pool of keep-alive connections to one server.
 
     Args:
-        timeout: A request may be silent for this many seconds, and take this much longer than its bodies need at the
-            minimum speed.
+        timeout: The idle timeout in seconds. A whole request may also take this much longer than its bodies need at
+            the minimum speed.
         tls: The trust store. By default it has the public certificate authorities.
         is_coordinator: Whether `tls` authenticates the network's coordinator. Only that may name a release to install.
         min_bytes_per_second: The minimum speed. With `math.inf`, the timeout bounds the whole request.
@@ -194,10 +194,10 @@ class HttpClient:
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
     ) -> Response:
-        """Send a request, and read at most `max_bytes` of a successful answer. A long poll gets `wait` seconds more.
+        """Send a request, and read at most `max_bytes` of a successful response. A long poll gets `wait` seconds more.
 
         Args:
-            pause: It gets the size of each chunk that is about to be sent or has arrived, and may block.
+            pause: A callback with the size of each chunk that is sent or received. It may block, to throttle.
 
         Raises:
             NETWORK_ERRORS: The connection fails, or the deadline passes.

@@ -1,4 +1,4 @@
-"""Finds the proxy for a connection to the coordinator or to an RPC node."""
+"""Find the HTTP proxy for a connection to the coordinator or to an RPC node."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ def parse_release(header: bytes) -> Release | None:
 
 
 def require_same_version(url: str, headers: list[tuple[bytes, bytes]]) -> None:
-    """Check the headers of an answer that has come from the coordinator, whose certificate was verified if it has one.
+    """Compare the release header of an authenticated coordinator's response with this program's version.
 
     Raises:
         ProtocolMismatchError: The network runs another version. Over TLS, the message ends with its pip line.

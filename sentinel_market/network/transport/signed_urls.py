@@ -1,4 +1,4 @@
-"""Transfers large blobs directly to and from S3, with presigned URLs from the coordinator.
+"""Transfer large blobs directly to and from S3, with presigned URLs from the coordinator.
 
 `client.py` tries this first, and falls back to the coordinator. The access token is never sent to these URLs. A hostile
 coordinator could name an address in the client's private network (SSRF), so `may_follow` checks each URL first.
@@ -52,7 +52,7 @@ def _is_same_origin(first: str, second: str) -> bool:
 
 
 class SignedUrlClient:
-    """A client of signed URLs that threads may share. After a failure it pauses, and blobs go through the coordinator.
+    """A thread-safe client of presigned URLs, with a circuit breaker: after a failure, blobs use the coordinator.
 
     Args:
         tls: The trust store for the coordinator's own address. Other hosts need a certificate of a public authority.
@@ -67,15 +67,15 @@ class SignedUrlClient:
 
     @property
     def is_paused(self) -> bool:
-        """Whether signed URLs have failed or were not offered a short time ago."""
+        """Whether presigned URLs have recently failed, or were not offered."""
         return time.monotonic() < self._paused_until
 
     def pause(self) -> None:
-        """Use no signed URL for some minutes."""
+        """Disable presigned URLs for ten minutes."""
         self._paused_until = time.monotonic() + _PAUSE_SECONDS
 
     def close(self) -> None:
-        """End the transfers that are in progress."""
+        """Abort the transfers that are in progress."""
         for client in list(self._active_clients):
             client.close()
 

@@ -1,4 +1,4 @@
-"""The certificates that a client trusts on a TLS connection to the coordinator (the storage server) or an RPC node."""
+"""The TLS trust store for connections to the coordinator or an RPC node, with certificate pinning."""
 
 from __future__ import annotations
 
