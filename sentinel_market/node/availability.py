@@ -1,4 +1,4 @@
-"""Follows whether the owner lets a worker or a verifier take new work: its pause and its working hours."""
+"""Track the pause state and the working hours of a worker or a verifier."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class Availability:
     """A context manager whose thread withdraws the listing during a pause, and outside the working hours.
 
     Attributes:
-        reason: Why the program takes no new work, or None if it does.
-        interrupting: It is set while there is a reason or the program stops, to end work that nobody waits for.
+        reason: The reason for taking no new work, or None while the program is available.
+        interrupting: Set while the program is unavailable or stopping, to cancel work that nobody waits for.
     """
 
     def __init__(self, participant: Participant, heartbeat: ListingHeartbeat, hours: WorkingHours) -> None:
@@ -45,7 +45,7 @@ class Availability:
         return not is_interrupted and self._hours.seconds_left(local_time()) >= seconds
 
     def report(self, *, is_idle: bool) -> None:
-        """Tell `sentinel pause` whether the program has finished all its work."""
+        """Report to `sentinel pause` whether the program has drained its work."""
         if self._participant.pause_switch is not None:
             self._participant.pause_switch.report(is_idle=is_idle)
 

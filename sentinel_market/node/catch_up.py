@@ -1,4 +1,4 @@
-"""Rebuilds a recorded checkpoint from an earlier one and the updates since, because most are never uploaded.
+"""Rebuild a recorded checkpoint from an earlier one and the updates since, because most are never uploaded.
 
 A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. So
 everything here is found by a digest that leads back to the chain, and no signature has to be trusted.
@@ -32,7 +32,7 @@ class BlobMissingError(CoordinatorUnavailableError):
 
 @dataclass(frozen=True, kw_only=True)
 class Route:
-    """The way to one stage of a recorded checkpoint.
+    """A plan for rebuilding one stage of a recorded checkpoint: a base state and the updates to apply.
 
     Attributes:
         base: The digest of the stage's blob to start from, or None for the initial state, which follows from the seed.
@@ -58,7 +58,7 @@ class CheckpointSource:
     coordinator does not answer, and MalformedError if the records do not fit the job.
 
     Attributes:
-        wait: If it is given, a failed download is repeated after this call, which may raise to give up.
+        wait: If given, it is called before a failed download is retried, and may raise to give up.
     """
 
     coordinator: CoordinatorClient
@@ -70,7 +70,7 @@ class CheckpointSource:
     def rebuild(
         self, model: StageLayout, records: Iterable[RoundRecord], *, after_step: Callable[[], None] = lambda: None
     ) -> Checkpoint:
-        """Return the state of a stage. `after_step` is called after each update, and may raise to give up."""
+        """Rebuild the state of a stage. `after_step` is called after each update, and may raise to cancel."""
         records, same_records = tee(records)
         try:
             return self._follow_route(model, self.find_route(model.stage, records), after_step)
@@ -100,7 +100,7 @@ class CheckpointSource:
         return state
 
     def find_route(self, stage: int, records: Iterable[RoundRecord]) -> Route:
-        """Return the route from the newest checkpoint that is stored. This downloads no tensors."""
+        """Plan the rebuild from the newest stored checkpoint. This downloads no tensors."""
         passed: list[RoundRecord] = []
         base: str | None
         for record in takewhile(lambda record: any(record.cursors), records):
@@ -124,7 +124,7 @@ class CheckpointSource:
         return all(self._has(digest) for digest in (route.base, *route.updates) if digest is not None)
 
     def _list_updates(self, record: RoundRecord, stage: int) -> list[str]:
-        """Return the digests of the blobs of the updates that a record pays to a stage, oldest first."""
+        """Return the blob digests of a stage's paid updates in one record, oldest first."""
         work = next((work for work in record.work if work.slot == stage), None)
         if work is None:
             return []

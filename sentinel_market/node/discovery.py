@@ -1,4 +1,4 @@
-"""How participants and jobs find each other: a participant renews its listing, and a worker polls for vacant slots."""
+"""Discovery: a participant renews its listing, and a worker long-polls for jobs with vacant slots."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class ListingHeartbeat:
         self._thread.join(_CLOSE_SECONDS)
 
     def set_busy(self, is_busy: bool) -> None:
-        """Say whether the program has no room for another job."""
+        """Advertise whether the program is at capacity."""
         if is_busy != self._is_busy:
             self._is_busy = is_busy
             self._wake.set()

@@ -25,7 +25,7 @@ _MAX_CACHED_BYTES: Final = 64 << 20
 
 
 class Feed:
-    """The messages of a job that may still matter. Several threads may use it.
+    """A thread-safe cache of a job's messages, without those that a round record has made obsolete.
 
     It does not check whether a signer may send a message. `find_step_message` matches the worker's key, and a caller of
     `messages` must check the signers itself.
@@ -98,7 +98,7 @@ class Feed:
 
         Args:
             part: The direction and the microbatch of a tensor message.
-            wait: The most seconds to wait until another thread's poll has brought the message.
+            wait: The time to wait for another thread's poll to deliver the message, in seconds.
         """
         key = (kind, worker.key, worker.id, run, cursor, part)
         with self._lock:
@@ -106,7 +106,7 @@ class Feed:
         return cast("Signed[M] | None", signed)
 
     def has_signed_twice(self, worker: Lease) -> bool:
-        """Return whether a worker's key has signed two different updates for one step, as two copies of it do."""
+        """Return whether a worker has equivocated: signed two different updates for one step, as two copies of it do."""
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice
 
@@ -117,7 +117,7 @@ class Feed:
         return cast("list[Signed[M]]", matches)
 
     def forget_recorded(self, cursors: Sequence[int]) -> None:
-        """Forget the steps and the votes that a round record on the chain has made obsolete.
+        """Evict the steps and the votes that a round record on the chain has made obsolete.
 
         Args:
             cursors: The cursor of each replica in that record.
@@ -144,8 +144,8 @@ class Feed:
         if isinstance(message, StepMessage):
             part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
             key = (type(message), signed.signer, message.worker, message.run, message.cursor, part)
-            is_rival = self._steps.messages.get(key, signed).digest != signed.digest
-            if is_rival and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
+            is_conflicting = self._steps.messages.get(key, signed).digest != signed.digest
+            if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
             self._steps.add(key, signed)
         else:
@@ -160,7 +160,7 @@ class Feed:
 
 
 class _Index(Generic[K]):
-    """A dictionary of messages in the order of their arrival. It evicts the oldest when it is full."""
+    """A size-bounded dictionary of messages, with FIFO eviction."""
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}

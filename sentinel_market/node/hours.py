@@ -22,7 +22,7 @@ _WINDOW: Final = re.compile(f"(?P<days>{_DAY_RANGE}(?:,{_DAY_RANGE})*)? *(?:(?P<
 
 @dataclass(frozen=True)
 class WorkingHours:
-    """The minutes of the week in which a machine does not work, counted from Monday 00:00. By default none."""
+    """A weekly schedule, stored as its non-working minutes from Monday 00:00. By default it is always open."""
 
     closed_minutes: frozenset[int] = frozenset()
 

@@ -1,4 +1,4 @@
-"""A job's model in a child process that has the job's compute class, a time limit, and on a CPU a memory limit.
+"""Run a job's model in a child process, in the job's compute class, with a timeout and on a CPU a memory limit.
 
 Workers and verifiers open a `JobProcess`, and pass its `stages` to the functions of `train.engine.step`. The child
 runs the functions of `rank`. The program itself never builds a model, and never touches a GPU.
@@ -47,7 +47,7 @@ _MIN_PASS_SECONDS: Final = 120
 
 
 class RemoteStage(Stage):
-    """A stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
+    """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
     Attributes:
         compute_seconds: The time of all its forward and backward passes so far.
@@ -109,14 +109,14 @@ class JobProcess:
 
     Args:
         stages: The indices of the stages to build.
-        policy: What `JobPolicy.for_models` gives for the job's submitter, or None for the user's own model.
-        stopping: When this is set, a running call raises StoppedError.
+        policy: The result of `JobPolicy.for_models` for the job's submitter, or None for the user's own model.
+        stopping: Cancels a running call with StoppedError when set.
         stage_class: The type of `stages`.
 
     Attributes:
-        compute_class: The class that the child found itself in when it started. It equals the job's.
+        compute_class: The class that the child detected at its start. It equals the job's.
         memory_plan: Whether the child streams the layers, which it does if they do not fit in the free memory.
-        stopping: The argument of that name. With None, calls run to their end.
+        stopping: Cancels a running call when set. With None, calls run to their end.
 
     Raises:
         ConfigError: This machine lacks the job's class, or cannot hold its model.
@@ -176,7 +176,7 @@ class JobProcess:
             raise ProcessFailedError(str(error)) from None
 
     def describe_mismatch(self) -> str:
-        """Return what helps to find out why a worker's first step differs from a verifier's replay."""
+        """Return a diagnostic for a qualifying step that differs from its replay, with this machine's class fields."""
         fields = "; ".join(f"{name} {value}" for name, value in self._class_fields.items())
         return (
             "A first step that differs is not paid, and is not a violation. Either one machine is faulty, or the two "

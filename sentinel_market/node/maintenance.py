@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 def collect_money(participant: Participant) -> Account:
-    """Withdraw the balance and the unbonded stake. Return the account as it was. Raises ChainUnavailableError."""
+    """Withdraw the balance and the unbonded stake, and return the account before that. Raises ChainUnavailableError."""
     _refill_gas(participant)
     chain = participant.chain
     block = chain.block_number()

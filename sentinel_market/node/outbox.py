@@ -28,7 +28,7 @@ _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
 # An exceeded storage limit is not permanent, because the coordinator's operator can raise the limit.
 _PERMANENT_REFUSALS: Final = (400, 410, 422)
-_NO_ROOM: Final = 413
+_QUOTA_EXCEEDED: Final = 413
 # An upload yields for at most this long before each chunk, so that it keeps the coordinator's minimum speed.
 _MAX_YIELD_SECONDS: Final = 4.0
 
@@ -64,7 +64,7 @@ class Outbox:
     when the process ends. So a restarted program finds the data, even if the coordinator has lost it.
 
     Attributes:
-        refusal: Why the coordinator has no room for the next upload, or None.
+        refusal: The coordinator's quota error for the next upload, or None.
     """
 
     def __init__(self, coordinator: CoordinatorClient, job_id: str, directory: Path) -> None:
@@ -94,7 +94,7 @@ class Outbox:
             envelope: A signed message.
             job_file: The contents of the job file.
             sent_to: The id of a feed that already has this upload. It is then sent only if that feed is lost.
-            is_urgent: Whether it goes before the uploads that are not.
+            is_urgent: Whether it has priority over the other uploads.
         """
         digests = tuple(self._store(blob) for blob in blobs)
         if job_file is not None:
@@ -118,7 +118,7 @@ class Outbox:
             return {upload.label for upload in self._uploads}
 
     def release(self, labels: Collection[object]) -> None:
-        """Forget the uploads with these labels, sent or not, and delete the files that no other upload needs."""
+        """Drop the uploads with these labels, sent or not, and delete the files that no other upload needs."""
         with self._lock:
             self._uploads = [upload for upload in self._uploads if upload.label not in labels]
             needed = {digest for upload in self._uploads for digest in upload.blobs}
@@ -162,7 +162,7 @@ class Outbox:
                 self._lock.notify_all()
 
     def _find_due(self, feed_id: str | None, *, is_urgent: bool) -> _Upload | None:
-        """Return the upload to start. One that is not urgent waits until all before it have been sent."""
+        """Return the next upload to start. Those that are not urgent go strictly in order."""
         unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
         candidates = unsent if is_urgent else unsent[:1]
         return next((upload for upload in candidates if upload.is_urgent == is_urgent and not upload.is_active), None)
@@ -182,7 +182,7 @@ class Outbox:
             if upload.envelope is not None:
                 self._coordinator.post_message(self._job_id, upload.envelope)
         except RequestRefusedError as error:
-            if error.status == _NO_ROOM:
+            if error.status == _QUOTA_EXCEEDED:
                 self.refusal = str(error)
             if error.status not in _PERMANENT_REFUSALS:
                 raise
@@ -203,7 +203,7 @@ class Outbox:
         self._coordinator.put_blob(self._job_id, data, pause=None if upload.is_urgent else self._yield_uplink)
 
     def _store(self, blob: bytes) -> str:
-        """Write a blob without waiting for the disk. `read_blob` notices a file that a power cut has damaged."""
+        """Write a blob without fsync. `read_blob` detects a file that a power cut has damaged."""
         digest = digest_blob(blob)
         if read_blob(self._directory, digest) is None:
             partial = self._directory / f"{digest}.part"

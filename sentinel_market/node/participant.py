@@ -38,9 +38,9 @@ class Participant:
         key: The hot key. It signs messages and sends transactions for `account`.
         account: The address that holds the stake and receives the pay.
         directory: The working directory, with one folder for each job.
-        devices: Where the child processes of its jobs compute.
-        stopping: The program shuts down cleanly when this is set.
-        pause_switch: Through this its owner can pause it.
+        devices: The devices on which the child processes of its jobs compute.
+        stopping: Requests a graceful shutdown when set.
+        pause_switch: The flag file with which its owner pauses it.
     """
 
     chain: ChainClient
@@ -54,12 +54,12 @@ class Participant:
 
     @property
     def idle_seconds(self) -> float:
-        """The time between two polls of a program that has no work."""
+        """The poll interval of an idle program."""
         return _BLOCKS_PER_IDLE_POLL * self.chain.network.poll_seconds
 
     @property
     def maintenance_seconds(self) -> float:
-        """The time after which an idle program collects its money again."""
+        """The interval at which an idle program collects its pay."""
         return _BLOCKS_PER_MAINTENANCE * self.chain.network.poll_seconds
 
     def reservable_stake(self) -> int:
@@ -69,7 +69,7 @@ class Participant:
 
 @contextmanager
 def open_participant(settings: Settings, name: str, password: str, *, devices: Devices) -> Iterator[Participant]:
-    """Open the hot key of the identity `name` for this process alone, and connect.
+    """Lock and decrypt the hot key of the identity `name`, and connect to the chain and the coordinator.
 
     Within the block, the first Ctrl-C or SIGTERM sets `stopping`, and a second one raises KeyboardInterrupt.
 

@@ -1,4 +1,4 @@
-"""The file through which `sentinel pause` reaches a worker or a verifier, whether that runs now or starts later."""
+"""The flag file with which `sentinel pause` pauses a worker or a verifier, whether that runs now or starts later."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class PauseSwitch:
         return False
 
     def pause(self) -> None:
-        """Ask for a pause."""
+        """Request a pause."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.path.touch(mode=0o600)
 
@@ -45,7 +45,7 @@ class PauseSwitch:
         self.path.unlink(missing_ok=True)
 
     def report(self, *, is_idle: bool) -> None:
-        """Say whether the program has finished its work. This never creates the file, so it cannot undo `resume`."""
+        """Report whether the program has drained its work. This never creates the file, so it cannot undo `resume`."""
         with suppress(OSError):
             if is_idle != self.is_idle:
                 with self.path.open("r+b") as file:

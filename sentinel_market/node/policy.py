@@ -1,4 +1,4 @@
-"""The rules by which the owner of a worker or a verifier accepts jobs: minimum pay, limits, and access to models.
+"""The owner's policy for accepting jobs: minimum pay, resource limits, and access to models.
 
 Any job may use a public model, which is one whose weights this machine has downloaded without a token. Every other
 model serves only the submitters that the owner names, because a job's checkpoints and gradients reveal its weights.
@@ -26,7 +26,7 @@ DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
 
 @dataclass(frozen=True, kw_only=True)
 class ModelPolicy:
-    """What a job's child process enforces: whether the model must be public, and the limits of downloads."""
+    """The part of the policy that a job's child process enforces: model access, and the limits of downloads."""
 
     public_only: bool
     max_disk_bytes: int
@@ -41,11 +41,11 @@ class JobPolicy:
         machine: This machine's measured speed and memory. Without it, the program takes any pay, and does not
             advertise itself at the coordinator.
         hourly_price: The minimum pay for an hour of work.
-        max_stake: The most that a worker reserves for a slot. None means all that it has.
+        max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        max_disk_bytes: The most that downloaded base models may take on disk.
-        max_bandwidth: The limit on blobs and model downloads in each direction, in bits a second.
-        hours: When a worker takes jobs.
+        max_disk_bytes: The disk quota of downloaded base models.
+        max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
+        hours: The schedule in which a worker takes jobs.
         name: The name in the listing.
     """
 
@@ -65,7 +65,7 @@ class JobPolicy:
             object.__setattr__(self, "machine", self.machine.model_copy(update=speeds))
 
     def for_models(self, submitter: str) -> ModelPolicy:
-        """Return what the child process of this submitter's job enforces."""
+        """Return the `ModelPolicy` for this submitter's jobs."""
         public_only = not is_private_submitter(self.private_submitters, submitter)
         return ModelPolicy(
             public_only=public_only, max_disk_bytes=self.max_disk_bytes, max_bandwidth=self.max_bandwidth

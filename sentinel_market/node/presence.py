@@ -1,4 +1,4 @@
-"""Keeps a participant's status in a job fresh at the coordinator, and follows the statuses of the others."""
+"""The heartbeat of a participant in a job, which renews its status and fetches those of the others."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Presence:
 
 
 def send_status(participant: Participant, job_id: str, role: ListedRole, state: State, reason: str = "") -> bool:
-    """Try once to publish a status, and return whether the coordinator has taken it."""
+    """Publish a status without retrying, and return whether that succeeded."""
     return _put_status(participant, job_id, _build_status(participant, role, state, reason=reason))
 
 

@@ -56,7 +56,7 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
 
 
 class JobSession:
-    """The current state of a job, and the way to publish in it. Use it as a context manager, from one thread.
+    """Follows a job's state, and publishes messages to its feed. Use it as a context manager, from one thread.
 
     Args:
         topic: The topic of the messages to follow, until `follow` changes it. A verifier follows all.
@@ -64,7 +64,7 @@ class JobSession:
     Attributes:
         snapshot: The job on the chain. A thread replaces it, so read it once for each decision.
         feed: The messages that it follows.
-        outbox: The upload queue, with what this participant has published.
+        outbox: The upload queue of this participant's blobs and messages.
 
     Raises:
         RecoverableError: The chain or the coordinator does not answer at the start.
@@ -126,7 +126,7 @@ class JobSession:
         return min(time.monotonic() - start, RETRY_SECONDS)
 
     def wake(self) -> None:
-        """End the current or the next `wait`. Any thread may call this."""
+        """Interrupt the current or the next `wait`. Any thread may call this."""
         self._has_changed.set()
 
     def publish(self, message: Message, *, label: object, blobs: Sequence[bytes] = ()) -> Signed[Message]:
@@ -205,7 +205,7 @@ class JobSession:
             self._has_changed.set()
 
     def _read_snapshot(self, previous: JobSnapshot) -> JobSnapshot:
-        """Read the job if the coordinator reports a change or does not answer, and now and then in any case."""
+        """Refresh the snapshot if the coordinator reports a change or is unreachable, and periodically in any case."""
         chain, job, changed_block = self.participant.chain, previous.job, self.feed.changed_block
         is_quiet = self.is_connected and self._changed_block == changed_block <= job.block
         self._quiet_polls += 1

@@ -29,7 +29,7 @@ class JobSnapshot:
         paid_steps: The steps that records have paid to each lease since this program began to follow the job.
         verifier_keys: For each verifier, in the order of `job.terms.verifiers`, the keys that may sign for it.
             A removed verifier has none.
-        keys_time: When those keys were read, in seconds of the chain's clock.
+        keys_time: The block time at which those keys were read.
     """
 
     job: Job
@@ -45,7 +45,7 @@ class JobSnapshot:
 
 
 def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None) -> JobSnapshot:
-    """Read a job at the newest confirmed block. What cannot have changed is taken from the previous snapshot.
+    """Read a job at the newest confirmed block, reusing the unchanged parts of the previous snapshot.
 
     Raises:
         ChainUnavailableError: The chain does not answer.
@@ -110,8 +110,8 @@ def _read_leases(
 
 
 def read_signing_keys(chain: ChainClient, accounts: Sequence[str]) -> SigningKeys:
-    """Return for each account the addresses that may sign for it.
+    """Return the addresses that may sign for each account.
 
-    These are its own and that of its hot key, the key on its online machine. Several accounts may share a hot key.
+    These are its own and that of its hot key. Several accounts may share a hot key.
     """
     return tuple({account, chain.vault.get_account(account).hot_key or account} for account in accounts)
