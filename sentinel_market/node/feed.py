@@ -106,7 +106,7 @@ class Feed:
         return cast("Signed[M] | None", signed)
 
     def has_signed_twice(self, worker: Lease) -> bool:
-        """Return whether a worker has equivocated: signed two different updates for one step, as two copies of it do."""
+        """Return whether a worker has signed conflicting updates for one step, as two copies of it do."""
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice
 

@@ -249,7 +249,7 @@ def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
 
 @cache
 def native_class(devices: Devices, threads: int | None = None) -> ComputeClass:
-    """Return the class of these devices' own kernels. A child process finds it, so the first call takes seconds.
+    """Return the native compute class of these devices. A child process probes them, so the first call takes seconds.
 
     Args:
         threads: The threads of a CPU. By default they are torch's default, which follows OMP_NUM_THREADS.
