@@ -1,4 +1,4 @@
-"""`sentinel case`: lists violation reports with their rulings, downloads their evidence, and replays it here."""
+"""`sentinel case`: list violation reports with their rulings, download their evidence, and replay it locally."""
 
 from __future__ import annotations
 

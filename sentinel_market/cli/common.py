@@ -30,7 +30,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class CommandContext:
-    """The settings, keys, chain clients and output of one command. Each is created when it is first used.
+    """The settings, keys, chain clients and output of one command. Each is created lazily.
 
     Attributes:
         as_json: Whether the user has given `--json`.
@@ -65,7 +65,7 @@ class CommandContext:
 
     @cached_property
     def reader(self) -> ChainClient:
-        """A chain client without a key, which can only read."""
+        """A read-only chain client."""
         from sentinel_market.network.chain.client import ChainClient
 
         return ChainClient.connect(self.network)
@@ -99,7 +99,7 @@ class CommandContext:
         return self._names.get(account.lower(), f"{account[:8]}..{account[-4:]}")
 
     def parse_amount(self, text: str) -> int:
-        """Convert an amount that a person has typed to the currency's smallest unit. Raises ConfigError."""
+        """Parse an amount in the network's currency into base units. Raises ConfigError."""
         try:
             return parse_amount(text, self.network.decimals)
         except ValueError as error:
@@ -122,12 +122,12 @@ class CommandContext:
         return typed
 
     def print_result(self, data: Mapping[str, Any] | Sequence[Any], text: str) -> None:
-        """Print the result: `data` with --json, and else `text`. A dry run has no result."""
+        """Print `data` with --json, and otherwise `text`. A dry run prints nothing here."""
         if not self.dry_run:
             click.echo(json.dumps(to_json(data), indent=2) if self.as_json else text)
 
     def print_note(self, text: str) -> None:
-        """Print a remark on the standard error, unless the output is JSON."""
+        """Print a note to stderr, unless the output is JSON."""
         if not self.as_json:
             click.echo(text, err=True)
 
@@ -147,7 +147,7 @@ class CommandContext:
 def command(
     name: str, *, example: str, json_flag: bool = True, dry_run_flag: bool = False
 ) -> Callable[[_F], click.Command]:
-    """Make a command of a function. It gets a `CommandContext` as its first argument.
+    """Turn a function into a click command, which passes it a `CommandContext` as its first argument.
 
     Args:
         example: Command lines for the help.
@@ -182,7 +182,7 @@ def command(
 def subcommand(
     group: click.Group, name: str, *, example: str, json_flag: bool = True, dry_run_flag: bool = False
 ) -> Callable[[_F], click.Command]:
-    """Make a command of a function as `command` does, and add it to a group."""
+    """Like `command`, but also add the command to a group."""
 
     def decorate(function: _F) -> click.Command:
         new_command = command(name, example=example, json_flag=json_flag, dry_run_flag=dry_run_flag)(function)

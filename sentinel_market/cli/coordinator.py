@@ -1,4 +1,4 @@
-"""`sentinel run coordinator`: turns its flags into settings, and runs `CoordinatorServer`.
+"""`sentinel run coordinator`: turn its flags into settings, and run `CoordinatorServer`.
 
 The coordinator is the HTTP server through which submitters, workers and verifiers exchange messages and *blobs*, which
 are files such as training data and checkpoints. The *gateway* settings are its TLS and its limits on connections.

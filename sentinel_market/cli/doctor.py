@@ -1,6 +1,6 @@
-"""`sentinel doctor`: prints a table of checks, and a fix for each one that fails.
+"""`sentinel doctor`: print a table of checks, and a fix for each one that fails.
 
-The checks are in `membership.diagnostics`. With `--device`, it runs `worker.device_check` instead, and writes its
+The checks are in `cli.membership.diagnostics`. With `--device`, it runs `worker.device_check` instead, and writes its
 report to a file.
 """
 
@@ -101,7 +101,7 @@ def _describe_device(report: DeviceReport) -> str:
 
 
 def _format_checks(report: DeviceReport) -> list[tuple[str, ...]]:
-    """Return a row for each check. Those that have given their known digests share one."""
+    """Return a row for each check. The test vectors that match their known digests share one."""
     rows: list[tuple[str, ...]] = []
     num_known = 0
     for check in report.checks:

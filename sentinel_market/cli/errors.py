@@ -1,4 +1,4 @@
-"""Turns every exception of a command into one message and a documented exit code."""
+"""Map every exception of a command to one message and a documented exit code."""
 
 from __future__ import annotations
 

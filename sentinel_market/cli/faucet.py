@@ -1,4 +1,4 @@
-"""`sentinel network faucet`: gets test money and gas for an identity, which is a named pair of keys on this machine."""
+"""`sentinel network faucet`: request test tokens and gas for an identity."""
 
 from __future__ import annotations
 

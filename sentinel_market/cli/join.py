@@ -1,4 +1,4 @@
-"""`sentinel join`: sets up this machine as a worker or a verifier, and runs it.
+"""`sentinel join`: set up this machine as a worker or a verifier, and run it.
 
 It creates an identity, tests the machine, deposits stake, and asks the user to accept the pay and the risks. The
 logic of each step is in `sentinel_market/cli/membership/`.
@@ -132,7 +132,7 @@ def join(
 
 
 def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: int | None, yes: bool) -> bool:
-    """Deposit the stake and register the hot key, if that is still to do. Return False if the user declines.
+    """Deposit the stake and register the hot key, unless both are done. Return False if the user declines.
 
     Only a worker with stake can measure its upload speed to the coordinator. So the user is asked here, before the
     measurement, unless the stake is a gift of the faucet.

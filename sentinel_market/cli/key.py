@@ -1,4 +1,4 @@
-"""`sentinel key`: creates, lists, rotates, exports, imports and backs up identities."""
+"""`sentinel key`: create, list, rotate, export, import and back up identities."""
 
 from __future__ import annotations
 

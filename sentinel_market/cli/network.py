@@ -1,4 +1,4 @@
-"""`sentinel network`: starts, stops and inspects a network. `network/hosting/launch.py` runs it."""
+"""`sentinel network`: start, stop and inspect a network. `network/hosting/launch.py` runs it."""
 
 from __future__ import annotations
 

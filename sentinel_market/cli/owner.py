@@ -1,4 +1,4 @@
-"""The commands of a network's owner, under `sentinel network`: it admits and removes verifiers, and reads reports.
+"""The owner's commands under `sentinel network`: admit and remove verifiers, read reports, and transfer ownership.
 
 The owner's key is looked for in this home, and in the folder of its shared network. A multisig has no key here, so
 `--dry-run` prints the transaction that it must propose.
@@ -103,7 +103,7 @@ COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)
 
 
 def _resolve_holder(context: CommandContext, name_or_address: str) -> str:
-    """Return the account that is to get a role. Raises ConfigError for an address that cannot be an account."""
+    """Resolve the account that is to get a role. Raises ConfigError for the zero address or one of our contracts."""
     from sentinel_market.network.chain.abis import ZERO_ADDRESS
 
     account = context.resolve_account(name_or_address)

@@ -1,4 +1,4 @@
-"""Generates the page docs/reference/cli.md from the help of the commands."""
+"""Generate docs/reference/cli.md from the help of the commands."""
 
 from __future__ import annotations
 

@@ -91,7 +91,7 @@ def worker_options(function: Function) -> Function:
 
 
 def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) -> RoleOptions:
-    """Return the flags of a worker or a verifier, with the amounts in the currency's smallest unit."""
+    """Parse the flags of a worker or a verifier, and convert their amounts to base units."""
     from sentinel_market.cli.membership.roles import RoleOptions
     from sentinel_market.network.identity import resolve_submitters
 

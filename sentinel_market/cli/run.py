@@ -1,7 +1,6 @@
 """`sentinel run`: the long-running programs of a network, which are worker, verifier and coordinator.
 
-NAME is an identity, a pair of keys on this machine. Each command with a NAME opens a `Participant` (the signing key and
-the connections to the chain and the coordinator), and passes it to the program's main loop.
+The first two open a `Participant` for the identity NAME, and pass it to the program's main loop.
 """
 
 from __future__ import annotations

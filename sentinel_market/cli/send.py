@@ -1,4 +1,4 @@
-"""`sentinel send`: transfers the network's ERC-20 from an account on this machine to another address.
+"""`sentinel send`: transfer the network's ERC-20 from an account on this machine to another address.
 
 Stake and earnings are held in the vault, so `send all` first withdraws what it can, and starts to unbond the stake.
 """

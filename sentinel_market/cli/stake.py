@@ -1,7 +1,7 @@
-"""`sentinel stake`: deposits and unbonds stake, and withdraws pay. The logic is in `network/chain/staking.py`.
+"""`sentinel stake`: deposit and unbond stake, and withdraw pay. The logic is in `network/chain/staking.py`.
 
-Stake is the security that a worker keeps in the vault contract. NAME is an identity, a pair of keys on
-this machine. Its cold key sends these transactions. Its hot key signs the work, and may reserve stake up to a limit.
+Stake is the collateral that a worker locks in the vault contract. The cold key of the identity NAME sends these
+transactions. Its hot key signs the work, and may reserve stake up to a limit.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`sentinel status`: shows the funds, stake and jobs of accounts, as `cli/membership/status.py` reads them.
+"""`sentinel status`: show the funds, stake and jobs of accounts, as `cli/membership/status.py` reads them.
 
 The wallet is an account's own ERC-20 balance, whereas its stake and its balance (pay and refunds) are in the vault.
 """
@@ -98,7 +98,7 @@ def status_to_json(status: AccountStatus) -> dict[str, Any]:
 
 
 def describe_program(program: Program) -> str:
-    """Return what a worker or a verifier on this machine is doing."""
+    """Describe the run state of a worker or a verifier on this machine."""
     process = "not running on this machine" if program.pid is None else f"running as process {program.pid}"
     if program.state == "pausing":
         return f"{process}; pausing once its current work is finished"
@@ -110,7 +110,7 @@ def describe_program(program: Program) -> str:
 
 
 def _describe_money(status: AccountStatus) -> _Fields:
-    """Yield the lines about money. They have many digits, because a small job moves less than a cent."""
+    """Yield the balances. They have many digits, because a small job moves less than a cent."""
     vault = status.vault
     yield "Wallet", brief_amount(status.wallet)
     if vault.balance:

@@ -1,4 +1,4 @@
-"""`sentinel network verifiers`: lists the verifiers that a submitter can choose for a job.
+"""`sentinel network verifiers`: list the verifiers that a submitter can choose for a job.
 
 It combines the admissions on the chain with the coordinator's listings and event index.
 """

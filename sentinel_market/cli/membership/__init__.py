@@ -1,6 +1,6 @@
-"""Taking part in a network: joining it, getting keys and money, and running as a worker or a verifier.
+"""The logic of the commands that run and inspect workers and verifiers.
 
-`sentinel join` uses the modules in this order: `network` checks the join line, `identity` makes the keys, `funds`
-plans the stake, `consent` describes the risks, and `roles` or `systemd` runs the program. `status` and `diagnostics`
-serve `sentinel status` and `sentinel doctor`. Importing any of them does not import torch.
+`sentinel join` uses `classes` to test the machine, `consent` to describe the risks, and `roles` or `systemd` to run the
+program. `control` serves `sentinel pause`, `status` serves `sentinel status`, `diagnostics` serves `sentinel doctor`,
+and `reports` serves `sentinel network reports`.
 """

@@ -23,7 +23,7 @@ class OfferedClasses:
 
     Attributes:
         speeds: The FLOP/s in each class, with the native one first.
-        portable_status: The implementation of the portable class, or the reason for which it is not offered.
+        portable_status: The implementation of the portable class, or the reason that it is not offered.
     """
 
     speeds: Mapping[ComputeClass, int]
@@ -31,7 +31,7 @@ class OfferedClasses:
 
 
 def measure_classes(devices: Devices) -> OfferedClasses:
-    """Run the self-test, and time each class. That needs neither a key nor stake. Raises ConfigError."""
+    """Run the self-test, and benchmark each class. That needs neither a key nor stake. Raises ConfigError."""
     native = native_class(devices)
     speeds = {native: measure_native_flops(devices, native.default_precision)}
     if devices.count > 1:

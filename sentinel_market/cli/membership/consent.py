@@ -27,7 +27,7 @@ class Consent:
         name: The name of the identity.
         network: The string that identifies the chain and its contracts (`ChainClient.label`).
         options: The role (worker or verifier), with its price and its limits.
-        deposit: The stake that may still be added without another question, in base units.
+        deposit: The stake that may still be added without another prompt, in base units.
     """
 
     name: str
@@ -62,14 +62,14 @@ def read_consents(settings: Settings) -> list[Consent]:
 def describe_terms(
     chain: ChainClient, options: RoleOptions, *, stake: int, deposit: int, hourly_price: int | None
 ) -> dict[str, str]:
-    """Return the pay and what can be lost, as a mapping from a heading such as "Pay" to its text.
+    """Return the pay and the risks, as a mapping from a heading such as "Pay" to its text.
 
-    All amounts are in base units, the smallest unit of the currency.
+    All amounts are in base units.
 
     Args:
         stake: The account's stake after the deposit.
         deposit: The stake that is added if the owner agrees.
-        hourly_price: The least pay for an hour, or None if the machine is not measured yet.
+        hourly_price: The minimum pay per hour, or None if the machine is not measured yet.
     """
     terms = {"Pay": _describe_pay(hourly_price)}
     if options.role == "worker":

@@ -1,4 +1,4 @@
-"""What the owner of a machine sees of its workers and verifiers, and which of them `sentinel pause` reaches."""
+"""The run state of this machine's workers and verifiers, for `sentinel status` and `sentinel pause`."""
 
 from __future__ import annotations
 

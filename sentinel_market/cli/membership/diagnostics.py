@@ -1,7 +1,6 @@
-"""The checks of `sentinel doctor`. Each looks for something that keeps a user from taking part, and names the fix.
+"""The checks of `sentinel doctor`. Each failed check names its fix.
 
-`run_checks` checks the machine and the network, and optionally a job and an identity. An identity is a named pair of
-keys: the cold key owns the account's money, and the hot key signs its work. No check sends a transaction.
+`run_checks` checks the machine and the network, and optionally a job and an identity. No check sends a transaction.
 """
 
 from __future__ import annotations
@@ -34,9 +33,9 @@ from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.settings import Settings
 
 _MAX_HEAD_AGE_SECONDS: Final = 60.0
-"""The newest block may be this old by this machine's clock."""
+"""The maximum age of the newest block, by this machine's clock."""
 _MAX_CLOCK_LAG_SECONDS: Final = 15.0
-"""This machine's clock may be this far behind the newest block."""
+"""The maximum lag of this machine's clock behind the newest block."""
 _MIB: Final = 2**20
 
 
@@ -45,9 +44,9 @@ class Check:
     """The result of one check.
 
     Attributes:
-        name: What was checked, such as "clock".
-        result: What was found, in a few words.
-        fix: What the user should do. It is empty if the check has passed.
+        name: The subject, such as "clock".
+        result: The observation, in a few words.
+        fix: The remedy. It is empty if the check has passed.
     """
 
     name: str
@@ -150,7 +149,7 @@ def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
 
 
 def _check_class(wanted: ComputeClass) -> Check:
-    """Check that this machine is of a job's compute class, when it computes with the settings of that class."""
+    """Check that this machine has a job's compute class, with the thread and device settings of that class."""
     from sentinel_market.node.job_process import native_class
     from sentinel_market.train.compute.classes import portable_class
 

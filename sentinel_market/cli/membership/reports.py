@@ -1,4 +1,4 @@
-"""Collects the reports that have not led to a slash, so that a network's owner can find the verifiers that lie."""
+"""Collect the reports that have not led to a slash, so that a network's owner can find dishonest verifiers."""
 
 from __future__ import annotations
 

@@ -33,9 +33,9 @@ class RoleOptions:
         max_disk_gb: The disk space for base models.
         num_devices, tensor_parallel: See `train.compute.device.Devices`.
         display_name: The name on the network's page, or "".
-        hours: The windows in which a worker takes jobs, for `WorkingHours.parse`. Without any it always does.
+        hours: The windows in which a worker takes jobs, for `WorkingHours.parse`. Empty means always.
         max_mbps: A worker's limit on blobs and model downloads in each direction, in Mbit/s.
-        max_stake: The most stake that a worker reserves for one slot. None allows all its free stake.
+        max_stake: The maximum stake that a worker reserves for one slot. None allows all its free stake.
         job: The number of the only job that a worker serves. None allows any job.
         slot: The only slot (one pipeline stage of one replica) that a worker claims. None allows any slot.
 
@@ -76,12 +76,12 @@ class RoleOptions:
 
     @property
     def devices(self) -> Devices:
-        """Where the jobs compute. Raises ConfigError."""
+        """The devices on which the jobs compute. Raises ConfigError."""
         return Devices(self.device, self.num_devices, self.tensor_parallel)
 
     @property
     def working_hours(self) -> WorkingHours:
-        """When the program takes jobs."""
+        """The schedule in which the program takes jobs."""
         return WorkingHours.parse(self.hours)
 
     def describe(self) -> dict[str, str]:
@@ -115,7 +115,7 @@ class RoleOptions:
 
 
 def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPolicy:
-    """Measure the machine and its network speed, and return the conditions under which it accepts a job."""
+    """Benchmark the machine and its bandwidth, and return its policy for accepting jobs."""
     from sentinel_market.node.measurement import measure_machine
     from sentinel_market.node.policy import JobPolicy
     from sentinel_market.protocol.costs.hardware import usual_hourly_price
@@ -136,7 +136,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPol
 
 
 def describe_admission(chain: ChainClient, account: str) -> str | None:
-    """Return what must happen before an account can verify, or None if it is admitted.
+    """Return the instructions for getting admitted as a verifier, or None if the account is admitted.
 
     Raises:
         FatalError: The owner has removed the account.

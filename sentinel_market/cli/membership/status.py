@@ -1,7 +1,7 @@
-"""Collects what `sentinel status`, `sentinel job list` and `sentinel network verifiers` show. It sends no transaction.
+"""Read the data of `sentinel status`, `sentinel job list` and `sentinel network verifiers`.
 
 `read_status` reads the money and the jobs of accounts from the chain. `rank_verifiers` sorts the verifiers that a
-submitter can choose from. An identity is a named pair of keys: the account's own, and a hot key that signs its work.
+submitter can choose from. Nothing here sends a transaction.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class AccountStatus:
         time: The block's timestamp.
         wallet: The account's own ERC-20 balance, outside the contracts.
         vault: Its pay, stake and hot key in the StakeVault contract.
-        reservations: What each of its slots reserves.
+        reservations: The stake that each of its slots reserves.
         is_verifier: Whether it is an admitted verifier.
-        gas: The chain's coin, in wei, of the account and of its registered hot key.
+        gas: The native token balance, in wei, of the account and of its registered hot key.
         low_on_gas: The addresses in `gas` that can pay for only a few more transactions.
         program: The identity's worker or verifier.
         working: The running jobs in which the account is a worker.
@@ -65,7 +65,7 @@ class KnownVerifier:
 
     Attributes:
         listing: The machine and the price that it has announced to the coordinator, or None if it is not online.
-        history: What it has done, according to the coordinator's event index.
+        history: Its track record, according to the coordinator's event index.
     """
 
     account: str

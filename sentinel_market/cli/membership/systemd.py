@@ -1,4 +1,4 @@
-"""Writes the systemd user unit of `sentinel join --service`, which runs a worker or a verifier in the background.
+"""Write the systemd user unit of `sentinel join --service`, which runs a worker or a verifier in the background.
 
 The unit calls `sentinel run`, which is non-interactive and deposits no stake.
 """
@@ -68,7 +68,7 @@ def install_unit(settings: Settings, consent: Consent, environment: Mapping[str,
     Its variables go to a private file in the home, because the URL of a proxy or a node may contain a secret.
 
     Args:
-        min_hold_period: The seconds after a claim in which the network lets no worker leave.
+        min_hold_period: The minimum duration of a lease, in seconds, which the unit's stop timeout must cover.
 
     Raises:
         UserError: The service could not open the key, or the unit belongs to another home.
