@@ -1,5 +1,5 @@
-"""Ways in which a worker can cheat.
+"""Attacks of dishonest workers.
 
 `updates.py` falsifies published tensors, and `lazy.py` skips work. `cheat.py` applies both to an in-process pipeline,
-for the simulation, the benchmarks and the tests. `trainers.py` cheats inside the real worker program, for the demo.
+for the simulation and the tests. `completions.py` falsifies GRPO's samples, and `trainers.py` cheats in a real worker.
 """

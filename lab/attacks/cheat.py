@@ -52,7 +52,7 @@ def compute_attacked_claims(
     attack: str | None,
     baselines: Mapping[TensorStream, Baseline],
 ) -> list[StepClaim]:
-    """Return what each stage of a replica signs for one step. Without an attack, the cheats only record history.
+    """Return the claim of each stage of a replica for one step. Without an attack, the cheats only record history.
 
     Args:
         attack: A name from `ATTACKS` or `SHORTCUTS`.

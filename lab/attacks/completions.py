@@ -14,7 +14,7 @@ from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
 
 Sampler = Callable[[Prompts], Completions]
-"""It samples and grades honestly."""
+"""The honest sampler, which also grades its completions."""
 
 _PHRASE: Final = (42, 43, 44)
 
@@ -48,7 +48,7 @@ def _end_early(sample: Sampler, prompts: Prompts, sampling: SamplingSection) -> 
 
 
 def _take_best_of_two(sample: Sampler, prompts: Prompts, sampling: SamplingSection) -> Completions:
-    """Sample twice, and keep the better completion in each row. Each token is one that the model has drawn."""
+    """Sample twice, and keep the better completion in each row. The model has sampled every token."""
     first, second = sample(prompts), _use_other_seed(sample, prompts, sampling)
     is_better = (second.rewards > first.rewards).unsqueeze(1)
     return Completions(

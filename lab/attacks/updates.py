@@ -1,4 +1,4 @@
-"""Attacks that falsify what a worker publishes: gradients, losses, activations and activation gradients.
+"""Attacks that falsify a worker's outputs: gradients, losses, activations and activation gradients.
 
 Each attack maps the honest tensor and an `AttackContext` to a false tensor of the same shape.
 """
@@ -31,18 +31,18 @@ PIPELINE_KINDS = ("activation", "input_gradient")
 """The kinds of tensor that pipeline stages send to each other."""
 
 ADAPTIVE_ATTACK = "under the thresholds"
-"""This attack adapts to the screen. So the baselines must be updated even in a run without verification."""
+"""This attack adapts to the EMA check. So the baselines must be updated even in a run without verification."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AttackContext:
-    """Everything that a cheating worker can use to falsify a tensor.
+    """The information that a cheating worker can use to falsify a tensor.
 
     Attributes:
         kind: The kind of tensor that it falsifies.
         history: Its honest tensors of that kind, the newest last.
         false_steps: The number of steps in which it has lied, including this one.
-        baselines: The moving averages of the verifier's screen.
+        baselines: The moving averages of the verifier's EMA check.
     """
 
     model: StageModel
@@ -142,7 +142,7 @@ def _flip_one_layer(gradient: Tensor, context: AttackContext) -> Tensor:
 
 
 def _flip_one_bit(tensor: Tensor, context: AttackContext) -> Tensor:
-    """Flip the lowest bit that is sent of one element, which has the median size of those that are not zero."""
+    """Flip the least significant transmitted bit of the nonzero element with the median magnitude."""
     elements = tensor.flatten().clone()
     index = elements.abs().float().masked_fill(elements == 0, torch.nan).nanmedian(dim=0).indices
     is_sent_in_bf16 = context.kind in PIPELINE_KINDS and context.config.precision == "bf16"
@@ -168,7 +168,7 @@ def _recent_tensors(tensor: Tensor, context: AttackContext, count: int = 16) -> 
 
 
 def _invisible_noise(tensor: Tensor, context: AttackContext) -> Tensor:
-    """Draw each element from the distribution of its own recent values."""
+    """Sample each element from a Gaussian fitted to its own recent values."""
     recent = _recent_tensors(tensor, context)
     return recent.mean(dim=0) + recent.std(dim=0, correction=0) * torch.randn_like(tensor)
 

@@ -1,4 +1,4 @@
-"""Compare a clean job with attacked jobs, without verification and with sampled audits."""
+"""Compare a clean job with attacked jobs, without verification and with `--audit sample`."""
 
 from __future__ import annotations
 

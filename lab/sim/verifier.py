@@ -22,7 +22,7 @@ class FailedAudit:
     """The stage that published the first false tensor of a step.
 
     Attributes:
-        cause: Why the step was audited: "rule", "screen", "first step" or "random audit".
+        cause: The reason for the audit: "rule", "screen", "first step" or "random audit".
         is_violation: Whether the worker had passed an earlier audit. Otherwise it is only dropped.
     """
 
@@ -38,7 +38,7 @@ class ReplicaRound:
     Attributes:
         name: A name that no other round of these workers has.
         steps: The claims of all stages, for each accepted step.
-        drawn: The stages of which a step was drawn.
+        drawn: The stages for which the draw has selected a step.
     """
 
     name: str
@@ -52,8 +52,8 @@ class SimulatedVerifier:
     """One verifier for all replicas of a job.
 
     Attributes:
-        rate: The job's `sampling.audit_rate`.
-        flagged_stages: The stages whose own tensors the screen has flagged in the newest step.
+        rate: The job's `protocol.rounds.audit_rate`.
+        flagged_stages: The stages whose own tensors the EMA check has flagged in the newest step.
         num_claims: The number of claims that it has seen, one for each stage and step.
         audited_claims: How many of them were sent to an audit.
     """
@@ -69,7 +69,7 @@ class SimulatedVerifier:
     audited_claims: int = 0
 
     def check_step(self, current: ReplicaRound, claims: Sequence[StepClaim]) -> FailedAudit | None:
-        """Check the next step of a round. Return who is dropped, or None if the step is accepted for now."""
+        """Check the next step of a round. Return the failed audit, or None if the step is provisionally accepted."""
         screening = screen_step(self.baselines, [claim.update for claim in claims])
         self.flagged_stages = {flag.stream.stage for flag in screening.flags}
         causes = {}
@@ -94,7 +94,7 @@ class SimulatedVerifier:
         return None
 
     def end_round(self, current: ReplicaRound) -> FailedAudit | None:
-        """Audit one uniformly chosen step of each stage without a draw. Return who is dropped, or None."""
+        """Audit one uniformly chosen step of each stage without a draw. Return the failed audit, or None."""
         if not current.steps:
             return None
         for stage, worker in enumerate(current.workers):
@@ -129,7 +129,7 @@ def find_guilty_stage(stages: Sequence[StageModel], claims: Sequence[StepClaim],
 
 
 def _forward_pass(claim: StepClaim) -> StepClaim:
-    """Return what a stage claims before the next stage has answered."""
+    """Return the forward-only part of a stage's claim, without any gradients."""
     microbatches = tuple(replace(microbatch, output_gradient=None) for microbatch in claim.batch.microbatches)
     outputs = tuple(replace(output, input_gradient=None) for output in claim.update.outputs)
     return StepClaim(claim.weights, replace(claim.batch, microbatches=microbatches), Update(outputs, None))

@@ -44,7 +44,7 @@ def list_own_verifiers(options: ShareOptions) -> tuple[str, ...]:
 class Bootstrapper:
     """Creates the operator's keys, deploys the contracts, and admits and funds the first verifiers.
 
-    Each step is safe to repeat, so the same command finishes an interrupted start.
+    Each step is idempotent, so the same command finishes an interrupted start.
 
     Args:
         rpc: The URLs of the chain's own nodes, not those of the coordinator's proxy.
@@ -114,7 +114,7 @@ class Bootstrapper:
         return ChainClient.connect(network, key=key, journal_dir=self._folder.journal_dir)
 
     def _require_gas(self) -> None:
-        """Raise one ConfigError that names all the gas that the operator lacks for the first start.
+        """Raise one ConfigError with the total gas that the operator lacks for the first start.
 
         Nothing is checked after the operator's first transaction, because an interrupted start has spent some money.
         """
@@ -133,7 +133,7 @@ class Bootstrapper:
 
 
 def _send_gas(chain: ChainClient, identity: Identity) -> None:
-    """Send the operator's coin to each key of an identity that has less than half of its gas."""
+    """Top up each key of an identity from the operator's account, if it has less than half of its gas."""
     price = chain.transactor.gas_price()
     for address, gas in ((identity.account, _ACCOUNT_GAS), (identity.hot, _HOT_KEY_GAS)):
         if 2 * chain.gas_balance(address) >= gas * price:
@@ -151,7 +151,7 @@ def _missing_gas_error(operator: str, wei: int, chain_id: int) -> ConfigError:
 
 
 def _format_coin_request(wei: int) -> str:
-    """Return how much coin to ask for: a quarter more, because fees change, rounded up to two significant digits."""
+    """Format a gas request with a 25 % margin for fee changes, rounded up to two significant digits."""
     wei += wei // 4
     unit = 10 ** max(0, len(str(wei)) - 2)
     rounded_up = (wei + unit - 1) // unit * unit

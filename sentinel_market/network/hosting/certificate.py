@@ -52,5 +52,5 @@ def read_certificate(certificate_file: Path, key_file: Path) -> bytes:
 
 
 def leaf_certificate(content: bytes) -> str:
-    """Return the first certificate in a PEM text, which is the one that a server shows."""
+    """Return the leaf certificate of a PEM chain."""
     return x509.load_pem_x509_certificates(content)[0].public_bytes(serialization.Encoding.PEM).decode()

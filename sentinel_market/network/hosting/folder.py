@@ -64,7 +64,7 @@ class NetworkFolder:
 
     @property
     def journal_dir(self) -> Path:
-        """The journals of the transactions that the keys have sent. They keep a restart from sending one twice."""
+        """The transaction journals of the keys, which keep a restart from sending a transaction twice."""
         return self.path / "journal"
 
     def holds(self, network: Network) -> bool:

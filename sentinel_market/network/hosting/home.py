@@ -1,4 +1,4 @@
-"""Ties the network of `sentinel network up` to a home directory, which runs one network at a time.
+"""Tie the network of `sentinel network up` to a home directory, which runs one network at a time.
 
 While it runs, the home's network file points to it, so other commands use it.
 """
@@ -24,7 +24,7 @@ READY_TEXT: Final = "The network is up"
 """`sentinel network up` prints this, and `start_detached` waits for it in the log."""
 _STOP_SECONDS: Final = 60
 _DETACH_SECONDS: Final = 1800
-"""How long `start_detached` waits. A deployment on a real chain needs about ten transactions."""
+"""The timeout of `start_detached`. A deployment on a real chain needs about ten transactions."""
 
 
 def start_detached(settings: Settings, options: Sequence[str], secrets: Mapping[str, str]) -> int:
@@ -75,13 +75,13 @@ def stop_network(home: Path) -> int:
 
 
 def running_pid(home: Path) -> int | None:
-    """Return the process that runs a home's network, or None."""
+    """Return the pid of the process that runs a home's network, or None."""
     return find_lock_holder(home / "network.lock")
 
 
 @contextmanager
 def lock_home(home: Path) -> Iterator[None]:
-    """Mark this process as the one that runs a home's network. Raises ConfigError if another does."""
+    """Take the lock that allows one network per home. Raises ConfigError if another process holds it."""
     home.mkdir(parents=True, exist_ok=True, mode=0o700)
     with (home / "network.lock").open("ab", buffering=0) as file:
         try:

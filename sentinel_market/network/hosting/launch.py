@@ -1,4 +1,4 @@
-"""Runs the network of `sentinel network up`: a chain, a coordinator, and by default two verifiers of the operator.
+"""Run the network of `sentinel network up`: a chain, a coordinator, and by default two verifiers of the operator.
 
 The chain is that of `--rpc`, or else an Anvil test chain on this machine. The first start deploys the contracts.
 Later starts resume from the `NetworkFolder`. With a host, the coordinator has a public port with TLS. Without one, it
@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 _TICK_SECONDS: Final = 0.25
 _START_SECONDS: Final = 300
-"""A program has this long to get ready."""
+"""The startup timeout of each program."""
 _FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
 _PORT_SECONDS: Final = 5.0
 """After kill -9, the earlier run's coordinator may keep its port for this long."""
@@ -62,7 +62,7 @@ class RunningNetwork:
     anvil: Anvil | None
 
     def run_forever(self) -> NoReturn:
-        """Keep the test chain going, and restart programs that end, until Ctrl-C."""
+        """Tick the test chain, and restart the programs that exit, until Ctrl-C."""
         warnings = WarningLog(log)
         while True:
             try:
@@ -79,8 +79,8 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
     """Create the home's network if there is none, start it, and stop it at the end.
 
     Args:
-        host: Where others reach this machine, or None to listen on loopback only.
-        given: Those fields of `ShareOptions` that the operator has named this time.
+        host: The public host name or address, or None to listen on loopback only.
+        given: The fields of `ShareOptions` that the operator has passed this time.
     """
     folder = NetworkFolder.in_home(settings)
     log_dir = settings.home / "logs"
@@ -224,7 +224,7 @@ def _prepare_chain(
 
     Args:
         anvil: The network's own test chain, or None if it uses the chain of `--rpc`.
-        pin: The only certificate that members will accept from the coordinator. None trusts public authorities.
+        pin: The certificate that members will pin. None trusts public authorities.
     """
     rpc = options.rpc if anvil is None else (anvil.url,)
     bootstrapper = Bootstrapper(folder, options, rpc=rpc, password=password.read() or "")

@@ -64,17 +64,17 @@ class ShareOptions(BaseModel):
         behind_proxy: Whether a reverse proxy does TLS, so that the coordinator serves plain HTTP on loopback.
         database: The URL of the coordinator's PostgreSQL database. None uses a file.
         blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
-        device: Where the operator's verifiers compute. With None they choose, as `sentinel join` does.
-        private_for: The submitters whom the operator's verifiers serve with models that are not public.
+        device: The device of the operator's verifiers. With None they choose, as `sentinel join` does.
+        private_for: The submitters for which the operator's verifiers serve models that are not public.
         owner: The account to which the operator offers the ownership after the first admissions. None keeps it.
         verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
         slashing_class: See `Manifest.slashing_classes`. They may change, and the network then has a new join line.
         contact_seconds, gas_price, storage_price: See `ManifestOptions`. They may change in the same way.
         countersignatures, min_stake, min_deposit: See `Deployment`. The amounts are decimal numbers of the currency.
-        fee_bps: The operator's fee on all pay, in hundredths of a percent.
+        fee_bps: The operator's fee on all pay, in basis points.
         grace_minutes: How long a closed job can still record and pay its last steps.
         slashable_minutes: How long a worker can still be reported after it has left a job.
-        confirmations: A block counts when so many blocks follow it.
+        confirmations: The depth at which a block is considered final.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -149,7 +149,7 @@ def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: b
 
 
 def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> ShareOptions:
-    """Return the options of this run. What was not given comes from the stored network, or else from the defaults.
+    """Merge the given options with those of the stored network, or else with the defaults.
 
     Raises:
         ConfigError: The options contradict each other or the stored network.
@@ -217,12 +217,12 @@ def _require_same_network(options: ShareOptions, stored: ShareOptions) -> None:
 
 
 def option_flag(name: str) -> str:
-    """Return the option of the command line that sets a field."""
+    """Return the command-line flag of a field."""
     return "--" + name.replace("_", "-")
 
 
 def to_arguments(given: dict[str, Any]) -> list[str]:
-    """Return the command line that gives these options again."""
+    """Convert options back to command-line arguments."""
     arguments = []
     for name, value in given.items():
         if value is True:
@@ -233,7 +233,7 @@ def to_arguments(given: dict[str, Any]) -> list[str]:
 
 
 def public_url(host: str, options: ShareOptions) -> str:
-    """Return where others reach the coordinator. A host may end in `:PORT`, if a router or a proxy has another port.
+    """Return the coordinator's public URL. A host may end in `:PORT`, if a router or a proxy has another port.
 
     Raises:
         ConfigError: The host is no name and no IP address.

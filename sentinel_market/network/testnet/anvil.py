@@ -1,4 +1,4 @@
-"""Runs the test chain of `sentinel network up`: Foundry's Anvil node on loopback, with a state file.
+"""Run the test chain of `sentinel network up`: Foundry's Anvil node on loopback, with a state file.
 
 Anvil's own `--state` overwrites its file in place, keeps every empty block for ever, and forgets its clock. So this
 module mines the empty blocks, and saves and loads the state. Decision 0047 has the measurements.
@@ -25,16 +25,16 @@ from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.ports import port_error
 
 BLOCK_SECONDS: Final = 5
-"""An empty block is mined this often, so that time passes. A transaction is mined at once."""
+"""The interval of empty blocks, which advance the chain's clock. A transaction is mined at once."""
 BLOCKED_PORTS: Final = (6665, 6666, 6667, 6668, 6669, 6697, 6566, 4045, 3659, 10080)
 """Anvil listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
 
 On another port, any web page that is open on this machine could send it commands.
 """
 COMPACTION_BLOCKS: Final = 2000
-"""After this many blocks Anvil is started again without the old empty ones."""
+"""The interval, in blocks, at which Anvil is restarted without the old empty blocks."""
 _KEPT_BLOCKS: Final = 64
-"""This many of the newest blocks stay, and calls can be made at them."""
+"""The number of recent blocks whose state is kept for calls."""
 _TIMEOUT_SECONDS: Final = 120
 _BLOCKS_PER_SAVE: Final = 12
 _BLOCKS_AFTER_LOAD: Final = 64
@@ -121,7 +121,7 @@ class Anvil:
         self._loaded_height = self._saved_height
 
     def tick(self) -> None:
-        """Start the node again if it has died. Then do at most one task: compact, save, or mine an empty block."""
+        """Restart the node if it has died. Then do at most one task: compact, save, or mine an empty block."""
         if self._child is None or not self._child.alive():
             self._end_process()
             self.start()
@@ -142,7 +142,7 @@ class Anvil:
             self._next_block_at = now + BLOCK_SECONDS
 
     def save(self) -> None:
-        """Write the state file. Transactions wait in the meantime."""
+        """Write the state file. Mining is paused in the meantime."""
         try:
             self._pause_and_save()
         finally:

@@ -1,4 +1,4 @@
-"""Controls a Hardhat or Anvil node through its development RPC methods.
+"""Control a Hardhat or Anvil node through its development RPC methods.
 
 Local networks, the faucet and tests use it to deploy the contracts, fund accounts and advance the clock.
 """
@@ -130,7 +130,7 @@ class LocalChain:
         self._send({"to": Web3.to_checksum_address(address), "value": Wei(GAS_GIFT_WEI)})
 
     def _send(self, fields: TxParams) -> None:
-        """Send a transaction at nobody's cost, and return when it is mined."""
+        """Send a transaction from a prefunded or impersonated account, and wait until it is mined."""
         try:
             if self._is_anvil:
                 # Anvil may have no accounts, so impersonate a random address. Then no other thread shares the nonce.
