@@ -1,4 +1,4 @@
-"""What the coordinator's event index says about the past. It is for display: no payment or verdict may rely on it.
+"""The records of the coordinator's event index. They are for display: no payment or verdict may rely on them.
 
 Amounts are in base units, times are Unix seconds of the chain's clock, and addresses are checksummed.
 """
@@ -21,11 +21,11 @@ PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersign
 
 @dataclass(frozen=True, kw_only=True)
 class Event:
-    """Something that a transaction did in a job. A payment has the role of its recipient as its kind.
+    """A contract event of a job. The kind of a payment is the role of its recipient.
 
     Attributes:
-        id: It rises in the order of the chain, and counts from 1.
-        amount: The budget of a posted job, the price of a claimed slot, all that a round record has paid, or what was
+        id: A sequence number in chain order, from 1.
+        amount: The budget of a posted job, the price of a claimed slot, the total pay of a round record, or the sum
             burnt, slashed, refunded or paid.
         steps: The steps that a payment is for. For a round, the job's recorded steps so far.
         case: The id of the case, for a slash and its rewards.
@@ -69,7 +69,7 @@ class IndexHead:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountHistory:
-    """What an account has done in all jobs. `earned` is its pay, rewards and fees, without refunds."""
+    """An account's totals over all jobs. `earned` is its pay, rewards and fees, without refunds."""
 
     earned: int = 0
     burnt_deposits: int = 0
@@ -93,7 +93,7 @@ class AccountJob:
 
 @dataclass(frozen=True, kw_only=True)
 class DailyEarnings:
-    """What an account was paid on the day that begins at `day`, a midnight in UTC."""
+    """An account's earnings on the day that begins at `day`, a midnight in UTC."""
 
     day: int
     earned: int
@@ -102,7 +102,7 @@ class DailyEarnings:
 
 @dataclass(frozen=True, kw_only=True)
 class Leader:
-    """The paid work of a worker's account."""
+    """A leaderboard entry: the paid work of one worker account."""
 
     account: str
     earned: int
@@ -117,7 +117,7 @@ def _require_printable(job: Job) -> Job:
 
 
 class JobPage(JsonModel):
-    """Some jobs, newest first. Those that are not indexed yet are missing."""
+    """One page of jobs, newest first. Jobs that are not indexed yet are missing."""
 
     jobs: Annotated[
         tuple[Annotated[Job, AfterValidator(_require_printable)], ...], Field(max_length=JOBS_PER_PAGE, fail_fast=True)

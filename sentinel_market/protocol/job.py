@@ -29,7 +29,7 @@ MAX_JOB_FILE_BYTES: Final = 128 * 1024
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class VerificationSection:
-    """How many steps are audited. In an audit, a verifier replays a worker's step and compares the digests.
+    """The audit policy. In an audit, a verifier replays a worker's step and compares the digests.
 
     Attributes:
         audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
@@ -44,7 +44,7 @@ class VerificationSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RoundsSection:
-    """When a round ends, and when a worker is dropped for being silent or slow.
+    """The length of a round, and the timeouts after which a silent or slow worker is dropped.
 
     A round is the steps between two records. It ends with a transaction that pays for them.
 

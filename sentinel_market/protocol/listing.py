@@ -35,7 +35,7 @@ _ADDRESS_LOOKALIKE: Final = re.compile(r"(?<![a-z0-9])[0o]x[0-9a-f]{2}|0x[0-9a-f
 
 
 def check_name(name: str) -> str:
-    """Return a name that an owner has chosen, or "" for none. Raises ValueError unless it is safe to show."""
+    """Validate a display name, which may be "", and return it. Raises ValueError unless it is safe to show."""
     if not re.fullmatch(_NAME_PATTERN, name):
         raise ValueError("use up to 32 ASCII letters and digits, with spaces, dots, dashes or underscores between them")
     if _ADDRESS_LOOKALIKE.search(name):
@@ -52,20 +52,20 @@ _Rate = Annotated[int, Field(ge=MIN_RATE, le=MAX_RATE)]
 
 
 class Machine(JsonModel):
-    """A machine as it has measured itself.
+    """The self-measured capacity and speed of a machine.
 
     Attributes:
         device: The name of its GPU or CPU.
         gpu_bytes: The free memory of its GPU, or 0 if it computes on the CPU.
         host_bytes: Its free main memory.
-        disk_bytes: The room that it has for a base model.
-        fp32_flops: The FLOPs a second that it sustains while it trains.
+        disk_bytes: Its free disk space for base models.
+        fp32_flops: Its sustained training throughput in FLOP/s.
         half_flops: The same in bf16.
         portable_flops: The same in the portable class, or 0 if it does not offer that class.
-        uplink: Its upload speed to the coordinator, in bits a second.
-        max_downlink: The owner's limit on its download speed in bits a second, if there is one.
+        uplink: Its upload speed to the coordinator, in bit/s.
+        max_downlink: The owner's limit on its download speed in bit/s, or None.
         round_trip_ms: The time of an empty request to the coordinator.
-        disk_speed: The bytes a second that it reads from the disk of its base models.
+        disk_speed: The read speed of the disk with its base models, in bytes/s.
         classes: The compute classes whose jobs it serves, with its native class first.
     """
 
@@ -97,13 +97,13 @@ class Machine(JsonModel):
         return self.gpu_bytes > 0
 
     def flops(self, precision: Precision, *, portable: bool = False) -> int:
-        """Return its FLOPs a second with its own kernels in this precision, or in the portable class."""
+        """Return its FLOP/s with native kernels in this precision, or in the portable class."""
         if portable:
             return self.portable_flops
         return self.fp32_flops if precision == "fp32" else self.half_flops
 
     def class_flops(self, compute_class: ComputeClass) -> int:
-        """Return its FLOPs a second in one of its classes, with the default precision of that class."""
+        """Return its FLOP/s in one of its classes, at the default precision of that class."""
         return self.flops(compute_class.default_precision, portable=compute_class.kind == "portable")
 
 
@@ -111,11 +111,11 @@ class Listing(JsonModel):
     """The machine and the job policy of a worker or a verifier. Amounts are in the currency's smallest unit.
 
     Attributes:
-        name: What its owner calls it, or "". Names are not unique, so show the address beside one.
+        name: A display name, or "". Names are not unique, so show the address beside one.
         hourly_price: The minimum pay for an hour of its work.
         max_stake: The most that a worker can and will reserve for one slot.
         private_submitters: The accounts whose jobs may use a model that is not public.
-        bases: The Hub's revisions of the bases that it has on its disk.
+        bases: The Hub revisions of the base models in its cache.
         is_busy: Whether it has no room for another job now.
     """
 
@@ -141,7 +141,7 @@ class Listings(JsonModel):
 
 
 class OpenJobs(JsonModel):
-    """The coordinator's list of jobs that need a worker. It is only a hint at what to read on the chain.
+    """The coordinator's list of jobs that need a worker. It is only a hint: workers confirm each on the chain.
 
     Attributes:
         version: A hash of the list, by which a worker can wait for a change.

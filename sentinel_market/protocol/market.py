@@ -66,7 +66,7 @@ class Work:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class RoundRecord:
-    """What the verifiers sign at the end of a round. A job's first record is its acceptance.
+    """The outcome of a round, signed by the verifiers. A job's first record is its acceptance.
 
     Attributes:
         parent: The digest of the job's previous record, or the job's id at first.
@@ -103,7 +103,7 @@ class RoundRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class Terms:
-    """What a submitter fixes when it posts a job. See contracts/libraries/JobTerms.sol.
+    """The immutable terms of a posted job. See contracts/libraries/JobTerms.sol.
 
     Attributes:
         job_file: The digest of the job file, which describes the training.
@@ -111,12 +111,12 @@ class Terms:
         threshold: How many verifiers must sign a round record.
         deadline: Slots can be claimed before this time.
         auction_period: The seconds of vacancy in which a slot's price rises from the opening to the highest price.
-        verifier_price: What each verifier gets for one step.
+        verifier_price: Each verifier's pay for one step.
         opening_price: The first price of a slot. It is a worker's pay for one step of one stage.
         highest_price: The price at which the auction stops rising.
-        start_fee: What each verifier gets for accepting the job.
-        storage_fee: What the coordinator gets at the acceptance.
-        stake: What a slot reserves of its worker's stake. A slash takes half as much.
+        start_fee: Each verifier's pay for accepting the job.
+        storage_fee: The coordinator's fee, paid at the acceptance.
+        stake: The stake that a lease reserves. A slash takes half as much.
         deposit: The part of that stake which a drop burns.
         verifiers: Their accounts, in ascending order.
         allowed_workers: The only accounts that may claim a slot. An empty tuple allows everybody.
@@ -147,15 +147,15 @@ def coordinator_fee(pay: int, fee_bps: int) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class Lease:
-    """The time in which one worker holds a slot.
+    """One worker's hold on a slot.
 
     Attributes:
         worker: The account that has staked and is paid.
         key: The address that signs the lease's updates.
         price: The pay for one step.
         ends_at: The lease is over from this time on.
-        claimed_at: When it began.
-        earned: What round records have paid to it.
+        claimed_at: The start time.
+        earned: Its total pay from round records.
         dropped: Whether a round record has named it as at fault.
     """
 
@@ -187,7 +187,7 @@ class Slot:
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """A job as one block shows it.
+    """The on-chain state of a job at one block.
 
     Attributes:
         number: The short number that commands and pages show. It counts from 1.
@@ -196,8 +196,8 @@ class Job:
         ends_at: Records are taken before this time.
         lacks_verifiers: Whether the job has ended because fewer than its threshold of verifiers are still admitted.
         claimed: Whether any slot was ever claimed.
-        budget: What the submitter has paid in.
-        paid: What workers and verifiers have earned, with the start fees. The coordinator's fees come on top.
+        budget: The submitter's payment into escrow.
+        paid: The earnings of workers and verifiers, with the start fees. The coordinator's fees come on top.
         recorded_steps: The steps that round records have paid, of all replicas together.
         rounds: The number of round records.
         newest_record: The digest of the newest round record, or the job's id before the first.
@@ -311,11 +311,11 @@ class Domain:
     court: str
 
     def record_digest(self, record: RoundRecord) -> str:
-        """Return what the verifiers sign. It equals `Market.recordDigest`."""
+        """Return the EIP-712 digest that the verifiers sign. It equals `Market.recordDigest`."""
         return self._hash_typed_data("Sentinel Market", self.market, types=_RECORD_TYPES, message=record.to_struct())
 
     def report_digest(self, report: Report) -> str:
-        """Return what the reporter and the countersigners sign. It equals `Court.reportDigest`."""
+        """Return the EIP-712 digest that the reporter and the countersigners sign. It equals `Court.reportDigest`."""
         return self._hash_typed_data("Sentinel Court", self.court, types=_REPORT_TYPES, message=report.to_struct())
 
     def _hash_typed_data(self, name: str, contract: str, *, types: dict[str, Any], message: dict[str, Any]) -> str:

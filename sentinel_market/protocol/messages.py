@@ -7,7 +7,7 @@ Messages hold no tensors, only the digests of their blobs.
     any other admitted verifier answers a report with a RulingMessage
 
 `sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses are integers in
-millionths of a nat. `CheckpointManifest` and `EvidenceIndex` are not messages, but small JSON blobs that name others.
+millionths of a nat. `EvidenceIndex` is not a message, but a small JSON blob that names others.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ PrintableText = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 """Printable ASCII, so untrusted text cannot control a terminal."""
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
 Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
-"""Why a verifier checked a step.
+"""The trigger of an audit.
 
 - first step: The first step of each lease is audited, and qualifies its machine.
 - screen: The statistical screen (SENTINEL) flagged the step as an outlier.
 - rule: The step broke a rule that every honest step follows.
-- random audit: The step was chosen at random.
+- random audit: The step was drawn at random.
 - suspect: The worker already has a finding against it, or a later stage could not use its output.
 """
 MAX_SCREEN_POINTS: Final = 48
@@ -75,7 +75,7 @@ class ClaimDigests:
     The worker signs them, so it cannot later deny any tensor that an audit reads.
 
     Attributes:
-        compute_class: The id of the class that the worker's process found itself in when it started.
+        compute_class: The id of the compute class that the worker's process detected at its start.
         setup: The digest of the model, the stage and the training settings.
         batch: The digest of the tokens and targets, or of the prompts with their seed.
         losses: The digest of the losses, or of the completions with their rewards.
@@ -106,7 +106,7 @@ class StepMessage(_JobMessage):
     """The fields of all messages that a worker sends about one step.
 
     Attributes:
-        worker: The sender's slot (its place in the job), and its lease (n for the slot's n-th worker).
+        worker: The sender's lease.
         run: The id of the training run. See `rounds.ReplicaPlan`.
         cursor: The number of batches that the replica has read before this step.
     """
@@ -126,7 +126,7 @@ class UpdateMessage(StepMessage):
         blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses or
             the completions.
         loss: The mean loss of the step, or in GRPO 1 minus its mean reward. Only the last stage has one.
-        compute_ms: How long the worker says that it computed. Workers of similar speed are put into one pipeline.
+        compute_ms: The self-reported compute time. Workers of similar speed are put into one pipeline.
     """
 
     kind: Literal["update"] = "update"
@@ -187,7 +187,7 @@ class VoteMessage(_JobMessage):
         signature: The verifier's signature of the record's EIP-712 digest. The contract checks it.
         audited: The replica and the cursor of each step of the round that it has audited.
         reasons: A sentence for each dropped worker, and then one more if the job ends because it cannot go on.
-        screen: The EMA distances of the steps that the record pays. See `screen_log.summarize_round`.
+        screen: The EMA distances of the steps that the record pays. See `verification.screen_log.summarize_round`.
     """
 
     kind: Literal["vote"] = "vote"
@@ -207,7 +207,7 @@ class FindingMessage(_JobMessage):
 
     Attributes:
         details: The values that the screen measured, or the rule that was broken.
-        reason: What the audit has found.
+        reason: The result of the audit.
         evidence: The digest of an `EvidenceIndex`, if the step is a violation and will be reported.
         screen: The screen's values up to the refused step. None for a malformed or incomplete step, which is not
             screened.
@@ -299,7 +299,7 @@ EMPTY_TOPIC: Final = "none"
 
 
 def stage_topic(run: str, stage: int) -> str:
-    """Return the topic of what one stage needs in a run: the tensors from its neighbours, and its own updates."""
+    """Return the topic of one stage's inputs in a run: the tensors from its neighbours, and its own updates."""
     return f"{run}.{stage}"
 
 
@@ -314,7 +314,7 @@ def find_topic(message: Message, num_stages: int) -> str:
 
 
 class Envelope(JsonModel):
-    """A message as it travels: its JSON text, and a signature of that text's digest."""
+    """The wire format of a message: its JSON text, and a signature of that text's digest."""
 
     text: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES)]
     signature: Signature

@@ -1,4 +1,4 @@
-"""Plans a round of training, and builds the record that ends it.
+"""Round planning, and the record that ends a round.
 
 Workers and verifiers each call `plan_round` on the latest record (the parent) and get the same plan, so no scheduler is
 needed. Verifiers end the round with `build_roster` and `build_record`. A roster is ordered by replica, then by stage.
@@ -59,10 +59,10 @@ def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaPlan:
-    """What one replica does in a round.
+    """The assignment of one replica in a round.
 
     Attributes:
-        run: This names an unbroken series of steps by the same workers. With several replicas, each round is a new run,
+        run: The id of an unbroken series of steps by the same workers. With several replicas, each round is a new run,
             because it starts from the merged checkpoint. A single replica continues until one of its workers changes.
         members: The worker of each stage.
         previous: For each stage, the digest that its first update of this round must name as its predecessor. That is

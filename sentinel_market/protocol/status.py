@@ -1,4 +1,4 @@
-"""The status that a worker or verifier reports for a job, which explains why the job is waiting.
+"""The status that a worker or verifier reports for a job, from which `waits` explains a delay.
 
 Statuses double as heartbeats, so their age shows who has lost contact. They are unsigned, and only the latest one of
 each key is kept.
@@ -21,7 +21,7 @@ RENEWALS_PER_CONTACT_PERIOD: Final = 6
 """A status is renewed this often within the network's `contact_seconds`."""
 
 State = Literal["checking", "refused", "accepted", "queued", "preparing", "working", "skipping"]
-"""What a participant is doing about a job.
+"""A participant's state in a job.
 
 - checking, refused: A verifier is deciding whether to accept the job, or will not.
 - accepted: A verifier has voted to accept it, and waits for a complete replica of workers.
@@ -36,8 +36,8 @@ class Awaited(JsonModel):
     """A worker for which a verifier is waiting.
 
     Attributes:
-        seconds: How long it has waited for the worker's next message.
-        seconds_left: When it will vote to drop the worker, if nothing arrives.
+        seconds: The time spent waiting for the worker's next message.
+        seconds_left: The time until the verifier votes to drop the worker, if nothing arrives.
     """
 
     worker: LeaseId
@@ -46,7 +46,7 @@ class Awaited(JsonModel):
 
 
 class Status(JsonModel):
-    """A participant's own account of what it does. `reason` says why it has refused, queued or skipped the job."""
+    """A participant's self-reported state. `reason` explains a refused, queued or skipped job."""
 
     role: Literal["worker", "verifier"]
     account: Address

@@ -1,4 +1,4 @@
-"""Explains why a job is not training: who is awaited, since when, and what happens next.
+"""Status lines for a job that is not training: the awaited party, the time so far, and the next event.
 
 These are pure functions of the job on the chain and of its participants' statuses. The terminals and the page show
 `describe_wait`. Its times are coarse, so a program that prints each change prints few lines.
@@ -24,7 +24,7 @@ _MINUTES: Final = (1, 2, 5, 10, 20, 30)
 def describe_wait(
     job: Job, statuses: Sequence[SeenStatus], *, contact_seconds: int, step_seconds: float = 0.0
 ) -> str | None:
-    """Return a line about what a job waits for, or None if it is training or has ended.
+    """Return a status line for a waiting job, or None if it is training or has ended.
 
     Args:
         contact_seconds: The network's contact period.
@@ -95,7 +95,7 @@ def workers_by_stage(job: Job) -> list[int]:
 
 
 def describe_admission_wait(account: str) -> str:
-    """Return what a verifier that is not admitted yet must do."""
+    """Return the admission instructions for a new verifier."""
     return f"Waiting for admission. Ask the network's owner to run: sentinel network admit {account}"
 
 
@@ -195,7 +195,7 @@ def _reason(seen: SeenStatus) -> str:
 
 
 def _for(seconds: int) -> str:
-    """Return a lower bound of a time, which changes ever more rarely."""
+    """Format a duration, rounded down ever more coarsely, as in "for over 5 minutes"."""
     if seconds < 60:
         return "for under a minute"
     if seconds >= 3600:
@@ -204,7 +204,7 @@ def _for(seconds: int) -> str:
 
 
 def _within(seconds: int) -> str:
-    """Return an upper bound of a time."""
+    """Format a duration, rounded up, as in "within 5 minutes"."""
     minutes = next((minutes for minutes in _MINUTES if seconds <= 60 * minutes), None)
     return f"within {_count(-(-seconds // 3600), 'hour') if minutes is None else _count(minutes, 'minute')}"
 

@@ -1,1 +1,1 @@
-"""Small modules that every package uses: errors, amounts of money, files, memory, ports, text and logging."""
+"""Helpers for every package: errors, settings, versions, amounts, files, memory, child processes, text and logs."""

@@ -66,7 +66,7 @@ def exact_amount(amount: int) -> str:
 
 
 def brief_amount(amount: int, *, is_needed: bool = False) -> str:
-    """Return an amount that people may copy into a command, with six decimals or four significant digits.
+    """Format an amount for pasting into a command, with six decimals or four significant digits.
 
     It is rounded down, so that a holder can spend all of it. With `is_needed` it is rounded up, so that it is enough.
     """
@@ -75,7 +75,7 @@ def brief_amount(amount: int, *, is_needed: bool = False) -> str:
 
 
 def show_amount(amount: int, *, unit: bool = True) -> str:
-    """Return an amount as people read it: `12.50 TEST`, or `12.50` under a heading that names the currency.
+    """Format an amount for display: `12.50 TEST`, or `12.50` under a heading that names the currency.
 
     It is rounded to two decimals. Below 0.01 it has two significant digits, so that only zero looks like zero.
     """

@@ -11,12 +11,12 @@ from sentinel_market.utils.errors import MalformedError
 
 
 def digest_blob(data: bytes) -> str:
-    """Return the name of a blob: its BLAKE3 digest as 64 hex digits."""
+    """Return the content address of a blob: its BLAKE3 digest as 64 hex digits."""
     return blake3(data).hexdigest()
 
 
 class JsonModel(BaseModel):
-    """Frozen data that travels as JSON."""
+    """An immutable, strictly validated model with a canonical JSON encoding."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 

@@ -1,4 +1,4 @@
-"""The errors that are raised on purpose, with the exit code of the command line. Each class says what it means.
+"""The exception hierarchy, with the exit code that the command line gives each class.
 
 SentinelError                       1
     UserError                       2
@@ -25,7 +25,7 @@ from __future__ import annotations
 
 
 class SentinelError(Exception):
-    """The base of every error that we raise on purpose."""
+    """The base class of all expected errors, which are shown without a traceback."""
 
     exit_code = 1
 
@@ -80,7 +80,7 @@ class TransactionRejectedError(UserError):
 
 
 class RecoverableError(SentinelError):
-    """Another try may succeed."""
+    """A transient failure, so a retry may succeed."""
 
 
 class ChainUnavailableError(RecoverableError):

@@ -1,4 +1,4 @@
-"""Writes files atomically, reads lock files, and explains the errors of a disk."""
+"""Atomic writes, lock files, and readable messages for disk errors."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sqlite3
 from pathlib import Path
 from typing import Final
 
-_SENTENCES: Final = {
+_ERRNO_MESSAGES: Final = {
     errno.ENOSPC: "no space is left for {path}: make room on its disk, then start again",
     errno.EDQUOT: "this user's quota is used up, so {path} cannot be written: make room, then start again",
     errno.EROFS: "{path} is read-only: make it writable, or choose another place",
@@ -37,19 +37,19 @@ def cache_folder() -> Path:
 def describe_os_error(error: OSError, path: Path | None = None) -> str:
     """Return a sentence with the problem and how to fix it. `path` is used if the error names no file."""
     where = error.filename or path
-    if error.errno in _SENTENCES:
-        return _SENTENCES[error.errno].format(path=where or "a file")
+    if error.errno in _ERRNO_MESSAGES:
+        return _ERRNO_MESSAGES[error.errno].format(path=where or "a file")
     return f"{where}: {error.strerror}; check the path and its permissions" if where else str(error)
 
 
 def sqlite_os_error(error: BaseException | None, path: Path) -> OSError | None:
-    """Return the system's error that keeps SQLite from its file, or None if the file itself is at fault."""
+    """Translate a SQLite error into the underlying OSError, or return None if the database itself is at fault."""
     # The lowest byte of SQLite's extended error code is the primary code.
     primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     error_number = _ERRNO_OF_SQLITE.get(primary_code)
     if error_number is None:
         return None
-    # The system knows better than SQLite why a file cannot be opened. But a database that is open must not be tried,
+    # The OS gives the precise cause of a failed open. An open database must not be probed this way,
     # because closing any descriptor of a file releases all POSIX locks that SQLite holds on it in this process.
     if primary_code == sqlite3.SQLITE_CANTOPEN:
         try:

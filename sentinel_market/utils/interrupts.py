@@ -1,4 +1,4 @@
-"""Makes sure that Ctrl-C is not lost, and that other signals can act as it does."""
+"""Reliable delivery of Ctrl-C, and other signals that act like it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sets up the log of a long-running program: text, or with SENTINEL_LOG_FORMAT=json one JSON object per line.
+"""Logging for long-running programs: text, or with SENTINEL_LOG_FORMAT=json one JSON object per line.
 
 On a terminal, a worker or a verifier also shows a progress bar for each of its jobs below the log.
 """

@@ -1,4 +1,4 @@
-"""Measures the free memory of this machine, and controls when glibc returns memory to the system."""
+"""Free host memory under cgroup limits, and tuning of glibc's allocator."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def free_memory() -> int:
 
 
 def _list_free_bytes(mount: Path, path: str, names: tuple[str, str, str]) -> list[int]:
-    """Return what a group and each of its ancestors has free. In a container, only the root of the mount may exist."""
+    """Return the free bytes of a cgroup and each ancestor. In a container, only the root of the mount may exist."""
     limit_file, usage_file, prefix = names
     own_group = Path(path.lstrip("/"))
     free = [sys.maxsize]
@@ -65,10 +65,10 @@ def reuse_freed_memory() -> None:
 
 
 def release_free_memory() -> None:
-    """Give the free pages of glibc's heap back. Other allocators need no such call.
+    """Return the free pages of glibc's heap to the OS with `malloc_trim`. A no-op with other allocators.
 
-    Small objects that live long split the gaps that large tensors leave. Later tensors do not fit into those gaps,
-    so the heap grows by about one layer's tensors with each layer.
+    Long-lived small objects fragment the gaps that large tensors leave. Later tensors do not fit into them,
+    so without trimming the heap grows by about one layer's tensors with each layer.
     """
     if _MALLOC_TRIM is not None:
         _MALLOC_TRIM(0)

@@ -17,7 +17,7 @@ def require_free_port(host: str, port: int, *, name: str, option: str) -> None:
 
 
 def port_error(host: str, port: int) -> str:
-    """Return why nobody can listen on a port now, or the empty string if it is free."""
+    """Try to bind a port. Return the OS's error message, or "" if the port is free."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

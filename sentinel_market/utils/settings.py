@@ -59,7 +59,7 @@ _hidden: dict[str, str] = {}
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PasswordSource:
-    """Where the password of the keystores comes from. A file is read only when needed, and `repr` hides the value.
+    """The source of the keystore password. A file is read only when needed, and `repr` hides the value.
 
     Attributes:
         value: The password itself, from `SENTINEL_PASSWORD`.
@@ -92,7 +92,7 @@ class PasswordSource:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Settings:
-    """The checked values of the environment. `load_settings` makes them.
+    """The validated environment variables. See `load_settings`.
 
     Attributes:
         home: The folder with the keys, the transaction journals and, by default, the network file.
@@ -113,7 +113,7 @@ class Settings:
 
     @property
     def keys_dir(self) -> Path:
-        """Where the keystores are."""
+        """The folder of the keystores."""
         return self.home / "keys"
 
     @property
@@ -123,7 +123,7 @@ class Settings:
 
     @property
     def home_password_file(self) -> Path:
-        """Where the password is, if the environment does not say."""
+        """The default password file."""
         return self.home / _PASSWORD_FILE_NAME
 
     @property
@@ -220,7 +220,7 @@ def host_of(url: str) -> str:
 
 
 def is_loopback(hostname: str) -> bool:
-    """Tell whether a host is this machine."""
+    """Return whether a host name or IP address is a loopback address."""
     try:
         return ipaddress.ip_address(hostname).is_loopback
     except ValueError:

@@ -13,7 +13,7 @@ _DEFAULT_THRESHOLDS: Final = gc.get_threshold()
 
 
 def speed_up_imports() -> None:
-    """Call this before peft is imported. A process that runs for long must later call `end_startup`."""
+    """Skip optional imports and defer garbage collection. Call it before importing peft, and `end_startup` later."""
     # If bitsandbytes is installed, peft imports it with the first adapter, and with it torch's compiler.
     # We decode 4-bit weights ourselves. None in `sys.modules` makes a package look absent.
     modules: dict[str, Any] = sys.modules

@@ -23,7 +23,7 @@ def decode_text(data: bytes) -> str:
 
 
 def escape_controls(text: str) -> str:
-    r"""Write line breaks and control characters as ``\n`` and ``\x1b``, so that they cannot steer a terminal."""
+    r"""Escape line breaks and control characters, as in ``\n`` and ``\x1b``, so that they cannot steer a terminal."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 

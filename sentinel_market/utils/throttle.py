@@ -1,4 +1,4 @@
-"""Limits the speed of transfers."""
+"""Bandwidth limiting."""
 
 from __future__ import annotations
 

@@ -5,12 +5,10 @@ A step passes through these modules in this order. `verifier.checker` calls them
 1. `claims` defines a `StepClaim`: the weights, the batch and the update that a worker has signed.
 2. `rules` refuses a step that is malformed or impossible.
 3. `screen` flags a step that is statistically unusual. Its metrics are in `screen_metrics`.
-4. `sampling` draws further steps at random.
+4. `draw` selects further steps at random.
 5. `audit` replays the flagged and the drawn steps, and compares digests. Only an audit can convict.
 6. `evidence` packs a step into a file, which other verifiers replay again.
-7. `judge` rules on a report from its `evidence_folder`, and `cases` tells what has become of each report.
+7. `judge` rules on a report from its `evidence_folder`, and `cases` collects the outcome of each report.
 
-`vectors` has the computations whose known digests a machine must reproduce before it offers the portable class.
-
-The letters in tensor shapes are those of `sentinel_market.train.engine`.
+`screen_log` keeps the screen's metrics for plots. Tensor shapes use the letters of `sentinel_market.train.engine`.
 """

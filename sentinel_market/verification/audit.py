@@ -59,7 +59,7 @@ def audit_claim(model: Stage, claim: StepClaim, config: TrainingConfig) -> Audit
 
 
 def _replay(model: Stage, claim: StepClaim, config: TrainingConfig) -> Update:
-    """Compute as much of the step as the claim covers: all of it, or the passes of one message between two stages."""
+    """Recompute the claimed work: a whole step, or the passes of one microbatch between two stages."""
     if claim.update.gradient is not None:
         return compute_update(model, claim.weights, claim.batch, config=config)
     return Update(run_passes(model, claim.weights, claim.batch, config=config), None)
@@ -82,7 +82,7 @@ def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, confi
 
 
 def _relative_distance(tensor: Tensor, reference: Tensor) -> float:
-    """Sum in chunks, so that a false gradient does not make the verifier hold copies of it in fp64."""
+    """Return the relative L2 distance. Chunked, so that a false gradient is never copied to fp64 as a whole."""
     chunks = zip(torch.split(tensor.flatten(), _CHUNK), torch.split(reference.flatten(), _CHUNK), strict=True)
     error = norm = 0.0
     for chunk, true_chunk in chunks:

@@ -16,13 +16,13 @@ Outcome = Literal["slashed", "open", "refused", "undecided"]
 
 @dataclass(frozen=True)
 class Case:
-    """A report, and what has become of it.
+    """A report with its rulings and its slash.
 
     Attributes:
         id: The report's digest.
         signature: The reporter's signature of `id` in hex, or None if only the chain still has the case.
         rulings: The first ruling of each other verifier, in the order of the feed.
-        slash: What the court has carried out, or None.
+        The slash that the court has executed, or None.
     """
 
     id: str
@@ -33,7 +33,7 @@ class Case:
 
     @property
     def outcome(self) -> Outcome:
-        """How the case stands. It is open while nobody has ruled, or while an upheld report awaits its slash."""
+        """The status of the case. It is open until the first ruling, and while an upheld report awaits its slash."""
         outcomes = {ruling.outcome for ruling in self.rulings}
         if self.slash is not None:
             return "slashed"

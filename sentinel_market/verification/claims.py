@@ -69,7 +69,7 @@ def digest_update(update: Update) -> str:
 
 
 def digest_weights(weights: Tensor) -> str:
-    """Return the digest by which a claim names its weights."""
+    """Return the digest of a claim's weights, as 64 hex digits."""
     return digest_tensors({"weights": weights})
 
 
@@ -80,7 +80,7 @@ def digest_claim(
 
     Args:
         class_id: The id of the compute class in which the step is computed.
-        weights_digest: What `digest_weights` gives for the claim's weights, if it is known from another claim.
+        weights_digest: A cached `digest_weights(claim.weights)`, which saves hashing them again.
     """
     settings = asdict(config, dict_factory=_with_canonical_numbers)
     setup = json.dumps([asdict(model.section), model.stage, model.num_stages, settings], sort_keys=True)
@@ -90,7 +90,7 @@ def digest_claim(
 
 
 def _with_canonical_numbers(fields: list[tuple[str, object]]) -> dict[str, object]:
-    """Write 1.0 as 1. The two are equal as settings, and differ in JSON."""
+    """Write 1.0 as 1, so that equal settings give equal JSON and the same digest."""
     return {name: int(value) if isinstance(value, float) and value.is_integer() else value for name, value in fields}
 
 

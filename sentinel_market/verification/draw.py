@@ -1,4 +1,4 @@
-"""The random choice of steps to audit.
+"""The audit draw: a secret, random selection of steps to replay.
 
 With `--audit sample`, a verifier draws each step of a slot independently, by a secret that no worker can predict. If
 that selects no step of a slot in a round, `verifier.replica` audits one uniformly chosen step before the round record.

@@ -80,7 +80,7 @@ def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepCl
 
 
 def _decode_gradient(tensors: Mapping[str, Tensor], size: int, bits: int) -> QuantizedGradient | None:
-    """Read the tensors that are left, which must all belong to the gradient."""
+    """Decode the gradient from the remaining tensors, and reject any other tensor."""
     if not tensors:
         return None
     if not all(name.startswith("gradient.") for name in tensors):

@@ -42,7 +42,7 @@ class CaseFile(JsonModel):
 
 
 def read_file(path: Path, max_bytes: int, digest: str | None = None) -> bytes:
-    """Return a file of a folder of evidence. Raises ConfigError if it is missing, too large or damaged."""
+    """Read a file of an evidence folder. Raises ConfigError if it is missing, too large or has another digest."""
     if not path.is_file() or path.stat().st_size > max_bytes:
         raise ConfigError(f"{path} is missing or too large; pull the evidence again")
     data = path.read_bytes()
@@ -52,7 +52,7 @@ def read_file(path: Path, max_bytes: int, digest: str | None = None) -> bytes:
 
 
 def read_case_file(folder: Path) -> CaseFile:
-    """Return the case that a folder of evidence belongs to. Raises ConfigError."""
+    """Read the `case.json` of an evidence folder. Raises ConfigError."""
     try:
         return CaseFile.from_bytes(read_file(folder / CASE_FILE, _MAX_CASE_FILE_BYTES))
     except MalformedError:

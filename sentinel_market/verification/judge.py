@@ -2,7 +2,7 @@
 
 `judge_evidence` checks the worker's signatures, and replays two of its steps in the job's compute class. It upholds the
 report only if three machines are consistent: the worker's earlier step equals the replay, its reported step does not,
-and the replay of that step has exactly the digest that the reporter has found.
+and the replay of that step has exactly the digest that the reporter computed.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def _open_messages(index: EvidenceIndex, report: Report) -> tuple[UpdateMessage,
 def _read_claim(
     path: Path, evidence: StepEvidence, message: UpdateMessage | TensorMessage, model: Stage, spec: JobSpec
 ) -> StepClaim:
-    """Read a step's tensors. Raises MalformedError unless they are what the worker has signed in the job's class."""
+    """Decode a step's evidence. Raises MalformedError unless it matches the worker's signed digests."""
     config = training_config(spec)
     claim = decode_evidence(read_file(path, max_tensors_bytes(spec), evidence.tensors), model, config)
     require_signed_claim(model, claim, message.claim, config=config, class_id=spec.compute_class.id)

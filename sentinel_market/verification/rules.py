@@ -60,7 +60,7 @@ def require_signed_claim(
 
 
 def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> str | None:
-    """Return why no honest worker can have made this well-formed claim, or None. Such a claim is audited first."""
+    """Return the first rule that a well-formed claim violates, or None. A violation triggers an audit."""
     update = claim.update
     gradient = None if update.gradient is None else update.gradient.dequantize()
     broken_rule = TRAINING_OBJECTIVES[config.objective].find_broken_rule(
@@ -79,9 +79,9 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
 
 
 def can_qualify(claim: StepClaim) -> bool:
-    """Return whether a step that passes its audit shows that the worker's machine is in the job's compute class.
+    """Return whether a passed audit of this step proves that the worker's machine is in the job's compute class.
 
-    A step in which the rewards are equal in each group has no backward pass, so it does not.
+    A GRPO step with zero advantages skips the backward pass, so it proves too little.
     """
     gradient = claim.update.gradient
     return claim.update.completions is None or (gradient is not None and not gradient.is_zero())

@@ -5,7 +5,7 @@ the tensors of one kind from one pipeline stage. Its *baseline* holds their expo
 recent metrics. A metric that is an outlier among those raises a *flag*, and the step is then audited (recomputed).
 
 Source: Dolatabadi et al., "SENTINEL: Stagewise Integrity Verification for Pipeline Parallel Decentralized Training",
-arXiv 2603.03592. The parts of the paper's detector are in these places:
+https://arxiv.org/abs/2603.03592. The paper's detector maps to the code as follows:
 
 | part of the paper | code |
 |---|---|
@@ -54,7 +54,7 @@ _TARGET_FALSE_POSITIVE_RATE = 0.01
 # A false positive multiplies the fence of its stream by about this factor.
 _FENCE_GROWTH = 1.5
 _MIN_FENCE = 3.0
-# The gradient of a batch that the model has learned is far smaller than the others, so only one that vanishes is odd.
+# A batch that the model has memorized has a far smaller gradient, so the lower threshold gets this much slack.
 _GRADIENT_SHRINKAGE = math.log(1000)
 # These are the paper's `beta_h` for activations and `beta_g` for gradients.
 _FORWARD_DECAY = 0.9
@@ -103,7 +103,7 @@ class Observation:
         mean: The mean that enters the baseline. See `screen_metrics.TensorSummary`, also for `quantiles`.
         metrics: The value of each metric, by its name.
         thresholds: The lower and upper bound of each metric that is past its warm-up.
-        usual: The middle between the quartiles of each of those metrics.
+        usual: The midhinge (the mean of the two quartiles) of each of those metrics.
     """
 
     stream: TensorStream

@@ -1,4 +1,4 @@
-"""Keeps the recent metrics of the screen, for the plots on the web page. No decision depends on them.
+"""A log of the screen's recent metrics, for the plots on the web page. No decision depends on it.
 
 `verifier.checker` calls `log_step` for each step. A finding carries the result of `build_history`, and a vote that of
 `summarize_round`.

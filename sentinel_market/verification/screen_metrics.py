@@ -1,4 +1,4 @@
-"""The metrics of the SENTINEL screen (Dolatabadi et al., arXiv 2603.03592).
+"""The metrics of the SENTINEL screen (Dolatabadi et al., https://arxiv.org/abs/2603.03592).
 
 `screen` reduces each tensor that a worker publishes with `summarize_tensor`, and passes that to `compute_metrics`.
 
@@ -34,7 +34,7 @@ _NUM_QUANTILES = 9
 
 @dataclass(frozen=True, kw_only=True)
 class TensorSummary:
-    """What the metrics read of one tensor.
+    """The subsampled rows and statistics of one tensor: the input of all metrics.
 
     Attributes:
         rows: fp64, shape [at most 1024, width]. A row is a token, or a block of the gradient. A larger tensor gives
@@ -151,7 +151,7 @@ def compute_metrics(kind: str, summary: TensorSummary, baseline: Baseline | None
 
 
 def summarize_tensor(kind: str, tensor: Tensor, *, offset: int) -> TensorSummary:
-    """Reduce a tensor to what the metrics read.
+    """Subsample a tensor, and compute its mean and its projected deciles.
 
     Args:
         kind: One of "activation", "input_gradient", "gradient", "losses", "rewards" and "lengths".
@@ -179,7 +179,7 @@ def sample_rows(rows: Tensor, offset: int) -> Tensor:
 
 
 def _clip_outlier_tokens(rows: Tensor) -> Tensor:
-    """Leave out padding, which has no gradient, and clip the norms of outliers.
+    """Drop padding tokens, whose gradient is zero, and clip the norms of outlier tokens.
 
     In a trained model, the first token of a document has a hundred times the norm of the others, and would hide them.
     """

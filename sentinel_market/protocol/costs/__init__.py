@@ -1,5 +1,5 @@
-"""Estimates the time, memory and pay of a job. The quote, the workers and the verifiers share this arithmetic.
+"""The cost model of a job: time, storage and pay. The quote, the workers and the verifiers share it.
 
-Start with `workload`, which times a step on measured machines. `estimates`, `rates` and `fees` turn times into prices,
-and `memory` and `storage` say what has to fit.
+Start with `workload`, which times a step on the machines of `hardware`. `rates` and `fees` turn times into prices,
+and `storage` plans the quota at the coordinator.
 """

@@ -1,4 +1,4 @@
-"""The fees and the deposit that a job's terms need. The quote offers them, and the other parties check them.
+"""The minimum fees and deposit of a job. The quote offers them, and the other parties check them.
 
 Amounts are in base units. `gas_price` is the worth of a million gas, and `storage_price` that of a gigabyte for a day,
 as in the network's manifest. All functions are pure, and need no torch.
@@ -37,14 +37,14 @@ _MIN_DEPOSITS_IN_STAKE: Final = 4
 
 
 def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int) -> int:
-    """Return what the gas of one round record costs the verifier that sends it."""
+    """Return the gas cost of one round record for the verifier that sends it."""
     num_slots = spec.parallelism.stages * spec.parallelism.replicas
     gas = _RECORD_GAS + _SLOT_GAS * num_slots + _VERIFIER_GAS * num_verifiers
     return _divide_up(gas * gas_price, 1_000_000)
 
 
 def setup_seconds(spec: JobSpec) -> float:
-    """Return about how long a verifier downloads and loads the base model and the data."""
+    """Estimate a verifier's time to download and load the base model and the data."""
     num_bytes = max(download_bytes(spec.model), stored_base_bytes(spec.model)) + spec.data.size
     return _SETUP_SECONDS + num_bytes / _SETUP_BYTES_PER_SECOND
 
@@ -60,7 +60,7 @@ def min_verifier_price(
     """Return the lowest price of a step for a verifier: its time, and the step's share of the gas of all records.
 
     Args:
-        busy_seconds: How long a step keeps the verifier busy. See `estimates.verifier_seconds`.
+        busy_seconds: The verifier's compute time per step. See `node.estimates.verifier_seconds`.
     """
     # Each record is priced as if only one replica worked, because a submitter can leave the others vacant.
     num_records = count_records(spec, step_seconds=planned_step_seconds(spec), num_replicas=1)
@@ -70,12 +70,12 @@ def min_verifier_price(
 
 
 def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:
-    """Return the most that the parties of a job may store at the coordinator together."""
+    """Return the storage quota of a job at the coordinator, over all parties."""
     return plan_storage(spec).total(num_verifiers).size
 
 
 def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: int) -> int:
-    """Return the lowest storage fee. It also pays for what is kept after the job's end.
+    """Return the minimum storage fee, which includes the retention after the job's end.
 
     Args:
         seconds: The time from the posting of the job to its deadline.
@@ -91,7 +91,7 @@ def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: 
 def claim_deposit(
     spec: JobSpec, num_verifiers: int, *, highest_price: int, verifier_price: int, min_deposit: int, stake: int
 ) -> int:
-    """Return a claim's deposit: a tenth of what a stall costs the replica's other stages and the verifiers.
+    """Return the deposit of a lease: a tenth of a stall's cost to the replica's other stages and the verifiers.
 
     A stall wastes one round, or the time until the worker is dropped if that is longer.
     The deposit is at most a quarter of the slot's `stake`, as the contract requires, and at least `min_deposit`.

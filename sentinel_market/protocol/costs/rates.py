@@ -1,4 +1,4 @@
-"""Converts between the price of a step, which is on the chain, and the price of an hour, which people set.
+"""Conversion between per-step prices, which are on the chain, and hourly prices, which people set.
 
 Amounts are in base units. This module needs no torch, so the coordinator can use it.
 """
@@ -28,5 +28,5 @@ def step_price(hourly: int, step_seconds: float) -> int:
 
 
 def hourly_price(price: int, step_seconds: float) -> int:
-    """Return what the price of a step comes to in an hour."""
+    """Convert a per-step price to an hourly one, rounded down."""
     return price * _HOUR_MS // math.ceil(1000 * step_seconds)

@@ -1,4 +1,4 @@
-"""Plans what a job stores at the coordinator. The storage fee pays for this plan, and the quotas enforce it.
+"""The storage plan of a job at the coordinator. The storage fee pays for it, and the quotas enforce it.
 
 The plan has room for the slowest workers that accept the job, for a single staffed replica, and for several drops.
 Without `keep_history`, only its messages grow with the steps, because a later checkpoint replaces the earlier blobs.
@@ -55,11 +55,11 @@ class Usage:
 
 @dataclass(frozen=True, kw_only=True)
 class StoragePlan:
-    """What the parties of a job may store.
+    """The storage quotas of a job's parties.
 
     Attributes:
         worker: The limit for one slot. Its worker may do all steps of the job.
-        workers: What all honest workers need together. The fee pays for it.
+        workers: The total of all honest workers, which the fee pays for.
         verifier: The limit for each verifier.
     """
 
@@ -153,7 +153,7 @@ def max_worker_blob_bytes(spec: JobSpec) -> int:
 
 
 def _step_usage(spec: JobSpec, steps: int, *, updates: int, live_steps: int) -> Usage:
-    """Return what one stage stores in `steps` steps, if only some `updates` and `live_steps` activations stay."""
+    """Return one stage's storage over `steps` steps, retaining `updates` updates and `live_steps` of activations."""
     # A middle stage may need two messages for each sequence: its activation forward, and its gradient backward.
     tensor_messages = min(2, spec.parallelism.stages - 1) * spec.training.batch_size
     messages = steps * (1 + tensor_messages)
