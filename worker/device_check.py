@@ -25,7 +25,7 @@ from sentinel_market.train.engine import vectors
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.self_test import (
     COMPILE_SECONDS,
-    JOB_VECTORS,
+    RUN_VECTORS,
     enter_implementation,
     prepare_child,
     run_self_test,
@@ -135,7 +135,7 @@ def _run_checks(
 ) -> Iterator[Check]:
     """Run each computation in one process, and compare it with its known digest or with a second process."""
     known: dict[str, str] = vectors.load_vectors()["digests"] if arithmetic == "portable" else {}
-    names: Sequence[str] = list(known) or JOB_VECTORS
+    names: Sequence[str] = list(known) or RUN_VECTORS
     with ExitStack() as children:
         tested = children.enter_context(closing(_Runner(device, arithmetic, implementation)))
         # In the portable class, the second process has the plainest implementation.

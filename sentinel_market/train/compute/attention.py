@@ -1,9 +1,9 @@
 """Causal attention in the portable class, with memory that is linear in the length of a row.
 
 It works on *tiles* of queries and at most `MAX_TOKENS` keys, skips those that the mask hides, and merges their results
-in order, like FlashAttention (Dao et al., arXiv 2205.14135). Queries, keys and values are each rounded on their own, so
-neither a later token nor the content of another document changes a bit of a token's output. The backward pass sums over
-the queries of a tile, so there it has at most `MAX_TERMS` of them. The forward pass takes twice as many, to save calls.
+in order, like FlashAttention (Dao et al., https://arxiv.org/abs/2205.14135). Queries, keys and values are each rounded
+on their own, so neither a later token nor another document changes a bit of a token's output. The backward pass sums
+over the queries of a tile, so there it has at most `MAX_TERMS`. The forward pass takes twice as many, to save calls.
 
 In shapes, N counts the key heads of all sequences, and R the queries of each: all query heads that share that key head,
 token by token. K counts the keys, and D is the width of a head.
@@ -104,8 +104,8 @@ class _Tile(NamedTuple):
         first_keys: The first key that each query sees: fp32, shape [N, R].
         last_keys: The last one: fp32, shape [R].
         key_indices: The indices of the keys: fp32, shape [K].
-        selected: That of the mask: bool, shape [N, R, K].
-        offsets: What is added to the scores of each query before their cap: shape [N, R].
+        selected: The tile of `CausalMask.selected`: bool, shape [N, R, K].
+        offsets: A bias on each query's scores before the soft cap: shape [N, R].
         softcap: Shape [1].
     """
 
@@ -281,7 +281,7 @@ def _differentiate_tile(
     """Return the share of a `_Tile` in the gradients of its query, key, value and offsets.
 
     Args:
-        gradient: That of the output, divided by the softmax's denominator: shape [N, R, D].
+        gradient: The output's gradient, divided by the softmax's denominator: shape [N, R, D].
         means: The dot product of `gradient` and the output: shape [N, R].
         maxima: The largest scores in all tiles: shape [N, R].
     """

@@ -39,7 +39,7 @@ _SELF_TUNING_PACKAGES: Final = ("fla", "causal_conv1d")
 
 
 def apply_settings(threads: int = 0) -> None:
-    """Make this process deterministic. Its environment must come from `device.with_deterministic_settings`.
+    """Make this process deterministic. Its environment must come from `utils.startup.with_deterministic_settings`.
 
     Args:
         threads: The number of intra-op threads. With 0 it stays as it is.
@@ -59,7 +59,7 @@ def apply_settings(threads: int = 0) -> None:
 
 @contextmanager
 def class_settings(threads: int) -> Iterator[None]:
-    """`apply_settings` for a block. The process also runs its user's code, which may need what they forbid."""
+    """Apply `apply_settings` within a block, because the caller's own code may need nondeterministic operators."""
     own_threads, debug_mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
     uses_cudnn = torch.backends.cudnn.enabled
     loaded = sys.modules.keys() & _SELF_TUNING_PACKAGES

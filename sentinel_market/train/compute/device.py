@@ -1,4 +1,4 @@
-"""The devices on which a program computes: CPUs, NVIDIA and AMD GPUs, and Apple's GPUs.
+"""Device backends: CPUs, NVIDIA and AMD GPUs, and Apple's GPUs.
 
 Each kind is a `Backend` in BACKENDS. To add one, subclass it here, and add its kind to `config.spec.ClassKind`.
 Only the CPU was ever tested. The command line imports this module at its start, so torch is imported where it is used.
@@ -42,7 +42,7 @@ class Backend(ABC):
 
     Attributes:
         kind: The kind of its native compute classes.
-        label: Its name for people.
+        label: Its display name.
         device_type: Its name in torch, and in `--device`.
         is_tested: Whether this project's tests have ever run on it.
         flushes_subnormals: Whether it takes subnormal numbers for zero, which keeps it out of the portable class.
@@ -76,7 +76,7 @@ class Backend(ABC):
         return False
 
     def identify_unit(self, device: str) -> str:
-        """Return the serial number and the exact driver version, which a class ignores. Do not publish them."""
+        """Return the device's UUID and exact driver version, which a class ignores. Do not publish them."""
         return ""
 
 
@@ -278,7 +278,7 @@ def describe_untested(device: str) -> str | None:
     backend = find_backend(device)
     if backend.is_tested:
         return None
-    return f"{backend.label} is untested. Check this device with `sentinel doctor --device {device}` before you stake."
+    return f"{backend.label} is untested. Check this device with `sentinel doctor --device {device}` first."
 
 
 def require_device(name: str) -> None:

@@ -1,4 +1,4 @@
-"""How a process runs the kernels of the portable class: eagerly, or fused by `torch.compile`.
+"""Eager or `torch.compile`-fused execution of the portable kernels.
 
 A kernel's eager form is its specification, and fusion never changes a bit. For that, a kernel obeys two rules:
 
@@ -6,7 +6,7 @@ A kernel's eager form is its specification, and fusion never changes a bit. For 
 - No divisor is a constant. The compiler would multiply by its inverse.
 
 Such numbers are passed as tensors on the device. Each graph is compiled from a fixed example, with symbolic sizes,
-and a call that matches no graph runs eagerly. So the self-test can check every graph that a job will run.
+and a call that matches no graph runs eagerly. So the self-test can check every graph that training will use.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ INDUCTOR_OPTIONS: Final[dict[str, Any]] = {
     "shape_padding": False,
     # A value with several uses is stored. By default, each use would compute the series of `exp` again.
     "realize_reads_threshold": 1,
-    # One binary serves every number of threads, and no pool of compilers outlives its job.
+    # One binary serves every number of threads, and no pool of compilers outlives its run.
     "cpp.dynamic_threads": True,
     "compile_threads": 1,
     "size_asserts": False,  # The guards have checked the sizes.
@@ -59,7 +59,7 @@ class CompileError(ConfigError):
 
 @dataclass(frozen=True)
 class Implementation:
-    """A way to compute the portable class. On a sound machine, all give the same bits.
+    """An execution strategy for the portable class. On a sound machine, all give the same bits.
 
     Attributes:
         tensor_cores: Whether a GPU multiplies matrices in fp16 with fp32 accumulation. Otherwise it uses the fp32 GEMM.
@@ -80,7 +80,7 @@ def use_implementation(implementation: Implementation, device: str | None = None
     """Choose the implementation of this process. Call it again after changing torch's settings or threads.
 
     Args:
-        device: The one on which it was tested. On other kinds of device, such as a GPU's host, kernels stay eager.
+        device: The device on which it was tested. On other kinds, such as a GPU's host, kernels stay eager.
     """
     global _implementation, _device_type  # noqa: PLW0603
     _implementation = implementation
@@ -147,7 +147,7 @@ class Kernel(Generic[P, R]):
         self._run = torch._dynamo.run(self.function)
 
     def forget_graphs(self) -> None:
-        """Make the next calls check that their graphs still hold for the settings of this process."""
+        """Make the next calls revalidate their graphs against the settings of this process."""
         self._seen.clear()
 
     def _compile_like(self, args: tuple[Any, ...]) -> None:

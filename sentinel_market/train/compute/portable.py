@@ -59,7 +59,7 @@ def _require(condition: bool, operation: object) -> None:
 
 
 def _add(x: Tensor, other: Tensor | float, alpha: float = 1) -> Tensor:
-    """With `alpha`, torch's kernel fuses the product and the sum on some processors."""
+    """Add without FMA. With `alpha`, torch's kernel fuses the product and the sum on some processors."""
     return x + (other if alpha == 1 else other * alpha)
 
 
@@ -159,7 +159,7 @@ def _index_copy(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
 
 
 def _index_put(x: Tensor, indices: Sequence[Tensor | None], source: Tensor, accumulate: bool = False) -> Tensor:
-    """Qwen4 writes to its cache like this. Of two values for one place, a GPU would keep either."""
+    """Run `index_put`, as Qwen4's cache does. Repeated indices are refused, because a GPU would keep either value."""
     places = torch.ops.aten.index(torch.arange(x.numel(), device=x.device).view(x.shape), indices)
     _require(not accumulate and torch.unique(places).numel() == places.numel(), "index_put with a repeated index")
     result: Tensor = torch.ops.aten.index_put(x, indices, source)
@@ -167,7 +167,7 @@ def _index_put(x: Tensor, indices: Sequence[Tensor | None], source: Tensor, accu
 
 
 def _scatter(x: Tensor, dim: int, index: Tensor, source: Tensor) -> Tensor:
-    """This is the backward pass of `topk`. Of two values for one place, a GPU would keep either."""
+    """Run `scatter`, as the backward pass of `topk` does. Repeated indices are refused, as in `_index_put`."""
     _require(bool(index.sort(dim).values.diff(dim=dim).all()), "scatter.src with a repeated index")
     return x.scatter(dim, index, source)
 
@@ -266,7 +266,7 @@ _KNOWN_OPTIONS: Final = frozenset({"alpha", "beta", "approximate", "upper", "lef
 class _PortableMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        """No model is compiled under this mode, so each operator can do without torch's wrapper against that."""
+        """Disable torch's per-operator dynamo wrapper, because no model is compiled under this mode."""
         return False
 
     def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
@@ -275,7 +275,7 @@ class _PortableMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 @cache
 def _choose_handler(func: Any) -> Callable[..., Any]:
-    """Return the function that runs an aten operator. A GPU waits for Python, so this is decided only once."""
+    """Return the handler of an aten operator. It is cached, because Python's overhead would stall a GPU."""
     name = func.overloadpacket.__name__
     if func.is_view or name in _MOVES or func.__name__ in _MOVES:
         return func  # type: ignore[no-any-return]

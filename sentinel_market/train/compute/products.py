@@ -174,7 +174,7 @@ def matmul_stored(
 
 
 def _dense(x: Tensor) -> Tensor:
-    """Return a tensor as a kernel takes it. A transposed one stays transposed."""
+    """Return a contiguous or transposed-contiguous tensor, the two layouts that kernels accept."""
     if x.stride(-1) != 1:
         return x.mT.contiguous().view(x.mT.shape).mT
     return x.contiguous().view(x.shape)  # The view resets the strides of dimensions of size 1, which guards compare.

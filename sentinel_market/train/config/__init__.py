@@ -1,5 +1,5 @@
-"""What a job trains, and how this machine is set up. Nothing here imports torch.
+"""The configuration of a training run. Nothing here imports torch.
 
-Start at `job.JobSpec`, the job file, which describes one training run. `objectives` lists the losses that a job may
-name. `settings` reads the `SENTINEL_*` environment variables.
+`options` declares the user's options, and `spec.TrainSpec` is their resolved form. `objectives` lists the losses,
+`graders` the rewards, `boundaries` the sizes of tensors between stages, and `manifest` indexes a checkpoint.
 """

@@ -18,7 +18,7 @@ _TOKENS_PER_OUTLIER: Final = 128
 
 
 class BoundarySettings(Protocol):
-    """The fields of `job.TrainingSection` that select the codec."""
+    """The fields of `spec.TrainingSection` that select the codec."""
 
     @property
     def precision(self) -> str: ...

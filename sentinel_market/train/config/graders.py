@@ -1,8 +1,8 @@
 """Graders, which score a completion against a reference answer: the rewards of GRPO, and task metrics.
 
-A grader is data in the job file, never code. Verifiers grade again what a worker has graded, so a score is an integer
-that is the same on every machine. That is why only ASCII counts as a digit, a space or a capital: Python's Unicode
-tables change with its version. The time of each grader is linear in the length of the texts.
+A grader is data in the spec, never code. A step must replay bit for bit on another machine, so a score is an integer
+that is the same everywhere. Only ASCII counts as a digit, a space or a capital, because Python's Unicode tables change
+with its version. Each grader runs in time linear in the length of the texts.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import ConfigError
 MAX_REFERENCE_BYTES: Final = 4096
 """The longest reference answer of a prompt, in UTF-8."""
 MAX_TOKEN_BYTES: Final = 256
-"""The longest text of a token in a job that samples."""
+"""The longest text of one token, in a run that samples."""
 MEAN_TOKEN_BYTES: Final = 32
 """The bound on the mean length of those texts. Graders see this many characters for each of `max_tokens`."""
 
@@ -88,7 +88,7 @@ class Grader:
         return self.kind in ("exact", "number", "contains") and not self.text
 
     def score(self, completion: str, reference: str, *, finished: bool = True) -> int:
-        """Return a score from 0 to `MAX_REWARD`. An empty answer scores 0. No text makes it raise."""
+        """Return a score from 0 to `MAX_REWARD`. An empty answer scores 0. It never raises."""
         answer = self._find_answer(completion)
         if not answer or (self.kind == "length" and not finished):
             return 0
@@ -98,7 +98,7 @@ class Grader:
         return MAX_REWARD if check is None or check(self, answer, self._expected(reference)) else 0
 
     def check_reference(self, reference: str) -> str:
-        """Return why this grader cannot read a reference answer, or "" if it can."""
+        """Return the problem with a reference answer, or "" if this grader can read it."""
         if not self.needs_reference:
             return ""
         expected = self._expected(reference)
@@ -112,7 +112,7 @@ class Grader:
         return ""
 
     def shortest_completion(self, reference: str) -> str:
-        """Return about the shortest completion that this grader accepts, for a reference answer that it can read."""
+        """Return a near-minimal completion with the full score, given a valid reference answer."""
         answer = "a"
         if self.kind == "json":
             answer = json.dumps(dict.fromkeys(self.keys, 0), ensure_ascii=False, separators=(",", ":"))
@@ -135,12 +135,12 @@ class Grader:
         return text.strip(string.whitespace)
 
     def _expected(self, reference: str) -> str:
-        """Return what an answer is compared with. A reference answer may have the markers, or be the bare answer."""
+        """Return the expected answer. A reference may contain the markers, or be the bare answer."""
         return self.text or self._find_answer(reference) or reference.strip(string.whitespace)
 
 
 Graders = Annotated[tuple[Grader, ...], Field(max_length=MAX_GRADERS)]
-"""The type of a job's graders."""
+"""The graders of a run."""
 _GRADER = TypeAdapter(Grader)
 _NEEDS_QUOTES = r"""[\s'"]"""
 
@@ -155,17 +155,17 @@ def grade(graders: Sequence[Grader], completion: str, reference: str, *, finishe
 
 
 def cut_for_grading(completion: str, max_tokens: int) -> str:
-    """Return what GRPO's graders see of a completion. A vocabulary of long tokens must not make grading slow."""
+    """Truncate a completion before grading, so that a vocabulary of long tokens cannot make grading slow."""
     return completion[: MEAN_TOKEN_BYTES * max_tokens]
 
 
 def parse_grader(text: str) -> Grader:
-    """Read a grader as users write it: its kind, then its settings, as in `number start=#### weight=3`.
+    """Parse a grader: its kind, then its settings, as in `number start=#### weight=3`.
 
     A value with spaces needs quotes. A backslash is an ordinary character, and commas separate `keys`.
 
     Raises:
-        ConfigError: It is no valid grader.
+        ConfigError: The text is not a valid grader.
     """
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace_split = True

@@ -17,17 +17,14 @@ def with_manifest(stage_blobs: list[bytes]) -> list[bytes]:
 
 
 class CheckpointManifest(JsonModel):
-    """The index of a checkpoint: the digest of each stage's `engine.checkpoint.Checkpoint`.
-
-    A round record names its checkpoint by the digest of this manifest.
-    """
+    """The index of a checkpoint: the digest of each stage's `engine.checkpoint.Checkpoint`."""
 
     stages: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=128)]
 
     @classmethod
     def for_stages(cls, data: bytes, num_stages: int) -> Self:
-        """Parse an untrusted manifest for a job with `num_stages` stages. Raises MalformedError."""
+        """Parse an untrusted manifest for a run with `num_stages` stages. Raises MalformedError."""
         manifest = cls.from_bytes(data)
         if len(manifest.stages) != num_stages:
-            raise MalformedError(f"the checkpoint has {len(manifest.stages)} stages, and the job has {num_stages}")
+            raise MalformedError(f"the checkpoint has {len(manifest.stages)} stages, and the run has {num_stages}")
         return manifest

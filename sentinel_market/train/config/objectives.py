@@ -1,8 +1,8 @@
-"""The objectives that a job can train on, and what the rest of the system must know about each of them.
+"""The registry of training objectives, with their hyperparameters and requirements.
 
 To add an objective, add an entry to `OBJECTIVES`, and a module to `train/engine/objectives/`. The options, the data
-pipeline, the price and the audit all follow from the entry. The two parts are in separate modules because the
-coordinator and the command line read this table without importing torch.
+pipeline and the cost model all follow from the entry. The two parts are in separate modules because the
+command line reads this table without importing torch.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ class Objective:
     """The properties of a training objective.
 
     Attributes:
-        title: The name on the web page.
-        label: The name in a quote and a model card. It may show hyperparameters, as in `{beta:g}`.
+        title: The short display name.
+        label: The name in a run's summary and model card. It may show hyperparameters, as in `{beta:g}`.
         purpose: A phrase that follows its name in `--help`.
         hyperparameters: Users set them with `--objective-arg`. The loss reads them from `config.objective_args`.
         uses_pairs: Each sequence is a preference pair and has one loss. Otherwise each target token has one loss.
-        uses_reference_model: The loss compares the model with that of the start. That costs one more forward pass.
-        uses_sampling: The data has prompts, and each step samples their completions. See `job.SamplingSection`.
+        uses_reference_model: The loss needs the frozen initial model, which costs one more forward pass.
+        uses_sampling: The data has prompts, and each step samples their completions. See `spec.SamplingSection`.
         learning_rate_divisor: The default learning rate is divided by this number.
     """
 

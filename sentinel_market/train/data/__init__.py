@@ -1,4 +1,4 @@
-"""The data pipeline: from a user's files to the token sequences of a job.
+"""The data pipeline: from a user's files to the token sequences of a run.
 
 Start at `prepare.prepare`, which runs these steps in order:
 
@@ -9,6 +9,6 @@ Start at `prepare.prepare`, which runs these steps in order:
 5. `splitting`      documents         ->  a training part and a held-out part
 6. `packing`        documents         ->  sequences of equal length
 
-The result is a `corpus.Corpus`, which is all that workers and verifiers need from this package. `report` tells the user
-what was used. `errors` says when a row is dropped, a file is left out, or all the data is refused.
+The result is a `corpus.Corpus`, which is all that the engine needs from this package. `report` summarizes the data
+for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset.
 """

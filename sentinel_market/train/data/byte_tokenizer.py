@@ -1,4 +1,4 @@
-"""A tokenizer that needs no download, for tiny models that start from random weights."""
+"""A byte-level tokenizer that needs no download, for tiny models that start from random weights."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The data of a job as one file: sequences of tokens to train on, and held-out ones to measure the loss with.
+"""The tokenized dataset of a run as one safetensors file, with a training and a validation split.
 
-`data.prepare` makes the `Corpus` on the user's machine. Workers and verifiers read it with `Corpus.from_bytes`.
+`data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine.
 
 A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
 of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
@@ -32,11 +32,11 @@ _PARTS = ("train", "validation")
 
 @dataclass(frozen=True)
 class Sequences:
-    """A number n of sequences with T positions each.
+    """n packed sequences of T positions each.
 
     Attributes:
-        tokens: int32, shape [n, T]. The model reads these. They have document marks.
-        targets: int32, shape [n, T]. Each is the token that the model should predict there, or `IGNORED`.
+        tokens: int32, shape [n, T]. The input ids, with document marks.
+        targets: int32, shape [n, T]. The next-token labels, or `IGNORED`.
         references: If the sequences are prompts, the reference answer of each.
     """
 
@@ -59,7 +59,7 @@ class Sequences:
 
 @dataclass(frozen=True)
 class Corpus:
-    """The data of a job. The submitter uploads it, and workers and verifiers fetch it by its digest.
+    """The tokenized dataset of a run, addressed by its digest.
 
     Attributes:
         vocabulary: If the sequences are prompts, the bytes of each token id. Those of a special token are empty.
@@ -78,7 +78,7 @@ class Corpus:
 
     @cached_property
     def digest(self) -> str:
-        """The BLAKE3 digest of the file, as 64 hex digits. The job file names the data by it."""
+        """The BLAKE3 digest of the file, as 64 hex digits. The spec names the data by it."""
         return str(blake3.blake3(self.to_bytes()).hexdigest())
 
     def mean_length(self) -> int:
@@ -109,7 +109,7 @@ class Corpus:
 
     @classmethod
     def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int) -> Corpus:
-        """Read an untrusted file. `engine.inputs.read_corpus` also checks what the job's objective needs.
+        """Read an untrusted file. `engine.inputs.read_corpus` also checks the objective's requirements.
 
         Raises:
             ConfigError: A model of these sizes cannot train on all of it.
@@ -123,13 +123,13 @@ class Corpus:
                 for part in _PARTS
             )
         except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError) as error:
-            raise ConfigError(f"the job's data cannot be read ({error!r:.100}); choose another job") from None
+            raise ConfigError(f"the run's data cannot be read ({error!r:.100}); prepare it again") from None
         for name, part in zip(_PARTS, (train, validation), strict=True):
             forms = {(rows.dtype, rows.shape) for rows in (part.tokens, part.targets)}
             if name == "validation" and forms == {(torch.int32, (0, seq_len))}:
-                continue  # The submitter holds nothing out.
+                continue  # The run has no validation set.
             if problem := _find_problem(part, seq_len, vocab_size):
-                raise ConfigError(f"the {name} part of the job's data {problem}; choose another job")
+                raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
         return cls(
             train, validation, Texts.from_tensors(named, "vocabulary"), reference_adapter=named.get("reference_adapter")
         )
@@ -174,7 +174,7 @@ def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
 
 
 def _find_problem(part: Sequences, seq_len: int, vocab_size: int) -> str:
-    """Return why a model of these sizes cannot train on the sequences, or "" if it can."""
+    """Return the first problem with the sequences' shapes, masks or token ids, or "" if they are valid."""
     for rows in (part.tokens, part.targets):
         if rows.dtype != torch.int32 or rows.shape != (*part.tokens.shape[:1], seq_len) or not rows.numel():
             return f"is {rows.dtype} {list(rows.shape)}, not int32 sequences of {seq_len} tokens"

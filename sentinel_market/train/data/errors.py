@@ -1,4 +1,4 @@
-"""The errors of the data pipeline. Each gives up a different amount of data: a row, a file, or all of it."""
+"""The errors of the data pipeline, by scope: a row, a file, or the whole dataset."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from sentinel_market.utils.errors import ConfigError
 
 
 class DropRowError(Exception):
-    """One row is faulty, and training goes on without it. The message is the reason that the user is shown."""
+    """Skip one invalid row. The message is the reason that the user is shown."""
 
 
 class RefuseDataError(Exception):
-    """A row asks for something that training does not support, so all the data is refused.
+    """Reject the whole dataset, because a row uses an unsupported feature.
 
-    Dropping such rows would remove one kind of example, such as all tool calls, and the rest would teach something
-    else. The message continues "row 3 of chat.jsonl ..." and ends with how to fix it.
+    Dropping such rows would remove one kind of example, such as all tool calls, and silently bias the rest. The
+    message continues "row 3 of chat.jsonl ..." and ends with a fix.
     """
 
 
@@ -22,7 +22,7 @@ class NoDataError(ConfigError):
 
 
 class ColumnsError(NoDataError):
-    """The columns of a table do not say what to learn. The message proposes a `--map`, which names their roles."""
+    """A table's columns match no known dataset format. The message proposes a `--map`."""
 
 
 def short_reason(error: Exception) -> str:

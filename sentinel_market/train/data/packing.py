@@ -1,4 +1,4 @@
-"""Step 6 of the data pipeline: put the documents (tokenized examples) into sequences of equal length.
+"""Step 6 of the data pipeline: pack documents (tokenized examples) into sequences of equal length.
 
 `data.prepare` packs the training part and the held-out part separately. A *group* holds the documents of one row of the
 user's data, or one piece of a long text.
@@ -56,7 +56,7 @@ def pack_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padd
 
 
 def separate_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
-    """Shuffle the documents, and put each into a sequence of its own, for a model that cannot keep them apart."""
+    """Shuffle the documents, and pad each to its own sequence, for models that cannot mask document boundaries."""
     documents = [document for group in groups for document in group.documents]
     shuffled = random.Random(seed).sample(documents, len(documents))
     return _to_tensors([[document] for document in shuffled], seq_len, padding_id)

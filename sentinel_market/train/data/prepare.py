@@ -1,7 +1,7 @@
-"""The data pipeline: `prepare` turns a user's files into the token sequences of a job.
+"""The data pipeline: `prepare` turns a user's files into the token sequences of a run.
 
 It loads, parses and tokenizes the rows, truncates the documents, splits off a validation set, and packs the documents
-into sequences. The client calls it before it quotes a job.
+into sequences.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _MAX_SAMPLES: Final = 1000
 
 @dataclass(frozen=True)
 class Sample:
-    """A held-out prompt and its true or chosen answer. For plain text: the beginning of a piece, and the rest of it."""
+    """A held-out prompt and its reference answer. For plain text: a prefix and its continuation."""
 
     prompt_tokens: list[int]
     prompt: str
@@ -71,8 +71,8 @@ class PreparedData:
     """The result of `prepare`.
 
     Attributes:
-        corpus: The sequences that are uploaded for training.
-        report: What the user is told about the data.
+        corpus: The packed training and validation sequences.
+        report: The statistics and warnings for the user.
         held_out: At most 1,000 samples of the held-out part, in random order.
         chat: Whether the prompts are in the format of the chat template.
         system: The system message that most training chats share, or "". A new prompt needs it too.
@@ -98,15 +98,15 @@ def prepare(
     packing: bool = True,
     task: PromptTask | None = None,
 ) -> PreparedData:
-    """Read the data as docs/data.md describes. The same arguments give the same bytes.
+    """Load, tokenize, split and pack a dataset, as docs/data.md describes. The result is deterministic.
 
     Args:
         data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, or rows in memory.
-        mapping: The user's `--map`, which says what the columns hold, such as `prompt=question,completion=answer`.
+        mapping: The `--map` option, which assigns columns to fields, as in `prompt=question,completion=answer`.
         seq_len: The tokens of a sequence; 0 chooses it from the data.
-        max_seq_len: The most tokens that the model reads at once.
-        held_out: Data to measure the result on, or the share of the tokens to split off for that, which may be 0. By
-            default it is the data's own validation or test split, or else 5 %.
+        max_seq_len: The model's context length.
+        held_out: The validation data, or the share of the tokens to split off for it, which may be 0. By default it
+            is the data's own validation or test split, or else 5 %.
         pairs: Whether each row is a preference pair. It then gets a sequence of its own; see docs/train.md.
         packing: Whether other documents may share a sequence. Recurrent layers would carry one into the next.
         task: With it, each row is a prompt with a reference answer, and gets a sequence of its own; see docs/grpo.md.
@@ -176,7 +176,7 @@ def prepare(
     if task:
         report.prompts, report.held_out_prompts = True, len(validation)
         report.example[-1] = Span(train[0].documents[0].reference, learned=True)
-    samples = _uncut(random.Random(seed).sample(validation, len(validation)), rows)
+    samples = _untruncated(random.Random(seed).sample(validation, len(validation)), rows)
     chats = [document for group in train for document in group.documents if document.is_chat]
     return PreparedData(
         corpus=corpus,
@@ -225,10 +225,10 @@ def _read_splits(
     opened_paths = {Path(file.name).resolve() for file in opened}
     unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
     report.left_out += [f"{name} is neither trained on nor held out" for name in sorted(unopened)]
-    return _obey_split_column(rows, held_out_rows, report, may_hold_out=held_out is not None)
+    return _apply_split_column(rows, held_out_rows, report, may_hold_out=held_out is not None)
 
 
-def _obey_split_column(
+def _apply_split_column(
     rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
 ) -> tuple[list[EncodedRow], list[EncodedRow]]:
     """Take the rows that name another split out of training, unless that would leave nothing to train on."""
@@ -280,7 +280,7 @@ def _decode_spans(document: Document, encoder: Encoder) -> list[Span]:
     return spans
 
 
-def _uncut(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[DocumentGroup]:
+def _untruncated(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[DocumentGroup]:
     """Return examples as they were before truncation, because a metric needs the end of a reference answer."""
     originals = {(row.group.location, row.group.fingerprints): row.group for row in rows}
     return [

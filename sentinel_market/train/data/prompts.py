@@ -1,7 +1,7 @@
-"""The steps of the data pipeline that are special to prompts with reference answers, which GRPO trains on.
+"""Data preparation for GRPO: prompts with reference answers.
 
-GRPO learns from the differences between the rewards of a prompt's completions. So a row is dropped here, before the
-payment, if a grader must give all its completions 0.
+GRPO learns from the differences between the rewards of a prompt's completions. So a row is dropped before training
+if a grader must give all its completions 0.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SHOWN_CHARACTERS: Final = 60
 
 @dataclass(frozen=True, kw_only=True)
 class PromptTask:
-    """What the prompts are prepared for: completions of at most `max_tokens`, which these graders score."""
+    """The generation task of the prompts: completions of at most `max_tokens`, scored by `graders`."""
 
     graders: tuple[Grader, ...]
     max_tokens: int
@@ -66,7 +66,7 @@ class PromptTask:
         return kept
 
     def _check_reference(self, reference: str, encoder: Encoder) -> str:
-        """Return why a grader gives every completion 0, with a way out, or "" if none does."""
+        """Return the reason, with a fix, if some grader must score every completion 0, and otherwise ""."""
         for grader in self.graders:
             if grader.needs_reference and not reference:
                 return f"the grader '{grader}' needs a reference answer; select its column with --map completion=COLUMN"

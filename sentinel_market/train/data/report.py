@@ -1,4 +1,4 @@
-"""The report that tells the user, before anything is paid, which data is used and which is not.
+"""The data report, shown before training: token counts, dropped rows, unused columns and one example.
 
 The steps of `data.prepare` fill one `DataReport`. It is then shown as sentences with one example, or as JSON. A token
 is *learned* if it has a loss, and is only *read* otherwise.
@@ -27,7 +27,7 @@ _SCORE_COLUMNS: Final = ("score", "reward", "rating", "rank", "quality")
 
 @dataclass(frozen=True)
 class Span:
-    """A part of an example's text, and whether the model learns to write it."""
+    """A span of an example's text, and whether it has a loss."""
 
     text: str
     learned: bool
@@ -35,7 +35,7 @@ class Span:
 
 @dataclass
 class DataReport:
-    """What was read, what is learned, and what is not used.
+    """The statistics of a prepared dataset, and the rows, columns and files that were skipped.
 
     Attributes:
         files: Files that were read, with the held-out ones.
@@ -87,7 +87,7 @@ class DataReport:
         return sorted(self.dropped.items(), key=lambda item: -len(item[1]))
 
     def add(self, other: DataReport) -> None:
-        """Add what was read from further files."""
+        """Merge in the report of further files."""
         self.files += other.files
         self.rows += other.rows
         for reason, locations in other.dropped.items():
@@ -144,7 +144,7 @@ class DataReport:
         return f"Held out {size}{origin} for validation."
 
     def warnings(self) -> list[str]:
-        """Return a sentence if the sizes of the two parts are unlikely to be what the user wants."""
+        """Return a warning if the size of the validation split is likely a mistake."""
         percent = 100 * self.held_out_tokens / (self.tokens + self.held_out_tokens)
         problem = f"{percent:.3g} % of the tokens are held out"
         if self.misses_share:
@@ -154,7 +154,7 @@ class DataReport:
         return []
 
     def example_lines(self, width: int) -> list[str]:
-        """Return the example in lines of at most `width` characters. A label says what each span is."""
+        """Return the example in lines of at most `width` characters, each span labeled as masked or trained."""
         if self.prompts:
             spans = [span for span in self.example if span.text]
             return [

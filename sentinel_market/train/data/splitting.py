@@ -1,4 +1,4 @@
-"""Step 5 of the data pipeline: keep the held-out data out of training. A conversation is never split.
+"""Step 5 of the data pipeline: split off a validation set without leakage. A conversation is never split.
 
 `data.prepare` calls `split_held_out` if the data has no held-out part of its own, and `remove_overlap` if it has one.
 Both work on *groups*: the tokenized examples of one row, or one piece of a long text. A chat's group has one
@@ -27,7 +27,7 @@ _MAX_BRANCHES: Final = 4
 
 
 def parse_share(held_out: object) -> int | None:
-    """Return the millionths that a `--held-out` such as `0.1`, `10%` or `0` asks for, or None if it names data.
+    """Parse a `--held-out` such as `0.1`, `10%` or `0` into parts per million. Return None if it names data.
 
     Raises:
         ConfigError: It is a number, but no share.
@@ -66,7 +66,7 @@ def count_tokens(groups: Sequence[DocumentGroup]) -> int:
 
 
 def is_far_from(size: int, wanted: int) -> bool:
-    """Return whether a held-out part has a size that the user would not expect."""
+    """Return whether a split's size is off its target by more than `_FAR_FACTOR`."""
     return size > _FAR_FACTOR * wanted or wanted > _FAR_FACTOR * size
 
 
@@ -74,7 +74,7 @@ def _split_clusters(
     groups: Sequence[DocumentGroup], wanted: int, seed: int
 ) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
     """Hold out, in random order, each cluster that brings the held-out part closer to `wanted` tokens."""
-    complete = {group.fingerprints[-1] for group in groups} - _find_greetings(groups)
+    complete = {group.fingerprints[-1] for group in groups} - _find_common_prefixes(groups)
     clusters: dict[bytes, list[DocumentGroup]] = {}
     for group in groups:
         # A cluster's key comes from the shortest group that is a prefix of `group`. The seed shuffles the keys.
@@ -102,8 +102,8 @@ def _divide_text(group: DocumentGroup) -> list[DocumentGroup]:
     ]
 
 
-def _find_greetings(groups: Sequence[DocumentGroup]) -> set[bytes]:
-    """Return the beginnings that go on in many ways. Chats that share only such a beginning are different ones."""
+def _find_common_prefixes(groups: Sequence[DocumentGroup]) -> set[bytes]:
+    """Return the prefixes with many continuations. Chats that share only such a prefix are not duplicates."""
     branches: dict[bytes, set[bytes]] = {}
     for group in groups:
         for beginning, continued in pairwise(group.fingerprints):
@@ -114,9 +114,9 @@ def _find_greetings(groups: Sequence[DocumentGroup]) -> set[bytes]:
 def remove_overlap(
     train: Sequence[DocumentGroup], held_out: Sequence[DocumentGroup]
 ) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
-    """Return the training groups that stay, and those that copy, begin or continue a held-out one."""
+    """Deduplicate against the held-out set. Return the kept groups, and its copies, prefixes and continuations."""
     beginnings = {fingerprint for group in held_out for fingerprint in group.fingerprints}
-    complete = {group.fingerprints[-1] for group in held_out} - _find_greetings([*train, *held_out])
+    complete = {group.fingerprints[-1] for group in held_out} - _find_common_prefixes([*train, *held_out])
     kept: list[DocumentGroup] = []
     removed: list[DocumentGroup] = []
     for group in train:

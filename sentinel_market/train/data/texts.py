@@ -1,6 +1,6 @@
 """Lists of byte strings as tensors: the reference answers of prompts, and the bytes of each token of a vocabulary.
 
-With the latter, a machine turns tokens into text without running a stranger's tokenizer.
+With the latter, a machine decodes tokens without running an untrusted tokenizer.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sentinel_market.train.config.graders import MAX_REFERENCE_BYTES, MAX_TOKEN_
 
 @dataclass(frozen=True)
 class Texts:
-    """A number n of byte strings.
+    """A ragged array of n byte strings.
 
     Attributes:
         content: uint8, shape [bytes]. It holds all of them, one after the other.
@@ -29,18 +29,18 @@ class Texts:
 
     @classmethod
     def from_list(cls, texts: Sequence[bytes]) -> Texts:
-        """Join these strings."""
+        """Concatenate byte strings, and record their offsets."""
         content = np.frombuffer(b"".join(texts), np.uint8).copy()
         return cls(torch.from_numpy(content), torch.tensor([0, *map(len, texts)]).cumsum(dim=0))
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], name: str) -> Texts | None:
-        """Return what `to_tensors` has stored under this name, or None. It is unchecked."""
+        """Invert `to_tensors`, without validation. Return None if `name` is missing."""
         content, offsets = tensors.get(f"{name}.content"), tensors.get(f"{name}.offsets")
         return None if content is None or offsets is None else cls(content, offsets)
 
     def to_tensors(self, name: str) -> dict[str, Tensor]:
-        """Return the two tensors, with `name` before their names."""
+        """Return the two tensors, with `name` as the prefix of their keys."""
         return {f"{name}.content": self.content, f"{name}.offsets": self.offsets}
 
     def __len__(self) -> int:
@@ -52,7 +52,7 @@ class Texts:
         return [content[offsets[index] : offsets[index + 1]].tobytes() for index in indices]
 
     def decode(self, indices: Iterable[int]) -> str:
-        """Return these strings as one text. What is no UTF-8 becomes U+FFFD."""
+        """Concatenate and decode the strings with these indices. Invalid UTF-8 becomes U+FFFD."""
         return b"".join(self.take(indices)).decode(errors="replace")
 
     def are_references(self, count: int) -> bool:

@@ -1,4 +1,4 @@
-"""Step 4 of the data pipeline: choose the sequence length, and cut or drop what is longer.
+"""Step 4 of the data pipeline: choose the sequence length, and truncate or drop longer examples.
 
 `data.prepare` calls these functions on tokenized rows. A *row* is one example, one preference pair (a chosen and a
 rejected answer), or a whole text file. It has a *group* of *documents*, which are token ids with a loss mask.
@@ -52,7 +52,7 @@ def choose_seq_len(rows: list[EncodedRow], max_seq_len: int, *, pairs: bool) -> 
 
 
 def _length_for_rows(lengths: list[int]) -> int:
-    """Return the length of the longest row, ignoring outliers. See docs/decisions/0039-what-data-means.md."""
+    """Return the length of the longest row, ignoring outliers. Decision 0039 has the reasons."""
     ordered = sorted(lengths)
     last = len(ordered) - 1
     lowest_index = min(last, 1)  # If there are only two rows, the longer one must not count as an outlier.
@@ -114,7 +114,7 @@ def truncate_examples(
 def drop_long_pairs(
     name: str, rows: list[EncodedRow], seq_len: int, *, max_seq_len: int, report: DataReport
 ) -> list[DocumentGroup]:
-    """Return the pairs whose two documents fit into one sequence. A cut could remove what makes one answer better.
+    """Drop the pairs that do not fit one sequence. Truncation could remove the difference between the answers.
 
     Raises:
         ConfigError: No pair is left.

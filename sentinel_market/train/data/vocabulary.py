@@ -1,6 +1,6 @@
-"""Makes the table of each token's bytes, with which workers and verifiers turn a completion into text.
+"""The byte table of a vocabulary, with which GRPO decodes completions for grading.
 
-They load no tokenizer, because its code would decide rewards, and so who is slashed. The table is part of a job's data.
+The table is stored with the run's data, so that rewards replay on another machine without an untrusted tokenizer.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Text
 
 
 def _from_byte_level(tokens: Iterable[str]) -> Sequence[bytes]:
-    """Undo the alphabet of GPT-2, in which the bytes that are not printable have the characters from 256 on."""
+    """Invert GPT-2's byte-level alphabet, which maps unprintable bytes to the characters from 256 on."""
     printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     others = [byte for byte in range(256) if byte not in printable]
     to_latin1 = dict(enumerate(others, start=256))

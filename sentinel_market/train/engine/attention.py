@@ -1,4 +1,4 @@
-"""The attention functions that a stage registers with `transformers`. Neither masks documents densely.
+"""Attention over packed documents without a dense mask, registered with `transformers`.
 
 The native one calls `sdpa` once for each packed document, which can then use FlashAttention. Only a document that is
 longer than a sliding window gets a mask. The portable one is `train.compute.attention`.
@@ -48,7 +48,7 @@ def _make_causal_mask(
     local_size: int | None = None,
     **_: object,
 ) -> CausalMask:
-    """Describe the mask that `transformers` asks for. A document starts at each token that cannot see the one before.
+    """Build a `CausalMask` for `transformers`. A document starts at each token that cannot see the one before.
 
     Args:
         attention_mask: bool, shape [B, tokens so far]. It is false for padding, of which each token is a document.
@@ -67,7 +67,7 @@ def _make_causal_mask(
 
 
 def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
-    """Sampling pads its rows and does not pack them, so it gets the mask of `sdpa`."""
+    """Build the mask of native attention. Generation pads its rows instead of packing them, so it gets sdpa's mask."""
     if arguments["attention_mask"] is not None or arguments["q_length"] != arguments["kv_length"]:
         return sdpa_mask(**arguments)
     return _make_causal_mask(**arguments)
@@ -103,7 +103,7 @@ def _attend_natively(
 def _call_sdpa(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
 ) -> tuple[Tensor, None]:
-    """Call `sdpa` so that it keeps no scores. In fp32, CUDA has no fused kernel for heads that share their keys."""
+    """Call `sdpa` with a fused kernel. CUDA has none for grouped-query attention in fp32, so KV heads are repeated."""
     is_fp32_on_cuda = query.is_cuda and not torch.is_autocast_enabled("cuda")
     if is_fp32_on_cuda and query.shape[2] > 1 and use_gqa_in_sdpa(mask, key, value):
         key, value = (repeat_kv(x, query.shape[1] // x.shape[1]) for x in (key, value))

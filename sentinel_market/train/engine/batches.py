@@ -1,7 +1,7 @@
 """The inputs of a step, and the shuffled order of batches that all replicas share.
 
-The replicas take turns in one order, which follows from the job's seed, so a verifier can load the batch of any step
-and batches are never sent. In shapes, B is the microbatch size, T the sequence length, and D the hidden size.
+The replicas take turns in one order, which follows from the run's seed, so any machine can load the batch of any
+step. In shapes, B is the microbatch size, T the sequence length, and D the hidden size.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sentinel_market.train.engine.config import TrainingConfig
 
 @dataclass(frozen=True)
 class Microbatch:
-    """What one pipeline stage needs for one forward and backward pass.
+    """The inputs of one forward and backward pass of a pipeline stage.
 
     `activation` and `output_gradient` are fp32 where a `Stage` gets them, and codes in a step's batch.
 
@@ -49,7 +49,7 @@ class Batch:
     A step that samples has only `prompts`. Its microbatches follow from the completions, and are never published.
 
     Attributes:
-        reference_adapter: That of the job's `Corpus`. It is an input of each step, so claims and evidence cover it.
+        reference_adapter: `Corpus.reference_adapter`. It is in the batch, so that a step replays without the corpus.
     """
 
     microbatches: tuple[Microbatch, ...]
@@ -61,10 +61,10 @@ class Batch:
 def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1) -> int:
     """Return the index of the batch that a replica reads after it has read `cursor` batches.
 
-    `num_replicas` is the job's number, also while a replica has no worker. If it changed, batches would repeat.
+    `num_replicas` is the spec's number, also while a replica is idle. If it changed, batches would repeat.
 
     Raises:
-        ValueError: The job has no such replica.
+        ValueError: The run has no such replica.
     """
     if not 0 <= replica < num_replicas:
         raise ValueError(f"there is no replica {replica} among {num_replicas}")

@@ -1,7 +1,7 @@
 """The training state of a pipeline stage, and its two transitions: an optimizer step, and a merge of the replicas.
 
-Both give the same bits on every machine, so a verifier derives the weights of any step from a checkpoint and the
-gradients published since. N is the length of a stage's flat vector of trainable weights (see `models.layout`).
+Both give the same bits on every machine, so the weights of any step follow from a checkpoint and the gradients
+since. N is the length of a stage's flat vector of trainable weights (see `models.layout`).
 """
 
 from __future__ import annotations
@@ -135,8 +135,8 @@ def _chunks(size: int) -> list[slice]:
 def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpoint:
     """Return the mean of the replicas' weights and moments, each weighted by the steps that it did since `start`.
 
-    These are the local steps of DiLoCo (arXiv 2311.08105) without an outer optimizer. The order of the replicas decides
-    the last bit, so everybody must pass them in the same order.
+    This is local SGD, or DiLoCo (https://arxiv.org/abs/2311.08105) without an outer optimizer. The order of the
+    replicas decides the last bit, so every machine must pass them in the same order.
     """
     active = [replica for replica in replicas if replica.step > start.step]
     if not active:

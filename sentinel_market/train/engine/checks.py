@@ -1,6 +1,6 @@
-"""Checks that a job can be trained, before any weights are downloaded or any money is locked.
+"""Checks that a spec can be trained, before any weights are downloaded.
 
-The client calls them before it computes a job's price, and workers and verifiers for a job that they have received.
+They run trial passes on a tiny copy of the model, because many unsupported settings show only then.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0, microbatch_size=1)
 
 
 def require_trainable_job(spec: TrainSpec) -> None:
-    """Raise ConfigError unless the job's model can be trained with the job's stages, compute class and objective."""
+    """Raise ConfigError unless the spec's model can be trained with its stages, compute class and objective."""
     model, objective = spec.model, spec.training.objective
     require_trainable(model, spec.parallelism.stages)
     is_portable = spec.compute_class.kind == "portable"
@@ -44,7 +44,7 @@ def require_trainable_job(spec: TrainSpec) -> None:
 
 
 def find_unportable_feature(model: ModelSection) -> str:
-    """Return what keeps a trainable model out of the portable class, such as a rare activation function, or ""."""
+    """Return a feature of the model that the portable class lacks, such as a rare activation function, or ""."""
     for module in get_meta_model(model).modules():
         if max(getattr(module, name, 0) for name in ("head_dim", "head_size")) > MAX_TERMS:
             return f"attention heads that are wider than {MAX_TERMS}"
@@ -70,7 +70,7 @@ def _try_portable_step(model: ModelSection, *, trains_vectors: bool) -> str:
 
 @lru_cache(maxsize=16)
 def _try_sampling(model: ModelSection, *, portable: bool) -> str:
-    """Return what fails with a KV cache, and padded prompts that are read in several passes, or ""."""
+    """Run a trial generation, with a KV cache and a chunked prefill of padded prompts. Return the error, or ""."""
     stage = StageModel(replace(model, seq_len=1), portable=portable)
     stage.load_weights(stage.initial_weights(0))
     never = (model.vocab_size,)

@@ -24,13 +24,13 @@ PADDING: Final = -1
 
 @dataclass(frozen=True)
 class Prompts:
-    """All that a step needs to sample and grade. A judge has no corpus, so the vocabulary is a part of it.
+    """The inputs of generation and grading. They include the vocabulary, so that a step replays without the corpus.
 
     Attributes:
         tokens: int32, shape [P, T], with `PADDING`.
         references: The reference answer of each prompt.
         vocabulary: The bytes of each token id.
-        index: The index of the batch (`batches.batch_index`). With the job's seed it decides the random numbers.
+        index: The index of the batch (`batches.batch_index`). With the run's seed it decides the random numbers.
     """
 
     tokens: Tensor
@@ -64,17 +64,17 @@ class Prompts:
             raise MalformedError(f"a prompt has 1 to {max_length} tokens")
         _require_rows(self.tokens, "the prompts", (training.rows_per_step, self.tokens.shape[1]), model)
         if not (self.references.are_references(len(self.tokens)) and self.vocabulary.is_vocabulary(model.vocab_size)):
-            raise MalformedError("the reference answers or the vocabulary do not fit the job")
+            raise MalformedError("the reference answers or the vocabulary do not fit the run")
 
 
 @dataclass(frozen=True)
 class Completions:
-    """What a step has sampled. The completions of one prompt, its *group*, are consecutive rows.
+    """The sampled completions of a step. Those of one prompt, its *group*, are consecutive rows.
 
     Attributes:
         tokens: int32, shape [C, L]. `PADDING` follows the stop token.
-        probabilities: fp32, shape [C, L]. Each is the probability with which its token was drawn, or 0 for padding.
-            Inexact arithmetic mostly draws the same tokens, so an audit could not tell it without them.
+        probabilities: fp32, shape [C, L]. The sampling probability of each token, or 0 for padding.
+                Inexact arithmetic mostly samples the same tokens, so a replay could not detect it without them.
         rewards: int32, shape [C], from 0 to `MAX_REWARD`.
     """
 
@@ -110,7 +110,7 @@ class Completions:
     def require_valid(self, model: ModelSection, training: TrainingSection) -> None:
         """Raise MalformedError unless these have the shapes and the ranges of one step's completions."""
         if training.sampling is None:
-            raise MalformedError("the job samples no completions")
+            raise MalformedError("the run samples no completions")
         shape = (training.batch_size, training.sampling.max_tokens)
         _require_rows(self.tokens, "the completions", shape, model)
         require_tensor(self.probabilities, "the probabilities", shape, dtype=torch.float32)
@@ -132,7 +132,7 @@ def grade_completions(prompts: Prompts, tokens: Tensor, sampling: SamplingSectio
 
 
 def pad_rows(rows: Sequence[Sequence[int]], value: int = PADDING) -> Tensor:
-    """Fill up rows of token ids to the length of the longest: int32, shape [n, T]."""
+    """Right-pad rows of token ids to the length of the longest: int32, shape [n, T]."""
     length = max(map(len, rows))
     return torch.tensor([[*row, *[value] * (length - len(row))] for row in rows], dtype=torch.int32)
 

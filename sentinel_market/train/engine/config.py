@@ -1,4 +1,4 @@
-"""The settings that decide what a training step computes. `inputs.training_config` makes them from a job file."""
+"""The hyperparameters and the learning rate schedule of a step. `inputs.training_config` derives them from a spec."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from sentinel_market.train.config.spec import TrainingSection
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TrainingConfig(TrainingSection):
-    """A job's hyperparameters, with the two values from other parts of the job file that a step needs.
+    """A run's hyperparameters, with the two values from other parts of the spec that a step needs.
 
-    `TrainingSection` declares each hyperparameter with its default and its range, which reading a job file enforces.
+    `TrainingSection` declares each hyperparameter with its default and its range, which reading a spec enforces.
 
     Attributes:
         seed: The random seed for the order of the batches and for the initial weights.
-        steps_before: The steps of the jobs that this one continues. They count in the schedule and in `warmup_steps`.
+        steps_before: The steps of the runs that this one continues. They count in the schedule and in `warmup_steps`.
     """
 
     seed: int = 0
@@ -27,7 +27,7 @@ class TrainingConfig(TrainingSection):
         return self.max_grad_norm / math.sqrt(num_stages)
 
     def learning_rate_at(self, position: int) -> float:
-        """Return the rate after `position` steps of this job: a linear warm-up, then a cosine to the last step."""
+        """Return the learning rate after `position` steps of this run: linear warm-up, then cosine decay."""
         step = self.steps_before + position
         if step < self.warmup_steps:
             return round(self.learning_rate * (step + 1) / self.warmup_steps, 12)

@@ -1,4 +1,4 @@
-"""The experts of a mixture of experts, computed one after another from their frozen, stacked matrices.
+"""A deterministic mixture-of-experts forward pass, one expert at a time over frozen, stacked matrices.
 
 The grouped kernels of `transformers` depend on the device and on installed packages, and `peft` adds an adapter to a
 copy of all experts. Here each expert is two ordinary matrix products, and no sum depends on the order in which

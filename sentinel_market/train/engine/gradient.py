@@ -14,9 +14,9 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 
 @dataclass(frozen=True)
 class MicrobatchOutput:
-    """What a stage computes from one microbatch. All tensors are on the CPU.
+    """The outputs of a stage for one microbatch. All tensors are on the CPU.
 
-    `activation` and `input_gradient` are fp32 where a `Stage` returns them, and codes in all that is published.
+    `activation` and `input_gradient` are fp32 where a `Stage` returns them, and codes in an `Update`.
 
     Attributes:
         losses: Shape [n], in nats, one for each target. Only the last stage has them.

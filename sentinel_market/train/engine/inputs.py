@@ -1,6 +1,6 @@
-"""Derives the training settings, the data and the batches from a job file (a `TrainSpec`).
+"""Derive the training config, the corpus and the batches from a `TrainSpec`.
 
-Workers and verifiers both call these functions, so they use the same settings and the same batch for each step.
+Training and replay both call these functions, so they use the same settings and the same batch for each step.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ from sentinel_market.utils.errors import ConfigError
 
 
 def training_config(spec: TrainSpec) -> TrainingConfig:
-    """Return the settings of a job's steps. Positions in its schedule count from the start of this job."""
+    """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
     settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
     return TrainingConfig(**settings, seed=spec.seed, steps_before=spec.start.steps)
 
 
 def read_corpus(spec: TrainSpec, data: bytes) -> Corpus:
-    """Return the job's data from the bytes of its file.
+    """Parse the run's corpus, and validate it against the spec.
 
     Raises:
-        ConfigError: The bytes are not the data that the job file describes.
+        ConfigError: The bytes are not the data that the spec describes.
     """
     if blake3(data).hexdigest() != spec.data.digest:
-        raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the job names")
+        raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the spec names")
     corpus = Corpus.from_bytes(data, seq_len=spec.model.seq_len, vocab_size=spec.model.vocab_size)
     if problem := TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec):
-        raise ConfigError(f"the job's data {problem}; choose another job")
+        raise ConfigError(f"the run's data {problem}; prepare it again")
     if spec.training.eval_sequences and not len(corpus.validation):
         raise ConfigError("it asks for a held-out loss, and its data has no held-out part")
-    if 0 < spec.data.mean_length < corpus.mean_length():  # The price of a step was judged by that length.
+    if 0 < spec.data.mean_length < corpus.mean_length():  # The time of a step was estimated from that length.
         raise ConfigError(f"its sequences have {corpus.mean_length()} tokens, and it states {spec.data.mean_length}")
     return corpus
 
 
 def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
-    """Raise ConfigError if the data has a reference adapter that does not fit the job. This builds the meta model."""
+    """Raise ConfigError if the data has a reference adapter that does not fit the spec. This builds the meta model."""
     if (weights := corpus.reference_adapter) is None:
         return
     if not OBJECTIVES[spec.training.objective].uses_reference_model:
@@ -56,8 +56,8 @@ def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
 
 
 def job_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int) -> Batch:
-    """Return the batch that a replica reads after it has read `cursor` batches of this job."""
-    # A job that continues earlier ones skips the batches that they have read.
+    """Return the batch that a replica reads after it has read `cursor` batches of this run."""
+    # A run that continues earlier ones skips the batches that they have read.
     first_index = spec.start.sequences // spec.training.batch_size
     index = first_index + batch_index(cursor, replica, spec.parallelism.replicas)
     config = training_config(spec)

@@ -1,4 +1,4 @@
-"""A plain `transformers` and `peft` module over the shared base model: the whole model, or one pipeline stage of it."""
+"""A `transformers` and `peft` model over the memory-mapped base weights: all layers, or one pipeline stage."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ from sentinel_market.utils.memory import release_free_memory
 
 
 class StageModel(nn.Module, Stage):
-    """A stage that computes in this process.
+    """An in-process `Stage`.
 
     It runs the forward pass of `transformers` and skips the layers of other stages. It stays in evaluation mode,
     because a step with dropout could not be replayed.
 
     Args:
-        section: The model of the job. Its base model must be on this machine.
-        checkpoint_activations: Save memory by computing each layer again in the backward pass. It changes no bit.
+        section: The model of the spec. Its base model must be on this machine.
+        checkpoint_activations: Whether to use activation checkpointing on each layer. It changes no bit.
         precision: With bf16, a GPU holds the frozen linear layers in that type. Otherwise they keep their stored type.
         portable: Compute with `compute.portable`, which gives the same bits on every machine.
         max_kept: The most forward passes of a pipeline stage whose graphs wait for their backward passes. Further ones
@@ -308,14 +308,14 @@ def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) 
 
 
 class _Skipped(nn.Module):
-    """This module stands in for a part of another stage, and returns its input."""
+    """An identity module in place of another stage's layer."""
 
     def forward(self, hidden_states: Tensor, *_args: object, **_kwargs: object) -> Tensor:
         return hidden_states
 
 
 class _EmptyBody(nn.Module):
-    """This module stands in for all that comes before the head, and returns its input."""
+    """An identity module in place of the decoder, so that only the LM head runs."""
 
     def forward(self, *_args: object, inputs_embeds: Any, **_kwargs: object) -> object:
         return _BodyOutput(last_hidden_state=inputs_embeds)
@@ -323,7 +323,7 @@ class _EmptyBody(nn.Module):
 
 @dataclass
 class _BodyOutput(BaseModelOutputWithPastAndCrossAttentions):
-    """All fields that the head of some family passes on."""
+    """The union of the output fields that any family's LM head reads."""
 
     router_logits: None = None
     shared_kv_states: None = None

@@ -1,7 +1,7 @@
 """An AdamW that gives the same bits on every IEEE machine and with any number of threads.
 
-Verifiers repeat each optimizer step of a worker, and must get the same weights. So the order of operations is part of
-the protocol. Each operation on the fp32 buffers is rounded once: there is no fused multiply-add and no fused kernel.
+A replay on another machine must reach the same weights, so the order of operations is fixed. Each operation on
+the fp32 buffers is rounded once: there is no fused multiply-add and no fused kernel.
 Scalars are computed in fp64, and are rounded to fp32 where they meet a tensor.
 With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
 

@@ -1,9 +1,9 @@
-"""Serializes the tensors that a worker publishes in a step, as one safetensors blob per message.
+"""Serialize the outputs of a step for other machines, as one safetensors blob per message.
 
 An update holds the step's quantized gradient. A tensor message holds what a stage passes to its neighbour for one
 microbatch: an activation, or the gradient of its input.
 
-The readers here bound the size and check the gradient. `verification.rules` checks the shapes of all other tensors.
+The readers here bound the size and check the gradient. The caller must check the shapes of all other tensors.
 """
 
 from __future__ import annotations
@@ -66,12 +66,12 @@ def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> 
 
 
 def decode_completions(data: bytes, model: StageLayout, config: TrainingConfig) -> Completions | None:
-    """Read only the completions of an untrusted update, if the job samples. Raises MalformedError."""
+    """Read only the completions of an untrusted update, if the run samples. Raises MalformedError."""
     return _pop_completions(_load_update(data, model, config), model, config)
 
 
 def _pop_completions(tensors: dict[str, Tensor], model: StageLayout, config: TrainingConfig) -> Completions | None:
-    """Take the completions out of untrusted tensors, if the job samples. Raises MalformedError."""
+    """Take the completions out of untrusted tensors, if the run samples. Raises MalformedError."""
     if config.sampling is None:
         return None
     return Completions.from_tensors(pop_prefixed("completions", tensors), model.section, config)

@@ -1,9 +1,9 @@
-"""The schedule in which a worker's pipeline stage runs its passes, and the coding of what it receives and sends.
+"""The 1F1B schedule of a pipeline stage, and the encoding of the tensors that it exchanges with its neighbours.
 
 The schedule is 1F1B (one forward, one backward; Narayanan et al., "PipeDream", SOSP 2019) with a warm-up that adapts to
 the links: a stage runs a backward pass whenever its gradient has arrived, and otherwise a forward pass. Since a forward
 pass never waits for a backward pass, stages with any sizes of groups cannot deadlock. Gradients are added in the order
-of the microbatches, so the schedule changes no bit, and an audit needs none.
+of the microbatches, so the schedule changes no bit, and a replay needs none.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _MIN_GRADIENT: Final = 2.0**-64
 
 
 class PipelineLink(ABC):
-    """A stage's connection to its neighbours during one step. It codes and transfers while the stage computes."""
+    """A stage's connection to its neighbours during one step. It overlaps encoding and transfer with compute."""
 
     @abstractmethod
     def receive(self, direction: Direction, index: int) -> Tensor | None:
-        """Return what `decode_input` gives for a microbatch's activation (forward) or gradient, if it has arrived."""
+        """Return a microbatch's activation (forward) or gradient from `decode_input`, or None until it arrives."""
 
     @abstractmethod
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
@@ -79,8 +79,8 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
             try:
                 run("backward", backward.popleft())
             except NonFiniteError as error:
-                # Verifiers look at a gradient only after all activations. If the next stage has sent a false one, this
-                # stage would be blamed for the activations that it has not sent.
+                # Finish the forward passes first. If a faulty gradient has caused the error, a replay must still find
+                # all activations of this stage, or the fault would seem to lie here.
                 failure = error
         elif forward and has_arrived("forward", forward[0]):
             group = forward.popleft()
@@ -109,7 +109,7 @@ def boundary_shape(model: Stage, microbatch: Microbatch) -> Shape:
 
 
 def decode_input(codes: Tensor, direction: Direction, shape: Shape, config: TrainingConfig) -> Tensor:
-    """Return the values with which a stage computes when it has received these valid codes: fp32, shape [B, T, D]."""
+    """Decode a neighbour's valid codes, and flush tiny gradients to zero: fp32, shape [B, T, D]."""
     tensor = get_codec(config, direction).decode(codes, shape)
     return tensor if direction == "forward" else tensor.hardshrink(_MIN_GRADIENT)
 

@@ -1,6 +1,6 @@
-"""Samples completions with a KV cache, as a function of the weights, the prompts and a seed.
+"""Deterministic generation with a KV cache, as a function of the weights, the prompts and a seed.
 
-All completions of a step are one batch, whose shapes follow from the job and the sampled tokens alone. The random
+All completions of a step are one batch, whose shapes follow from the spec and the sampled tokens alone. The random
 numbers come from BLAKE3, and a token is drawn with exact sums. So every machine of a compute class samples the same.
 `completions` defines the shapes.
 """
@@ -27,7 +27,7 @@ _PROBABILITY_SCALE: Final = 2.0**40
 
 
 class SamplingModel(Protocol):
-    """What sampling uses of a `model.StageModel` that holds the whole model."""
+    """The part of a whole-model `model.StageModel` that generation uses."""
 
     section: ModelSection
     device: torch.device
@@ -56,7 +56,7 @@ def sample_tokens(
     numbers = None if index is None else _random_numbers(config.seed, index, shape)
     stop_tokens = torch.tensor(sampling.stop_tokens)
 
-    # Each prompt is read once, and its group shares the result.
+    # Each prompt is prefilled once, and its group shares the KV cache.
     decoder = _Decoder(model, config)
     distributions = decoder.prefill(prompts)
     rows = torch.arange(shape[0])  # These completions have not ended.
@@ -117,7 +117,7 @@ class _Decoder:
         self._mask = torch.zeros(0)  # int64, shape [n, tokens so far]. It is 0 for padding.
 
     def prefill(self, prompts: Sequence[Sequence[int]]) -> Tensor:
-        """Read the prompts, and return the distribution of each one's next token: fp32, shape [n, V]."""
+        """Prefill the cache with the prompts, and return the next-token distributions: fp32, shape [n, V]."""
         tokens = pad_rows([prompt[::-1] for prompt in prompts]).flip(1).long().to(self._model.device)
         mask = (tokens != PADDING).long()
         # A pass reads no more tokens than a microbatch has, so it needs less memory than training.

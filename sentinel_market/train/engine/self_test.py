@@ -46,9 +46,9 @@ T = TypeVar("T")
 
 COMPILE_SECONDS: Final = 3600.0
 """The time limit of a call that may compile all kernels."""
-JOB_VECTORS: Final = ("steps/llama-3.2", "steps/gpt-oss", "steps/qwen3.5-moe", "steps/nf4, streaming", "steps/sampling")
+RUN_VECTORS: Final = ("steps/llama-3.2", "steps/gpt-oss", "steps/qwen3.5-moe", "steps/nf4, streaming", "steps/sampling")
 """Tiny steps with dense layers, experts, recurrent layers, 4-bit weights and sampling. All have packed rows."""
-_TESTED_VECTORS: Final = ("operations/", *JOB_VECTORS)
+_TESTED_VECTORS: Final = ("operations/", *RUN_VECTORS)
 
 _MAX_CODE: Final = 2**11 - 1
 _MAX_SQUARED_NORM: Final = 2**24 - 1
@@ -140,7 +140,7 @@ def enter_implementation(device: str, implementation: Implementation) -> None:
 
 
 def prepare_child(device: str) -> None:
-    """Give a child process the settings of a job's process. Raises ConfigError if the device does not work."""
+    """Configure a child process as a training process. Raises ConfigError if the device does not work."""
     from transformers.utils.logging import set_verbosity_error
 
     set_verbosity_error()  # type: ignore[no-untyped-call]  # It would recommend kernels that no class may use.
@@ -213,7 +213,7 @@ def _call_in_child(function: Callable[..., T], *args: object, timeout: float, st
 
 
 def _inspect_device(device: str) -> tuple[str, list[Implementation]]:
-    """In a child, return the digest of all that decides the outcome, and the candidates with the fastest first."""
+    """In a child, return a fingerprint of the device and its toolchain, and the candidates, fastest first."""
     prepare_child(device)
     backend = find_backend(device)
     products = (True, False) if backend.has_tensor_cores(device) else (False,)
@@ -237,8 +237,8 @@ def _identify_compiler(device: str) -> list[object]:
     variable, defaults = ("CXX", ["g++", "clang++"]) if is_cpu(device) else ("CC", ["gcc", "clang"])
     facts: list[object] = [Path(sysconfig.get_path("include"), "Python.h").exists()]
     for name in [os.environ[variable]] if variable in os.environ else defaults:
-        if found := shutil.which(name):
-            program = Path(found).resolve()
+        if path := shutil.which(name):
+            program = Path(path).resolve()
             facts.append([str(program), program.stat().st_size, program.stat().st_mtime_ns])
     return facts
 

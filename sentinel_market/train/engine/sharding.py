@@ -1,8 +1,8 @@
 """Shard a pipeline stage over the devices of one machine, with FSDP2 or with tensor parallelism.
 
-`node.rank` builds a `ShardedStage` in each rank (the process of one device). Only the frozen matrices of the layers
-are divided among the ranks, and every rank has all LoRA adapters. The embedding and the head are not divided. So the
-loss needs no communication, and the ranks may compute it in different numbers of chunks.
+Each rank (the process of one device) builds a `ShardedStage`. Only the frozen matrices of the layers are sharded,
+and every rank has all LoRA adapters. The embedding and the head are replicated. So the loss needs no communication,
+and the ranks may compute it in different numbers of chunks.
 
 FSDP2 gives the bits of a single device. Tensor parallelism splits sums, so its degree is part of the compute class.
 Nothing is added by a collective, because NCCL chooses the order of a reduction by the machine's topology.
@@ -39,7 +39,7 @@ _GATHERED_LAYERS: Final = 3
 
 
 class _ShardingStyle(NamedTuple):
-    """How tensor parallelism divides a weight matrix of shape [out, in].
+    """The tensor-parallel sharding of a weight matrix of shape [out, in].
 
     Attributes:
         dim: 0 divides the output features, and 1 the input features.
@@ -62,7 +62,7 @@ _STYLES: Final[Mapping[str, _ShardingStyle]] = {
 def require_shardable(model: ModelSection, num_ranks: int, *, tensor_parallel: bool) -> None:
     """Raise ConfigError unless this many ranks can train this model together."""
     if model.method != "lora":
-        raise ConfigError("it trains all weights, and several devices train only adapters; run a worker on each device")
+        raise ConfigError("it trains all weights, and several devices train only adapters; use each device on its own")
     if not tensor_parallel:
         return
     network = get_meta_model(model)
@@ -92,7 +92,7 @@ def require_shardable(model: ModelSection, num_ranks: int, *, tensor_parallel: b
 
 
 def rank_device_bytes(spec: TrainSpec, num_ranks: int) -> int:
-    """Estimate the bytes that a worker with `num_ranks` GPUs needs on each of them."""
+    """Estimate the memory of each of `num_ranks` GPUs, in bytes."""
     model = spec.model
     layer_bytes = model.frozen_layer_bytes(spec.training.precision)
     stage_bytes = model.num_layers // spec.parallelism.stages * layer_bytes
@@ -125,12 +125,12 @@ class ShardedStage(StageModel):
         mesh = DeviceMesh.from_group(dist.group.WORLD, self.device.type)  # type: ignore[arg-type]
         for index in self._own_layers:
             layer = get_layers(self.transformer)[index]
-            matrices = {parameter for parameter in layer.parameters() if _is_divided(names[parameter])}
+            matrices = {parameter for parameter in layer.parameters() if _is_sharded(names[parameter])}
             for matrix in matrices:
                 matrix.data = super()._load_frozen(names.pop(matrix), precision).to(self.device)
             if tensor_parallel:
                 for name, style in _tensor_parallel_styles(self.transformer.config).items():
-                    _divide_projection(layer.get_submodule(name), style)
+                    _shard_projection(layer.get_submodule(name), style)
             else:
                 fully_shard(layer, mesh=mesh, ignored_params=set(layer.parameters()) - matrices)
         if not tensor_parallel:
@@ -138,7 +138,7 @@ class ShardedStage(StageModel):
 
     def _load_frozen(self, name: str, precision: Precision) -> Tensor:
         """Return an empty tensor for a matrix that is loaded later, when its layer is divided."""
-        if _is_divided(name):
+        if _is_sharded(name):
             return torch.empty(0, device=self.device)
         return super()._load_frozen(name, precision)
 
@@ -167,11 +167,11 @@ class ShardedStage(StageModel):
         return [output] if rank < len(microbatches) else []
 
     def accumulated_gradient(self) -> Tensor:
-        gradient = _sum_over_ranks(self._flatten_gradients()) if self._tensor_parallel else self._gradient
+        gradient = _all_reduce(self._flatten_gradients()) if self._tensor_parallel else self._gradient
         return gradient.cpu()
 
 
-def _is_divided(name: str) -> bool:
+def _is_sharded(name: str) -> bool:
     """Return whether a parameter is a frozen matrix of a layer. Each of these has an adapter."""
     return name.removesuffix(SCALES_SUFFIX).endswith(".base_layer.weight")
 
@@ -186,23 +186,23 @@ def _tensor_parallel_styles(config: Any) -> dict[str, _ShardingStyle]:
     }
 
 
-def _divide_projection(projection: Any, style: _ShardingStyle) -> None:
+def _shard_projection(projection: Any, style: _ShardingStyle) -> None:
     """Keep this rank's part of a `peft` linear layer's frozen matrix, and use only the same part of its adapter.
 
-    Source: Shoeybi et al., "Megatron-LM", arXiv 1909.08053, section 3.
+    Source: Shoeybi et al., "Megatron-LM", https://arxiv.org/abs/1909.08053, section 3.
     """
     base = projection.base_layer
     for matrix in base.parameters():
         if matrix.ndim == 2:  # The codes and the scales of 4 bits are divided alike.
-            matrix.data = _own_part(matrix.data, style.dim).clone(memory_format=torch.contiguous_format)
+            matrix.data = _local_shard(matrix.data, style.dim).clone(memory_format=torch.contiguous_format)
     if style.dim == 0:
         # Column-wise: each rank reads the whole input, and computes its part of the output features.
         if base.bias is not None:
-            base.bias.data = _own_part(base.bias.data)
+            base.bias.data = _local_shard(base.bias.data)
         projection.register_forward_pre_hook(partial(_map_input, _SumGradient.apply))
-        projection.lora_B["default"].register_forward_hook(partial(_map_output, _own_part))
+        projection.lora_B["default"].register_forward_hook(partial(_map_output, _local_shard))
         if not style.is_local:
-            projection.register_forward_hook(partial(_map_output, _pad_part))
+            projection.register_forward_hook(partial(_map_output, _pad_shard))
             projection.register_forward_hook(partial(_map_output, _SumOutput.apply))
     else:
         # Row-wise: each rank reads its part of the input features, and the outputs of all ranks are added.
@@ -210,8 +210,8 @@ def _divide_projection(projection: Any, style: _ShardingStyle) -> None:
             base.bias = None
         if not style.is_local:
             projection.register_forward_pre_hook(partial(_map_input, _SumGradient.apply))
-            projection.register_forward_pre_hook(partial(_map_input, _own_part))
-        projection.lora_A["default"].register_forward_pre_hook(partial(_map_input, _pad_part))
+            projection.register_forward_pre_hook(partial(_map_input, _local_shard))
+        projection.lora_A["default"].register_forward_pre_hook(partial(_map_input, _pad_shard))
         projection.register_forward_hook(partial(_map_output, _SumOutput.apply))
 
 
@@ -223,12 +223,12 @@ def _map_output(function: Any, _module: nn.Module, _inputs: object, output: Tens
     return function(output)
 
 
-def _own_part(tensor: Tensor, dim: int = -1) -> Tensor:
+def _local_shard(tensor: Tensor, dim: int = -1) -> Tensor:
     width = tensor.shape[dim] // dist.get_world_size()
     return tensor.narrow(dim, dist.get_rank() * width, width)
 
 
-def _pad_part(part: Tensor) -> Tensor:
+def _pad_shard(part: Tensor) -> Tensor:
     """Put zeros in the place of the other ranks' parts of the last dimension."""
     width, rank = part.shape[-1], dist.get_rank()
     return functional.pad(part, (rank * width, (dist.get_world_size() - rank - 1) * width))
@@ -242,8 +242,8 @@ def _gather(tensor: Tensor) -> list[Tensor]:
     return parts
 
 
-def _sum_over_ranks(tensor: Tensor) -> Tensor:
-    """Add in the order of the ranks, and in fp32, so that the rounding in bf16 does not grow with their number."""
+def _all_reduce(tensor: Tensor) -> Tensor:
+    """All-reduce in rank order, and in fp32, so that the rounding in bf16 does not grow with the world size."""
     total, *others = _gather(tensor.float())
     for part in others:
         total += part
@@ -251,11 +251,11 @@ def _sum_over_ranks(tensor: Tensor) -> Tensor:
 
 
 class _SumOutput(torch.autograd.Function):
-    """The forward pass adds the tensors of all ranks. The backward pass changes nothing."""
+    """Megatron's g operator: an all-reduce in the forward pass, and the identity in the backward pass."""
 
     @staticmethod
     def forward(_context: Any, tensor: Tensor) -> Tensor:
-        return _sum_over_ranks(tensor)
+        return _all_reduce(tensor)
 
     @staticmethod
     def backward(_context: Any, gradient: Tensor) -> Tensor:
@@ -263,7 +263,7 @@ class _SumOutput(torch.autograd.Function):
 
 
 class _SumGradient(torch.autograd.Function):
-    """The forward pass changes nothing. The backward pass adds the gradients of all ranks."""
+    """Megatron's f operator: the identity in the forward pass, and an all-reduce in the backward pass."""
 
     @staticmethod
     def forward(_context: Any, tensor: Tensor) -> Tensor:
@@ -271,4 +271,4 @@ class _SumGradient(torch.autograd.Function):
 
     @staticmethod
     def backward(_context: Any, gradient: Tensor) -> Tensor:
-        return _sum_over_ranks(gradient)
+        return _all_reduce(gradient)

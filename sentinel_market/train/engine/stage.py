@@ -1,6 +1,6 @@
 """The interface through which a step uses a pipeline stage, wherever that stage computes.
 
-`model.StageModel` implements it in this process, and `node.job_process.RemoteStage` in a job's child process.
+`model.StageModel` implements it in this process, and a proxy may forward it to a child process.
 All tensors that cross it are on the CPU.
 """
 

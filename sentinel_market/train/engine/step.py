@@ -1,8 +1,8 @@
 """One training step from top to bottom, and the held-out loss.
 
-Workers and local runs call `train_step`, which is `compute_update` and the optimizer. Verifiers and judges call
-`compute_update` to replay a step, so all run the same operations. The batches and outputs of these functions hold the
-tensors between pipeline stages as codes; see `codecs.boundaries`.
+`train_step` is `compute_update` followed by the optimizer. A replay on another machine calls `compute_update` too,
+so both run the same operations. The batches and outputs of these functions hold the tensors between pipeline stages
+as codes; see `codecs.boundaries`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from sentinel_market.train.engine.stage import Stage
 
 @dataclass(frozen=True)
 class Update:
-    """What a worker publishes: the outputs of each microbatch, and the gradient of the step.
+    """The result of a step: the outputs of each microbatch, and the quantized gradient.
 
     The gradient is None where a pipeline stage hands on the outputs of a microbatch before its step is complete.
     A step that samples has `completions` in place of outputs.
@@ -63,7 +63,7 @@ def compute_update(
 
     Args:
         weights: fp32, shape [N].
-        link: Where a pipeline stage gets its neighbours' tensors. Without one, the batch must hold their codes.
+        link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
@@ -125,7 +125,7 @@ def train_step(
     position: int,
     link: PipelineLink | None = None,
 ) -> tuple[Checkpoint, Update]:
-    """Return the state after one step, and the update to publish.
+    """Run one training step, and return the new checkpoint and the update.
 
     The optimizer applies the quantized gradient, so that everybody who reads the update reaches the same state.
 
@@ -207,7 +207,7 @@ def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
 
 
 def step_loss(update: Update) -> float:
-    """Return the number that the curves show for the update of a last stage. Lower is better.
+    """Return the training loss to log for the update of a last stage. Lower is better.
 
     For a step that samples it is 1 minus the mean reward, because the loss of GRPO stays near 0 while it learns.
     """
@@ -215,7 +215,7 @@ def step_loss(update: Update) -> float:
 
 
 def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Metrics:
-    """Measure a model on a batch in the job's precision, without quantizing what passes between its stages.
+    """Evaluate a model on a batch in the run's precision, without quantizing the activations between stages.
 
     Args:
         weights: The trained weights of each stage: fp32, shape [N].

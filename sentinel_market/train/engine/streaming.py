@@ -2,11 +2,11 @@
 
 All microbatches of a group go through one layer before the next, and each layer's inputs wait on the host. The backward
 pass takes the layers in reverse, and computes each of them again. Each microbatch meets the same kernels as in a
-resident `StageModel`, and gradients are added in the same order. So streaming changes no bit, and a job does not know
-whether a machine streams.
+resident `StageModel`, and gradients are added in the same order. So streaming changes no bit, and the spec does not
+say whether a machine streams.
 
 Source: Pudipeddi et al., "Training Large Neural Networks with Constant Memory using a New Execution Algorithm",
-arXiv 2002.05645.
+https://arxiv.org/abs/2002.05645.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class StreamedStage(StageModel):
 
     @cached_property
     def _layers_prefix(self) -> str:
-        """What the names of all layers' parameters start with, such as `model.layers.`."""
+        """The common prefix of the layers' parameter names, such as `model.layers.`."""
         template = get_meta_model(self.section)
         return next(f"{name}." for name, module in template.named_modules() if module is get_layers(template))
 
@@ -161,7 +161,7 @@ class StreamedStage(StageModel):
         if OBJECTIVES[config.objective].uses_reference_model:
             with self.as_reference():
                 references = [state.hidden for state in self._forward_layers(inputs, config, saves_inputs=False)]
-        passes = self._take_kept(inputs) if runs_backward else []
+        passes = self._pop_kept_passes(inputs) if runs_backward else []
         passes = passes or self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps)
         results = [
             self._run_head(state, reference, start_gradient, config=config)
@@ -173,7 +173,7 @@ class StreamedStage(StageModel):
             self._kept = passes
         return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
 
-    def _take_kept(self, microbatches: Sequence[Microbatch]) -> list[_Pass]:
+    def _pop_kept_passes(self, microbatches: Sequence[Microbatch]) -> list[_Pass]:
         """Return the kept passes if they are those of these microbatches. Otherwise drop them, to make room."""
         kept, self._kept = self._kept, []
         is_same = len(kept) == len(microbatches) and all(map(_has_inputs, kept, microbatches))
@@ -208,7 +208,7 @@ class StreamedStage(StageModel):
         return pinned.copy_(hidden.detach(), non_blocking=True).requires_grad_(hidden.requires_grad)
 
     def _record_arguments(self, microbatch: Microbatch, config: TrainingConfig) -> _Pass:
-        """Run all that comes before the layers."""
+        """Run the embedding, and capture the arguments of each layer without running it."""
         layer_inputs = []
         arguments = {}
 
@@ -223,7 +223,7 @@ class StreamedStage(StageModel):
     def _run_head(
         self, state: _Pass, reference: Tensor | None, start_gradient: Tensor | None, *, config: TrainingConfig
     ) -> Tensor:
-        """Run all that comes after the layers, forward and backward. Return the losses or the activation."""
+        """Run the final norm and the head, forward and backward. Return the losses or the activation."""
 
         def recall(index: int, hidden: Tensor, *_args: Any, **_kwargs: Any) -> Tensor:
             if index != self._own_layers[-1]:

@@ -1,4 +1,4 @@
-"""Hashes tensors, and writes and reads them as safetensors files.
+"""Digests of tensors, and bounded safetensors serialization.
 
 Checkpoints and gradients come from other machines, which are not trusted. So `load_tensors` limits the size of a file
 before it parses it, and `require_tensor` checks each tensor's shape, type and values.
@@ -23,7 +23,7 @@ _HEADER_BYTES_PER_TENSOR = 256
 
 
 class NonFiniteError(SentinelError):
-    """A computation gave NaN or Inf, so training has diverged. A worker must never publish such a result."""
+    """A computation gave NaN or Inf, so training has diverged. The result must be discarded."""
 
 
 def digest_tensors(tensors: Mapping[str, Tensor]) -> str:
@@ -52,7 +52,7 @@ def with_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]
 
 
 def pop_prefixed(prefix: str, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Remove what `with_prefix` has named from `tensors`, and return it under its own names."""
+    """Invert `with_prefix`: pop the tensors with this prefix, and return them without it."""
     names = [name for name in tensors if name.startswith(f"{prefix}.")]
     return {name.removeprefix(f"{prefix}."): tensors.pop(name) for name in names}
 
@@ -71,7 +71,7 @@ def load_tensors(data: bytes, *, max_tensors: int, max_payload_bytes: int) -> di
     """
     header_bytes = int.from_bytes(data[:8], "little")
     if header_bytes > max_tensors * _HEADER_BYTES_PER_TENSOR or len(data) > 8 + header_bytes + max_payload_bytes:
-        raise MalformedError(f"a file of {len(data):,} bytes is larger than the job allows, or has too long a header")
+        raise MalformedError(f"a file of {len(data):,} bytes is larger than the spec allows, or has too long a header")
     try:
         return dict(safetensors.torch.load(data))
     except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError):

@@ -1,12 +1,10 @@
-"""The base model of a job: which models can be trained, where their weights are, and how they are cut into stages.
+"""Base models: supported families, weight storage, quantization, and the partition into pipeline stages.
 
-Start at `base_model`, which leads from a model's name to checked weights on this machine. It uses `hub` for downloads,
-`folder` to read a model's files, `catalog` for their digests and headers, and `store` for the copy on disk.
-
-`families` lists the supported models, `architecture` builds one without weights, and `adapters` adds what LoRA trains.
+Start at `base_model`, which resolves a model's name to verified local weights. It uses `hub` for downloads,
+`folder` to read a model's files, `catalog` for their digests and headers, and `store` for the cache on disk.
+`families` lists the supported models, `architecture` builds one on the meta device, and `adapters` adds LoRA.
 `tensor_names` finds its parameters in the published files, `layout` assigns them to pipeline stages, and
-`initialization` gives them their first values. `checks` tries a tiny copy before money is locked.
-
-`quantization` has the formats of 4 bits, `quantized_files` says which matrices have them, and `quantized_base` stores
-and reads those.
+`initialization` gives them their first values. `checks` trains a tiny copy before any weights are downloaded.
+`quantization` has the 4-bit formats, `quantized_files` selects the matrices that use them, and `quantized_base` stores
+and loads those.
 """

@@ -1,4 +1,4 @@
-"""Which parts of a model LoRA trains: the target modules, and the rows of trainable tokens.
+"""LoRA (Hu et al., https://arxiv.org/abs/2106.09685): target modules and trainable tokens, injected with `peft`.
 
 `architecture` calls `add_adapters` on the meta model. Every parameter that it adds has `.lora_` in its name.
 """
@@ -20,11 +20,11 @@ TOKEN_ROWS: Final = "lora_tokens"
 """The parameter [n, D] of the embedding, and of the head, that replaces the rows of the n trainable tokens."""
 _ATTENTION: Final = ("self_attn", "linear_attn")
 _NEVER_ADAPTED: Final = ("indexer", "attn_hyper_connection", "mlp_hyper_connection")
-"""Like a router, these parts of Qwen4 only choose or weigh among others."""
+"""Like a router, these parts of Qwen4 only select or weight the outputs of others, so they stay frozen."""
 
 
 def add_adapters(network: Any, layers: nn.ModuleList, model: ModelSection) -> None:
-    """Freeze a model on the meta device, and add a job's adapters and trainable tokens to it.
+    """Freeze a model on the meta device, and add the adapters and the trainable tokens of `model`.
 
     Raises:
         ConfigError: The model lacks a target module or a trainable token.

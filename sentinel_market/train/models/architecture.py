@@ -1,8 +1,8 @@
 """Builds a model with `transformers` and `peft` on the meta device, and reads its sizes. No weights are needed.
 
-The input is a `ModelSection`, the part of a job file that describes the model. Its `architecture` is the model's
+The input is a `ModelSection`, the part of a spec that describes the model. Its `architecture` is the model's
 `config.json`. `get_meta_model` builds and caches the module, from which other code takes parameter names and shapes.
-`with_architecture` fills in the sizes for a new job, and `require_valid_architecture` checks those of a received job.
+`with_architecture` fills in the sizes for a new spec, and `require_valid_architecture` checks an untrusted one.
 """
 
 from __future__ import annotations
@@ -70,15 +70,15 @@ def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> Mo
 
 
 def require_valid_architecture(model: ModelSection) -> None:
-    """Raise ConfigError unless the model of an untrusted job can be built and has the sizes that it states."""
+    """Raise ConfigError unless the model of an untrusted spec can be built and has the sizes that it states."""
     if not re.fullmatch(r"([0-9a-f]{40})?", model.revision):  # The hub's client opens anything else as a path.
-        raise ConfigError(f"the revision {model.revision!r:.60} of the job's model is no commit; choose another job")
+        raise ConfigError(f"the revision {model.revision!r:.60} of the model is no commit; give its full hash")
     if _with_sizes(model) != model:
-        raise ConfigError(f"the job states other sizes than its model {model.name} has; choose another job")
+        raise ConfigError(f"the spec states other sizes than its model {model.name} has; plan the run again")
 
 
 def shrink_model(model: ModelSection) -> ModelSection:
-    """Return a model with the same settings and layers, but with only a few random weights in each layer."""
+    """Return a tiny model with the same settings and layers, and with random weights, for quick trial passes."""
     settings = declared_settings(get_meta_model(model).config.to_dict())
     for group in (settings, *settings.get("per_layer_config", {}).values()):
         group |= {name: min(group[name], limit) for name, limit in _SHRUNK_SIZES.items() if group.get(name)}
@@ -93,7 +93,7 @@ def shrink_model(model: ModelSection) -> ModelSection:
 
 
 def max_seq_len(model: ModelSection) -> int:
-    """Return the most tokens that the model reads at once.
+    """Return the model's context length in tokens.
 
     Beyond its original length, longrope changes the frequencies of all positions. The loss of a document would then
     depend on the other documents of its microbatch. So such a model ends at its original length.
@@ -105,11 +105,11 @@ def max_seq_len(model: ModelSection) -> int:
 
 
 def kept_attention_scores(model: ModelSection) -> int:
-    """Return how many attention scores a layer keeps for each token.
+    """Return the number of attention scores per token that a layer saves for the backward pass.
 
     Only a model that cannot use sdpa keeps any, and only in a native class.
 
-    This builds nothing and never raises, so it is safe on an untrusted job. Settings that cannot be built may give 0.
+    This builds nothing and never raises, so it is safe on an untrusted spec. Settings that cannot be built may give 0.
     """
     settings = _read_settings(model)
     if not _needs_eager_attention(settings):
@@ -119,7 +119,7 @@ def kept_attention_scores(model: ModelSection) -> int:
 
 
 class CacheSizes(NamedTuple):
-    """How many numbers one sequence of `seq_len` tokens has while it is sampled.
+    """The KV cache of one sequence of `seq_len` tokens during generation, in elements.
 
     Attributes:
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
@@ -149,7 +149,7 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
 
 
 def read_size(model: ModelSection, name: str) -> int:
-    """Return a size in the model's settings, or 0 if it has none. This is safe on an untrusted job."""
+    """Return a size in the model's settings, or 0 if it has none. This is safe on an untrusted spec."""
     size = _read_settings(model).get(name)
     return size if type(size) is int and 0 < size <= _MAX_SIZE else 0
 
@@ -163,14 +163,14 @@ def _read_settings(model: ModelSection) -> dict[str, Any]:
 
 
 def stored_name(model: ModelSection, name: str) -> str:
-    """Return the name of a parameter in a full model that we write. `tensor_names` has those of a base model."""
+    """Return a parameter's name in a saved full model. `tensor_names` has the names in a base model's files."""
     if name == "lm_head.weight" and get_meta_model(model).config.model_type == "gpt_neox":
         return "embed_out.weight"  # transformers renames it while it loads and saves.
     return name.replace(".base_layer", "")  # peft moves the layer that it adapts.
 
 
 def lora_config(model: ModelSection) -> Any:
-    """Return the `peft.LoraConfig` of a job that trains adapters, for its text model."""
+    """Return the `peft.LoraConfig` of a model with adapters, for its text model."""
     return copy.deepcopy(get_meta_model(model).peft_config["default"])
 
 
@@ -182,7 +182,7 @@ def get_meta_model(model: ModelSection) -> Any:
     Raises:
         ConfigError: The model cannot be built.
     """
-    # Building takes a second. So the key of the cache holds only the fields that the building reads.
+    # Building takes a second, so the cache key holds only the fields that affect it.
     shaping = {name: getattr(model, name) for name in _SHAPING_FIELDS}
     return _build_meta_model(ModelSection(name="", **shaping))
 
@@ -195,7 +195,7 @@ def _build_meta_model(model: ModelSection) -> Any:
         settings = json.loads(model.architecture)
         # An unknown setting would be copied into the config.json of the trained model.
         if unknown := settings.keys() - declared_settings(settings).keys():
-            raise ConfigError(f"the job's model has the unknown setting {min(unknown)!r:.60}; choose another job")
+            raise ConfigError(f"the model has the unknown setting {min(unknown)!r:.60}; choose another model")
         config = parse_config(settings)
         attention = "eager" if _needs_eager_attention(settings) else "sdpa"
         with _BUILD_LOCK, _portable_logarithms():
@@ -211,7 +211,7 @@ def _build_meta_model(model: ModelSection) -> Any:
         raise
     except Exception as error:
         raise make_build_error(error) from error
-    return network.eval()  # A verifier could not reproduce a step with dropout.
+    return network.eval()  # A step with dropout could not be replayed.
 
 
 def get_layers(network: Any) -> nn.ModuleList:

@@ -1,10 +1,10 @@
-"""From a model's name to checked weights on this machine.
+"""Resolve a model's name to verified weights on this machine.
 
 The base model is the pretrained model that training starts from. Each machine gets its weights from the Hugging Face
 hub or from a folder, and keeps them in the store (see `store`).
 
-The submitter calls `resolve_model` to compute the price, and `identify_weights` before it posts the job. Neither
-downloads weights. Workers and verifiers call `require_base_model` for the stages that they compute.
+Planning calls `resolve_model` and then `identify_weights`. Neither downloads weights. Each machine that computes
+calls `require_base_model` for its stages.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _FLOAT_TYPES: Final = {"F64": torch.float64, "F32": torch.float32, "F16": torch.
 
 
 def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
-    """Find the model that `model.name` names, and check it without downloading its weights.
+    """Resolve `model.name` to a folder or a Hub revision, and validate the model without downloading its weights.
 
     Returns:
         The model with its revision, architecture and sizes, and the folder with its configuration and tokenizer.
@@ -149,19 +149,19 @@ def require_base_model(
     max_disk_bytes: int | None = None,
     max_bandwidth: int | None = None,
 ) -> None:
-    """Make sure that a stage of an untrusted job can run here. Its missing or damaged weights are downloaded.
+    """Validate an untrusted model section, and download the missing or damaged weights of a stage.
 
-    They stay in the store until this process ends, or requires another model. A folder that a job names is on the
-    submitter's machine, and is never read.
+    They stay in the store until this process ends, or requires another model. A folder that the spec names may be a
+    path on another machine, and is never read.
 
     Args:
         stage: One of `num_stages` pipeline stages, or None for the whole model.
         public_only: Use only weights that this machine has downloaded without a token.
         max_disk_bytes: Older downloads are deleted, so that all together stay within this size.
-        max_bandwidth: The limit on the download of weights, in bits a second.
+        max_bandwidth: The limit on the download of weights, in bit/s.
 
     Raises:
-        ConfigError: The model cannot be built, its weights are not those that the job describes, or they are too large.
+        ConfigError: The model cannot be built, or its weights differ from the spec or are too large.
         JobUnavailableError: The weights cannot be downloaded now, or too little disk is free.
     """
     require_valid_architecture(model)
@@ -181,7 +181,7 @@ def require_base_model(
     catalog = _require_catalog(model, public_only=public_only)
     tensors = stage_tensors(model, catalog, stage, num_stages)
     if model.is_on_hub:
-        kept = _as_kept(model, tensors)
+        kept = _stored_headers(model, tensors)
         # A file's tensors are converted only once all of it has matched its digest.
         scratch_bytes = 0 if kept == tensors else max(file.size for file in catalog.files)
         store.make_room(catalog, kept, max_disk_bytes, public_only=public_only, scratch_bytes=scratch_bytes)
@@ -197,7 +197,7 @@ def stage_tensors(model: ModelSection, catalog: Catalog, stage: int | None, num_
     """
     matched = match_parameters(model, catalog.tensors)
     if _widest_bits(matched.values()) > model.base_bits:
-        raise ConfigError(f"the job says that {model.name} has weights of 16 bits, and it has 32; choose another job")
+        raise ConfigError(f"the spec says that {model.name} has weights of 16 bits, and it has 32; plan the run again")
     names = get_stage_parameters(model, 0, 1) if stage is None else get_stage_parameters(model, stage, num_stages)
     tensors = []
     for name in names:
@@ -214,7 +214,7 @@ def missing_disk_bytes(
     """Return the bytes of disk that `require_base_model` would still need. It may download headers.
 
     Raises:
-        ConfigError: The weights are not those that the job describes.
+        ConfigError: The weights are not those that the spec describes.
         HubUnreachableError: The hub does not answer.
     """
     if not model.is_pretrained:
@@ -225,7 +225,7 @@ def missing_disk_bytes(
     tensors = stage_tensors(model, catalog, stage, num_stages)
     # An added folder is complete once the store has its published form.
     return store.missing_bytes(
-        catalog, _as_kept(model, tensors) if model.is_on_hub else tensors, public_only=public_only
+        catalog, _stored_headers(model, tensors) if model.is_on_hub else tensors, public_only=public_only
     )
 
 
@@ -251,13 +251,13 @@ def read_stored_rows(model: ModelSection, name: str, rows: Sequence[int]) -> Ten
     return torch.frombuffer(content, dtype=_FLOAT_TYPES[tensor.dtype]).view(len(rows), -1)
 
 
-def _as_kept(model: ModelSection, tensors: Iterable[TensorHeader]) -> list[TensorHeader]:
+def _stored_headers(model: ModelSection, tensors: Iterable[TensorHeader]) -> list[TensorHeader]:
     conversion = get_conversion(model)
     return [part for tensor in tensors for part in conversion.describe(tensor)]
 
 
 def _require_catalog(model: ModelSection, *, public_only: bool) -> Catalog:
-    """Return the catalog that has the job's digest, from the store or else from the hub."""
+    """Return the catalog that has the model's digest, from the store or else from the hub."""
     # An error about a private model's tensors would tell a stranger their shapes.
     catalog = store.find_catalog(model.digest) if not public_only or store.is_public_model(model.digest) else None
     if not model.is_on_hub:
@@ -269,7 +269,7 @@ def _require_catalog(model: ModelSection, *, public_only: bool) -> Catalog:
         catalog = _read_resolved_catalog(model)
     catalog = catalog or hub.fetch_catalog(model, model.files, anonymous=public_only)
     if catalog.digest != model.digest or catalog.files != model.files:
-        raise ConfigError(f"the files of {model.name} do not have the digest {model.digest[:16]}; choose another job")
+        raise ConfigError(f"the files of {model.name} do not have the digest {model.digest[:16]}; plan the run again")
     return catalog
 
 
@@ -324,6 +324,6 @@ def _count_parameters(model: ModelSection) -> int:
 
 def _missing_folder(model: ModelSection) -> DownloadError:
     return DownloadError(
-        f"the model {Path(model.name).name} (digest {model.digest[:16]}) is a folder of the job's submitter, "
+        f"the model {Path(model.name).name} (digest {model.digest[:16]}) was read from a local folder, "
         "and is missing or damaged here; get a copy and run `sentinel model add FOLDER`"
     )

@@ -1,6 +1,6 @@
 """The *catalog* of a base model: the digest and the header of each of its safetensors files.
 
-A job names the catalog's digest. So every machine agrees on the file and the bytes of each tensor, whichever files it
+A spec names the catalog's digest. So every machine agrees on the file and the bytes of each tensor, whichever files it
 has downloaded. The format of a header is that of the `safetensors` library.
 """
 
@@ -40,7 +40,7 @@ _Size = Annotated[int, Field(ge=0, le=2**50)]
 
 
 class TensorHeader(NamedTuple):
-    """What a header says about a tensor. `dtype` is a name such as `BF16`, and `start` its first byte in the file."""
+    """A tensor's entry in a safetensors header. `dtype` is a name such as `BF16`, and `start` its byte offset."""
 
     name: str
     dtype: str
@@ -50,7 +50,7 @@ class TensorHeader(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The size of the values."""
+        """The size of the tensor's data in bytes."""
         return math.prod(self.shape) * _ELEMENT_BYTES[self.dtype]
 
 
@@ -74,7 +74,7 @@ class Catalog:
 
     @cached_property
     def digest(self) -> str:
-        """The SHA-256 that a job names in `ModelSection.digest`."""
+        """The SHA-256 that a spec names in `ModelSection.digest`."""
         hasher = hashlib.sha256()
         for file in self.files:
             header_digest = hashlib.sha256(self.headers[file.name].encode()).hexdigest()

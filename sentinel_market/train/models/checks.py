@@ -1,7 +1,7 @@
-"""Checks that a model can be trained, before any weights are downloaded or any money is locked.
+"""Checks that a model can be trained, before any weights are downloaded.
 
 `require_trainable` runs a forward and a backward pass on a tiny copy of the model with random weights.
-`engine.checks` adds what depends on the rest of a job.
+`engine.checks` adds the checks that depend on the rest of the spec.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from sentinel_market.utils.errors import ConfigError
 
 
 def max_stages(model: ModelSection) -> int:
-    """Return a number of pipeline stages up to which the model can always be cut."""
+    """Return the largest n such that the model can be split into any number of pipeline stages up to n."""
     stages = 1
-    while stages < model.num_layers and not _find_cutting_problem(model, stages + 1):
+    while stages < model.num_layers and not _find_partition_problem(model, stages + 1):
         stages += 1
     return stages
 
@@ -53,12 +53,12 @@ def require_trainable(model: ModelSection, stages: int) -> None:
         layers = get_layers(get_meta_model(model))
         if get_experts(layers) or hasattr(layers[0], "layer_scalar"):
             raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
-    if problem := _find_cutting_problem(model, stages):
+    if problem := _find_partition_problem(model, stages):
         raise ConfigError(problem)
 
 
-def _find_cutting_problem(model: ModelSection, stages: int) -> str:
-    """Return why the model cannot be cut into this many stages, with the way out, or ""."""
+def _find_partition_problem(model: ModelSection, stages: int) -> str:
+    """Return an error message if the model cannot be split into this many stages, and otherwise ""."""
     if stages == 1:
         return ""
     if stages > model.num_layers:
@@ -86,7 +86,7 @@ def _find_cutting_problem(model: ModelSection, stages: int) -> str:
 
 @lru_cache(maxsize=16)
 def _try_training(model: ModelSection) -> str:
-    """Return what fails in a forward and a backward pass, or "". transformers finds many wrong settings only then."""
+    """Run a trial forward and backward pass, where many bad settings first show. Return the error, or ""."""
     try:
         meta_model = get_meta_model(model)
         weights = make_initial_weights(model, stage=0, num_stages=1, seed=0)

@@ -1,8 +1,8 @@
 """The supported model families, and the checks of a `config.json` before anything is built from it.
 
-A job holds its model's `config.json` as one line of text, `model.architecture`. That text is not trusted. So only the
+A spec holds its model's `config.json` as one line of text, `model.architecture`. That text is not trusted. So only the
 families below are built, and only from the settings that their configuration class declares. Any other setting could
-make the library fetch code, so `architecture.py` refuses those that `declared_settings` leaves out.
+make the library fetch code, so `architecture` refuses those that `declared_settings` leaves out.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ConfigError
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Family:
-    """What sets a family apart from Llama, and cannot be read from its `transformers` module.
+    """The quirks of a model family relative to Llama that cannot be read from its `transformers` module.
 
     Attributes:
         wrapper: The `model_type` of the multimodal checkpoints that hold this model beside an image encoder.
@@ -218,7 +218,7 @@ def _own_fields(config_class: Any) -> set[str]:
 
 
 def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what keeps a model from being trained. Each check relies on those before it."""
+    """Yield the model's unsupported features. Each check assumes that those before it have passed."""
     if settings.get("quantization_config"):
         yield "quantized weights"
     # With "vision", only the tokens of an image see each other.
@@ -243,7 +243,7 @@ def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[
 
 
 def _unsupported_attention_features(config: Any, settings: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what keeps the attention of a layer from being trained."""
+    """Yield the unsupported attention features of one layer."""
     num_heads = config.num_attention_heads
     num_kv_heads = getattr(config, "num_key_value_heads", num_heads)
     if min(num_kv_heads, num_heads) < 1 or num_heads % num_kv_heads:

@@ -106,7 +106,7 @@ def read_config(folder: Path, source: str) -> dict[str, Any]:
         advice = f"name its base model, and add --adapter {source}"
         if SINGLE_FILE in names or INDEX_FILE in names:
             advice = "move adapter_config.json away to train without the adapter, or merge it first with peft"
-        raise ConfigError(f"{source} holds an adapter, which cannot be the base model of a job; {advice}")
+        raise ConfigError(f"{source} holds an adapter, which cannot be a base model; {advice}")
     if "config.json" not in names:
         subfolders = [name.rpartition("/")[0] for name in names if name.endswith("/config.json")]
         newest = max(subfolders, key=lambda name: (len(name), name), default="")  # checkpoint-1000 follows -500.
@@ -155,7 +155,7 @@ def weight_files(folder: Path, names: Collection[str], source: str) -> list[str]
 
 
 def _read_shard_names(index_path: Path, source: str) -> list[str]:
-    """Return the files that an index names. It may come from a stranger, so its size and the names are checked."""
+    """Return the shards that an untrusted index names, after checking its size and the names."""
     label = f"{INDEX_FILE} of {source}"
     if index_path.is_file() and index_path.stat().st_size > MAX_SHARD_INDEX_BYTES:
         raise ConfigError(f"{label} is larger than {MAX_SHARD_INDEX_BYTES >> 20} MiB; choose another model")
@@ -260,7 +260,7 @@ def match_parameters(model: ModelSection, tensors: Mapping[str, TensorHeader]) -
 def require_loadable(
     model: ModelSection, tensors: Mapping[str, TensorHeader], read: Callable[[str, int, int], bytes]
 ) -> None:
-    """Raise ConfigError unless these tensors give the model that `from_pretrained` makes of them.
+    """Raise ConfigError unless training would load the same model from these tensors as `from_pretrained`.
 
     Args:
         read: Returns the bytes of a file from one position up to another.

@@ -38,7 +38,7 @@ TOKENIZER_FILES: Final = (
 )
 """Patterns of the files that `AutoTokenizer` reads."""
 SMALL_FILES: Final = ["config.json", "generation_config.json", "adapter_config.json", INDEX_FILE, *TOKENIZER_FILES]
-"""Patterns of the files that are needed to prepare a job and compute its price. They include no weights."""
+"""Patterns of the files that are needed to plan a run. They include no weights."""
 _RESUME_PAUSES: Final = (0, 1, 5, 20, 60)
 """The seconds before each attempt to resume a download that has begun."""
 _MAX_CONFIG_BYTES: Final = 1 << 20
@@ -67,10 +67,10 @@ def hub_restriction(model: ModelSection) -> str:
 
 
 def is_served_without_token(model: ModelSection) -> bool:
-    """Return whether the hub gives a model's files to everybody. Its cache here is not asked.
+    """Return whether the hub serves a model's files anonymously. The local cache is not consulted.
 
     Raises:
-        ConfigError: Its config.json is too large to download for a stranger.
+        ConfigError: Its config.json exceeds the size limit for untrusted models.
         HubUnreachableError: The hub does not answer.
     """
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
@@ -139,7 +139,7 @@ def stream_file(
     """Yield a file's bytes, unverified, and never more than its stated size. A broken connection is resumed.
 
     Args:
-        max_bandwidth: The limit on its speed, in bits a second.
+        max_bandwidth: The limit on its speed, in bit/s.
 
     Raises:
         ConfigError: The hub refuses the file, or it is shorter than stated.
@@ -246,7 +246,7 @@ def _hub_errors(model: ModelSection) -> Iterator[None]:
 
 
 def snapshot_folder(model: ModelSection) -> Path:
-    """Return where the hub's cache keeps the files of the model's revision."""
+    """Return the folder of the model's revision in the hub's cache."""
     from huggingface_hub import constants
 
     return Path(constants.HF_HUB_CACHE, f"models--{model.name.replace('/', '--')}", "snapshots", model.revision)

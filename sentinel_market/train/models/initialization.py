@@ -1,7 +1,7 @@
-"""The first values of the trained weights: those of the base model, or random ones from a seed.
+"""Deterministic initialization of the trained weights: from the base model, or random from a seed.
 
-Each worker and verifier computes them for itself and signs their digest. So nothing here may depend on a library's
-random numbers or on libm. The values also do not depend on how the model is cut into pipeline stages.
+Every machine that replays a run must derive the same bits. So nothing here may depend on a library's random numbers
+or on libm. The values also do not depend on how the model is split into pipeline stages.
 
 A normal variate is the scaled sum of twelve 16-bit integers of a BLAKE3 stream (the Irwin-Hall distribution). That
 takes only integer sums and one IEEE operation, so the bits are the same everywhere.
@@ -66,7 +66,7 @@ def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Mod
 
 
 def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDArray[np.floating] | float:
-    """Return the first values of one parameter: a flat array, or one number for all its elements."""
+    """Return the initial values of one parameter: a flat array, or one number for all its elements."""
     if ".lora_A." in spec.name:
         return seeded_normals(seed, spec.name, spec.size) / math.sqrt(3 * spec.shape[1])  # peft has this variance.
     if ".lora_B." in spec.name:
@@ -96,7 +96,7 @@ def _neutral_scale(model: ModelSection, module: nn.Module) -> float:
 
 
 def make_initial_weights(model: ModelSection, stage: int, num_stages: int, seed: int) -> Tensor:
-    """Return the first trained weights of a pipeline stage as one flat vector (see `layout`): fp32, shape [N].
+    """Return the initial trained weights of a pipeline stage as one flat vector (see `layout`): fp32, shape [N].
 
     Raises:
         ConfigError: The base model is missing.

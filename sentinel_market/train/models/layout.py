@@ -1,4 +1,4 @@
-"""Which parameters a pipeline stage holds, and where the trainable ones lie in its flat vector.
+"""The partition of parameters into pipeline stages, and the flat layout of each stage's trainable ones.
 
 A stage's trainable parameters are concatenated, with padding, into one flat vector of N elements. Weights, AdamW's
 moments and gradients all have this layout. Names and order are those of `transformers` and `peft`. In shapes, V is the
@@ -78,7 +78,7 @@ def embedding_and_head_names(model: ModelSection) -> tuple[str, str]:
 def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> dict[str, Tensor]:
     """Return all parameters of a stage, trained or frozen, by name and without values.
 
-    What comes before the layers belongs to the first stage, and what comes after them to the last.
+    Parameters before the layers belong to the first stage, and those after them to the last.
     """
     network = get_meta_model(model)
     own_layers = stage_layers(model, stage, num_stages)

@@ -5,7 +5,7 @@ Each byte has the indices of two values in a table of 16, and a weight is its va
 
 | format | weights in a block | scales | source |
 |---|---|---|---|
-| NF4 | 64 | fp32 | Dettmers et al., "QLoRA", arXiv 2305.14314, as `bitsandbytes` implements it |
+| NF4 | 64 | fp32 | Dettmers et al., "QLoRA", https://arxiv.org/abs/2305.14314, as in `bitsandbytes` |
 | MXFP4 | 32 | uint8, a biased exponent of 2 | OCP Microscaling Formats 1.0, as gpt-oss is published |
 
 All arithmetic here is single operations of IEEE 754 in fp32, so every machine gets the same bits.

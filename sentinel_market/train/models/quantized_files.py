@@ -1,7 +1,7 @@
-"""Which matrices of a base model have 4 bits, and under which names published files have them. No values are read.
+"""Select the quantized matrices of a base model, and locate their tensors in published files. No values are read.
 
-Files have 4 bits if `transformers` saved them with NF4 of `bitsandbytes`, or if they are gpt-oss with MXFP4. Other
-files can be quantized to NF4 by each machine, which `quantized_base` does.
+Files are pre-quantized if `transformers` saved them with NF4 of `bitsandbytes`, or if they are gpt-oss with MXFP4.
+Each machine can quantize other files to NF4, which `quantized_base` does.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def with_published_quantization(model: ModelSection, settings: object) -> ModelS
 
 @lru_cache(maxsize=16)
 def get_quantized_parameters(model: ModelSection) -> dict[str, nn.Module]:
-    """Return the names of the parameters that have 4 bits, each with its module in the meta model.
+    """Return the names of the quantized parameters, each with its module in the meta model.
 
     MXFP4 covers the experts. NF4 also covers the linear layers that `transformers` hands to `bitsandbytes`, which are
     all but the head.
@@ -89,12 +89,12 @@ def matrix_shape(module: nn.Module, shape: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def has_quantized_files(model: ModelSection, name: str) -> bool:
-    """Return whether the files have a parameter of the meta model in 4 bits."""
+    """Return whether a parameter of the meta model is pre-quantized in the published files."""
     return name in get_quantized_parameters(model) and model.quantized_files
 
 
 def find_quantized_tensors(model: ModelSection, name: str, tensors: Mapping[str, TensorHeader]) -> list[TensorHeader]:
-    """Return the tensors in which the files have a parameter in 4 bits.
+    """Return the headers of the tensors that hold a pre-quantized parameter.
 
     Raises:
         ConfigError: One is missing, or has another type or shape. This includes a matrix that was left in 16 bits.

@@ -1,4 +1,4 @@
-"""The *store*: this machine's cache on disk of base models, the pretrained models from which jobs start.
+"""The *store*: this machine's disk cache of base models.
 
 A base model has a folder that is named after its digest. It holds the model's catalog, and one file for each tensor
 that this machine has needed, with its published name and type. All processes map these files, so they share one copy
@@ -39,7 +39,7 @@ _CATALOG_FILE: Final = "catalog.json"
 _REVISION_FILE: Final = "revision"
 """A base model that was downloaded has this file, and may be deleted. Its mtime is the time of the last use."""
 _PUBLIC_FOLDER: Final = "downloaded-without-token"
-"""It names the digests of files. Only their tensors may serve a stranger's job."""
+"""It names the digests of files. Only their tensors are used with `public_only`, which keeps private models private."""
 _TENSOR_HEADER_BYTES: Final = 512
 """The values of every stored tensor start here, so that they have the same alignment on all machines."""
 _CHUNK_BYTES: Final = 1 << 20
@@ -66,7 +66,7 @@ class DownloadedModel:
 
 
 class Conversion:
-    """What the store keeps in place of a published tensor. This class keeps the tensor itself.
+    """A transform of published tensors on their way into the store. The base class is the identity.
 
     A subclass must give the same bits on every machine, and change the names if a new release changes those bits.
     """
@@ -81,7 +81,7 @@ class Conversion:
 
 
 def store_folder() -> Path:
-    """Return where this machine keeps its base models. Anything in it may be deleted while no job runs."""
+    """Return the root folder of the store. Anything in it may be deleted while nothing is training."""
     return cache_folder() / "bases"
 
 
@@ -115,7 +115,7 @@ def load_base_weight(model: ModelSection, name: str) -> Tensor:
 
 
 def add_base_model(folder: Path, expected_digest: str = "") -> str:
-    """Copy all weights of a model's folder into the store, and return their digest. They are never deleted for room.
+    """Copy all weights of a model's folder into the store, and return their digest. They are never evicted.
 
     Raises:
         ConfigError: The files are damaged or cannot be copied, or their digest is not `expected_digest`.
@@ -123,8 +123,8 @@ def add_base_model(folder: Path, expected_digest: str = "") -> str:
     catalog = describe_folder(folder, str(folder))
     if expected_digest and catalog.digest != expected_digest:
         raise ConfigError(
-            f"the weights in {folder} have the digest {catalog.digest[:16]}, and the job names {expected_digest[:16]}; "
-            "delete them and get them again, or choose another job"
+            f"the weights in {folder} have the digest {catalog.digest[:16]}, not {expected_digest[:16]}; "
+            "delete them and get them again"
         )
     tensors = catalog.tensors.values()
     open_model(catalog)
@@ -149,7 +149,7 @@ def find_catalog(digest: str) -> Catalog | None:
 
 
 def open_model(catalog: Catalog, revision: str = "") -> None:
-    """Make a base model's folder if it is missing, and keep it from being deleted while this process uses it.
+    """Create a base model's folder if it is missing, and pin it against eviction while this process uses it.
 
     A process uses one base model at a time, so this releases the previous one.
 
@@ -225,7 +225,7 @@ def store_tensors(
 
 
 def missing_bytes(catalog: Catalog, tensors: Collection[TensorHeader], *, public_only: bool = False) -> int:
-    """Return the disk that these tensors still need. With `public_only`, only public ones count as stored."""
+    """Return the disk bytes that these tensors still need. With `public_only`, only public ones count as stored."""
     usable = {file.name for file in catalog.files if not public_only or _is_public_file(catalog.digest, file)}
     return sum(
         _TENSOR_HEADER_BYTES + tensor.nbytes
@@ -265,9 +265,9 @@ def make_room(
     public_only: bool = False,
     scratch_bytes: int = 0,
 ) -> None:
-    """Check that these tensors fit on the disk. With `max_bytes`, delete old downloads until they do, within that size.
+    """Check that these tensors fit on the disk. With `max_bytes`, evict old downloads to stay within that size.
 
-    The least recently used go first, and what the store has of this model, such as another stage, goes last.
+    Eviction is LRU, except that this model's own files, such as those of another stage, go last.
 
     Args:
         scratch_bytes: The disk that is also needed while tensors are converted. It does not count against `max_bytes`.
@@ -393,7 +393,7 @@ def _tensor_header(tensor: TensorHeader, checksum: str) -> bytes:
 
 
 def _is_intact(path: Path, tensor: TensorHeader) -> bool:
-    """Return whether a file still has the bytes with which it was written. Damaged weights would cost the stake."""
+    """Return whether a stored tensor still matches its checksum. Corrupt weights would make a step irreproducible."""
     try:
         with path.open("rb") as file:
             header = file.read(_TENSOR_HEADER_BYTES)
@@ -406,7 +406,7 @@ def _is_intact(path: Path, tensor: TensorHeader) -> bool:
 
 
 class _HashingReader:
-    """Cuts the chunks of a file at other positions, and computes the SHA-256 of what it has handed out."""
+    """Re-chunks a byte stream at given positions, and computes the SHA-256 of the bytes read."""
 
     def __init__(self, chunks: Chunks) -> None:
         self.hasher = hashlib.sha256()
@@ -433,8 +433,8 @@ def _extract_tensors(
 ) -> None:
     """Write these tensors of a file into a folder. Raises ConfigError if the file has another header or digest."""
     other_file = ConfigError(
-        f"{file.name} does not have the digest {file.digest[:16]} and the header that the job names; "
-        "delete any copy of it in your Hugging Face cache, or choose another job"
+        f"{file.name} does not have the digest {file.digest[:16]} and the header that the spec names; "
+        "delete any copy of it in your Hugging Face cache, or plan the run again"
     )
     reader = _HashingReader(chunks)
     start = len(header.encode()).to_bytes(LENGTH_BYTES, "little") + header.encode()

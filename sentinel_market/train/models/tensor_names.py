@@ -1,7 +1,7 @@
 """Maps the parameters of the meta model to the tensors in a base model's published files.
 
 A multimodal checkpoint has its text model under a prefix, and many mixtures of experts have one tensor for each expert
-where `transformers` has a stack of all. The job file states both. So the names follow from the job alone, and not from
+where `transformers` has a stack of all. The spec states both. So the names follow from the spec alone, and not from
 the files that a machine happens to hold.
 """
 
@@ -21,7 +21,7 @@ from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.train.models.families import get_family
 
 WRAPPED_PREFIX: Final = "model.language_model."
-"""Where the multimodal classes of `transformers` have their text model."""
+"""The prefix of the text model in the multimodal classes of `transformers`."""
 _OLD_WRAPPED_PREFIX: Final = "language_model.model."
 _SHARED_KEYS_AND_VALUES: Final = re.compile(r".*layers\.(\d{1,4})\.self_attn\.[kv]_(proj|norm)\.(weight|bias)")
 
@@ -72,7 +72,7 @@ def assemble_parameter(model: ModelSection, name: str, load: Callable[[str], Ten
 
 
 def is_unused_tensor(model: ModelSection, name: str) -> bool:
-    """Return whether a tensor of the files rightly has no parameter, such as one of the image encoder."""
+    """Return whether a published tensor is expected to have no parameter, such as one of the image encoder."""
     if name.startswith("mtp."):  # These layers only speed up generation, by multi-token prediction.
         return True
     if is_wrapped(model) and not name.startswith((WRAPPED_PREFIX, "language_model.", "lm_head.")):

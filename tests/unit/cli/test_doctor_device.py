@@ -13,7 +13,7 @@ import pytest
 
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.fusion import Implementation
-from sentinel_market.train.engine.self_test import JOB_VECTORS, SelfTest
+from sentinel_market.train.engine.self_test import RUN_VECTORS, SelfTest
 from sentinel_market.train.engine.vectors import load_vectors
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.isolation import fork_launcher
@@ -37,7 +37,7 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
     report = run_doctor(tmp_path, device) if device == "cpu" else call_on_gpu(Gpu(), run_doctor, tmp_path, device)
 
     precisions = ["fp32", "bf16"] if device == "cuda" else ["fp32"]
-    expected = [(precision, name) for precision in precisions for name in (*JOB_VECTORS, "large step")]
+    expected = [(precision, name) for precision in precisions for name in (*RUN_VECTORS, "large step")]
     expected += [("portable", name) for name in (*KNOWN, "large step")]
     assert [(check["arithmetic"], check["name"]) for check in report["checks"]] == expected
     own_digests = {check["digest"] for check in report["checks"]} - set(KNOWN.values())

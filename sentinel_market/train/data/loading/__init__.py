@@ -1,4 +1,4 @@
-"""Step 1 of the data pipeline: from a path or a data set to rows.
+"""Step 1 of the data pipeline: load rows from files or a Hugging Face dataset.
 
 `sources` finds the files and their splits, and `files` reads the rows of one file.
 """

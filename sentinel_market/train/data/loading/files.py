@@ -1,4 +1,4 @@
-"""Reads the rows of one file: JSON, CSV, Parquet, Arrow or plain text, each with or without gzip.
+"""Row readers for JSON, CSV, Parquet, Arrow and plain text, each with or without gzip.
 
 `loading.sources` calls `read_rows` for each file of the user's data. The file's suffix decides the format. A row is a
 dict from column names to values, which are called *cells*.
@@ -45,7 +45,7 @@ _MISQUOTED_CELL = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULT
 
 
 def get_format_suffix(path: Path) -> str:
-    """Return the suffix that says what a file holds, in lower case: `.csv` for `A.CSV.gz`."""
+    """Return the lower-case format suffix, ignoring gzip: `.csv` for `A.CSV.gz`."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
 
 
@@ -85,7 +85,7 @@ def read_rows(path: Path) -> Iterator[Row]:
 
 
 def as_row(value: Any) -> Row:
-    """Give a value without columns its column: a list is a chat, and a string is a text."""
+    """Wrap a bare value in a row: a list becomes `messages`, and a string `text`."""
     if isinstance(value, dict):
         return value
     return {"messages" if isinstance(value, list) else "text": value}
@@ -94,8 +94,8 @@ def as_row(value: Any) -> Row:
 def without_filler_nulls(row: Row) -> Row:
     """Remove the nulls inside the cells of a row that comes from Arrow.
 
-    Arrow gives all objects of a column the same keys, and fills in null. A tool call would then teach the arguments of
-    all other tools too.
+    Arrow gives all objects of a column the same keys, and fills in null. A tool call would then be trained with the
+    arguments of all other tools too.
     """
     return {column: _without_nulls(cell) for column, cell in row.items()}
 

@@ -1,4 +1,4 @@
-"""Finds the files of the data that the user names, and assigns each to the train, validation or test split.
+"""Dataset discovery: find the files, and assign each to the train, validation or test split.
 
 `data.prepare` calls `open_source` with a file, a folder, a glob pattern, a data set of the Hugging Face hub, or rows in
 memory. A file's split is guessed from the words in its path. A *table* is a file with rows, such as JSONL or CSV. Any
@@ -40,7 +40,7 @@ _SPLIT_WORDS: Final[dict[str, Split]] = {
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
 }
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]+)?", re.ASCII)
-_DESCRIPTIONS: Final = ("readme", "license", "licence", "dataset_info", "dataset_infos", "dataset_dict")
+_METADATA_STEMS: Final = ("readme", "license", "licence", "dataset_info", "dataset_infos", "dataset_dict")
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class DataSource:
 
 
 def get_data_name(data: Data) -> str:
-    """Return what messages and the job file call this data."""
+    """Return the display name of a dataset: its path, or the type of an in-memory object."""
     return os.fspath(data) if isinstance(data, str | os.PathLike) else f"the {type(data).__name__}"
 
 
@@ -119,7 +119,7 @@ def open_source(data: Data) -> DataSource:
 def _by_split(name: str, data_files: list[DataFile], left_out: list[str]) -> DataSource:
     """Sort the files into splits. One without a split is trained on, unless there are train and held-out files."""
     if len({data_file.split for data_file in data_files}) == 1:
-        return DataSource(name, data_files, left_out=left_out)  # Somebody who names only test files means them.
+        return DataSource(name, data_files, left_out=left_out)  # Test files alone are meant for training.
     has_train_file = any(data_file.split == "train" for data_file in data_files)
     has_held_out_file = any(data_file.split in ("validation", "test") for data_file in data_files)
     by_split: dict[Split, list[DataFile]] = {"train": [], "validation": [], "test": []}
@@ -156,9 +156,9 @@ def _walk(folder: Path) -> tuple[list[Path], list[str]]:
 
 def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str]) -> DataSource:
     """Open the files below `folder` and guess their splits. Leave out caches, and descriptions beside tables."""
-    if any(is_table(file) and not _is_description(file) for file in files):
-        left_out = [*(f"{file} only describes the data" for file in files if _is_description(file)), *left_out]
-        files = [file for file in files if not _is_description(file)]
+    if any(is_table(file) and not _is_metadata(file) for file in files):
+        left_out = [*(f"{file} only describes the data" for file in files if _is_metadata(file)), *left_out]
+        files = [file for file in files if not _is_metadata(file)]
     left_out = [*left_out, *(f"{file} is a cache file of the datasets library" for file in files if _is_cache(file))]
     files = [file for file in files if not _is_cache(file)]
     if not files:
@@ -186,9 +186,9 @@ def _is_cache(file: Path) -> bool:
     return file.match("cache-*.arrow") and file.with_name("dataset_info.json").exists()
 
 
-def _is_description(file: Path) -> bool:
+def _is_metadata(file: Path) -> bool:
     is_saved_state = file.name == "state.json" and file.with_name("dataset_info.json").exists()
-    return _stem(file) in _DESCRIPTIONS or is_saved_state
+    return _stem(file) in _METADATA_STEMS or is_saved_state
 
 
 def _split_of_path(relative: Path) -> Split | None:

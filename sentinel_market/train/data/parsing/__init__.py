@@ -1,5 +1,5 @@
-"""Step 2 of the data pipeline: from a row to an example. No tokenizer is needed yet.
+"""Step 2 of the data pipeline: parse rows into examples, without a tokenizer.
 
-Start at `examples.RowReader`. `columns` decides what each column means, and `map_hints` proposes a `--map` where that
-is unclear. `messages` reads the messages of a chat, and `cells` reads single values.
+Start at `examples.RowReader`. `columns` detects the dataset format, and `map_hints` proposes a `--map` where that
+is ambiguous. `messages` parses the messages of a chat, and `cells` parses single values.
 """

@@ -1,4 +1,4 @@
-"""Reads single values, however a file format stores them: text, flags, and JSON inside a string.
+"""Parsers for single values in any file format: text, booleans, and JSON inside a string.
 
 A *cell* is the value of one column in one row of the user's data. The other modules of the parser share these helpers.
 To *learn* a text means to train with a loss on its tokens.
@@ -20,7 +20,7 @@ LOSS_FLAGS: Final = {
     **dict.fromkeys(("loss_mask", "train", "training", "trainable", "label"), True),
     "masked": False,
 }
-"""Keys that say whether a row, a message or a part is learned, each with the value that means "learn it"."""
+"""The keys that mask a row, a message or a part from the loss, each with the value that keeps it unmasked."""
 REASONING_KEYS: Final = ("reasoning_content", "reasoning", "thinking", "thought")
 MEDIA_KEYS: Final = ("image", "images", "image_url", "video", "videos", "audio", "audios", "pixel_values")
 
@@ -79,12 +79,12 @@ def read_any_as_text(cell: Any) -> str:
 
 
 def read_flag(cell: Any) -> bool | None:
-    """Return the meaning of true, false, yes, no, 1 and 0, also where they are text. Anything else gives None."""
+    """Parse true, false, yes, no, 1 or 0, also as text. Anything else gives None."""
     return _FLAG_WORDS.get(str(cell).strip().lower())
 
 
 def parse_stored(cell: Any) -> Any:
-    """Return the list or object that a string holds, and any other cell as it is.
+    """Decode a list or object that is serialized in a string. Return any other cell unchanged.
 
     CSV has no lists, so they are stored as JSON, or by pandas as Python literals.
     """
@@ -104,7 +104,7 @@ def parse_stored(cell: Any) -> Any:
 
 
 def as_message_list(cell: Any) -> list[Any] | None:
-    """Return the messages in a cell that may hold text as well. None means that it holds no messages."""
+    """Return a cell as a list of messages, or None if it holds none."""
     if isinstance(cell, str) and _STORED_CHAT.match(cell):
         cell = parse_stored(cell)
     candidates = cell if isinstance(cell, list) else [cell]
@@ -116,7 +116,7 @@ def as_message_list(cell: Any) -> list[Any] | None:
 
 
 def looks_like_messages(cell: Any) -> bool:
-    """Return whether a string begins as a list of messages that Python has printed."""
+    """Return whether a string starts like the Python repr of a list of messages."""
     return isinstance(cell, str) and cell.lstrip().startswith(("[{'role': ", "[{'content': ", "[{'from': "))
 
 

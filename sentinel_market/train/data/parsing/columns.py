@@ -1,8 +1,8 @@
-"""Says what each column of a row means: by its usual name, or by the user's `--map` option.
+"""Dataset format detection: map columns to fields, by their usual names or by the `--map` option.
 
 The meaning of a column is its *field*, and a row's *layout* maps its columns to their fields. *Main* fields, such as
-`prompt` and `completion`, hold the example itself. *Companions*, such as `system` or `tools`, add to it or change what
-is learned. `ColumnMap.get_layout` finds the layout of each row, and `examples.RowReader` then reads the row by it.
+`prompt` and `completion`, hold the example itself. *Companions*, such as `system` or `tools`, add context or change
+the loss mask. `ColumnMap.get_layout` finds the layout of each row, and `examples.RowReader` parses the row with it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sentinel_market.train.data.parsing.cells import (
 from sentinel_market.utils.errors import ConfigError
 
 Field = Literal[
-    # The main fields say what kind of example a row is.
+    # The main fields decide the kind of example.
     "messages",
     "prompt",
     "completion",
@@ -33,7 +33,7 @@ Field = Literal[
     # `tokenization.pairs` turns each side of a preference pair into one of the above.
     "chosen",
     "rejected",
-    # The companions change what a row teaches.
+    # The companions add context, or change the loss mask.
     "system",
     "input",
     "history",
@@ -49,7 +49,7 @@ Field = Literal[
     "media",
     "unsupported",
 ]
-"""What a column means. A new main field also needs an entry in `_COMPANIONS` and a branch in `RowReader.read`."""
+"""The role of a column. A new main field also needs an entry in `_COMPANIONS` and a branch in `RowReader.read`."""
 Layout = dict[str, Field]
 """Maps each used column to its field. `--map` is written the other way round, as field=column."""
 
@@ -107,7 +107,7 @@ _COMPANIONS: Final[dict[Field, Layout]] = {
     "segments": _COMMON_COMPANIONS,
     "input_ids": _COMMON_COMPANIONS | _TOKEN_COMPANIONS,
 }
-"""For each main field, the further columns that change what is learned. They count with and without a `--map`."""
+"""The companion columns that each main field accepts. They apply with and without a `--map`."""
 
 _MAIN_FIELD_SETS: Final = [set(layout.values()) for layout in _KNOWN_LAYOUTS]
 _PAIR_FIELDS: Final = {"prompt", "chosen", "rejected"}
@@ -117,7 +117,7 @@ _TAKE_SEVERAL_COLUMNS: Final = ("input", "label", "ignore")
 
 @dataclass(frozen=True)
 class ColumnMap:
-    """The user's `--map`, which names the columns of a table whose column names are not the usual ones.
+    """The parsed `--map` option, which assigns fields to columns with unusual names.
 
     Attributes:
         main: The columns that the user has named for main fields. If it is empty, the usual names decide.

@@ -1,4 +1,4 @@
-"""From a row to what it teaches: a chat, a text or ready token ids. No tokenizer is needed for that.
+"""Parse dataset rows into chat, text or pre-tokenized examples.
 
 `tokenization.rows` makes one `RowReader` for each row of the user's data. The row's *layout* (see `columns`) maps each
 column to its meaning, which is called a *field*. A message or a token is *learned* if it has a loss. Otherwise it is
@@ -45,7 +45,7 @@ _SWITCHES: Final = ("on", "off", "true", "false", "low", "medium", "high")
 
 @dataclass(frozen=True)
 class ChatExample:
-    """Messages, of which at least one is learned, and what else the chat template gets."""
+    """A conversation with at least one unmasked message, and the other arguments of the chat template."""
 
     messages: tuple[Message, ...]
     tools: tuple[dict[str, Any], ...] = ()
@@ -56,14 +56,14 @@ class ChatExample:
 
 @dataclass(frozen=True)
 class TextExample:
-    """A text that no template formats. Each segment is a piece of it, and whether that piece is learned."""
+    """Raw text without a chat template, as segments of (text, whether it has a loss)."""
 
     segments: tuple[tuple[str, bool], ...]
 
 
 @dataclass(frozen=True)
 class TokenizedExample:
-    """Ready token ids without padding, and for each whether it is learned."""
+    """Pre-tokenized input ids without padding, and their loss mask."""
 
     ids: list[int]
     learned: list[bool]
@@ -73,10 +73,10 @@ Example = ChatExample | TextExample | TokenizedExample
 
 
 class RowReader:
-    """Reads one row by its layout.
+    """Parse one row according to its layout.
 
-    After `read`, `unused_columns` and `unused_keys` (of messages) name what was not used, and `notes` has
-    what the user should know about the row. Each note continues "In 3 rows, ...".
+    After `read`, `unused_columns` and `unused_keys` list the ignored columns and message keys, and `notes` has
+    remarks for the data report. Each note continues "In 3 rows, ...".
     """
 
     def __init__(self, row: Row, layout: Layout, column_map: ColumnMap) -> None:
@@ -184,7 +184,7 @@ class RowReader:
     # ---- chats
 
     def _read_chat(self) -> ChatExample:
-        """Read the row as a chat, and decide which of the assistant's messages the model learns."""
+        """Read the row as a chat, and set the loss mask of the assistant's messages."""
         has_prompt_column = "prompt" in self._layout.values()
         messages = self._read_prompt_and_completion() if has_prompt_column else self._read_conversation()
         messages = self._with_system_and_history(messages)
@@ -215,7 +215,7 @@ class RowReader:
         return ChatExample(tuple(link_tool_results(messages)), tools, kwargs, self._has_added_context)
 
     def _read_conversation(self) -> list[Message]:
-        """Read a column of messages. In preference data, what the rejected chat shares with it is not learned."""
+        """Read a column of messages. In preference data, the prefix shared with the rejected chat is masked."""
         messages = self._read_answers(self._required_cell("messages"))
         self._require_context_in(messages)
         shared = self._count_shared_with_rejected(messages)
@@ -224,7 +224,7 @@ class RowReader:
         return as_context(messages[:shared]) + messages[shared:]
 
     def _count_shared_with_rejected(self, messages: list[Message]) -> int:
-        """Return how many first messages a chosen chat has in common with the rejected one. These are its prompt."""
+        """Return the length in messages of the prompt: the common prefix of the chosen and the rejected chat."""
         rejected_cell = self._rejected_cell()
         if rejected_cell is None:
             return 0
@@ -442,7 +442,7 @@ def _describes_tools(system: str, tools: tuple[dict[str, Any], ...]) -> bool:
 
 
 def as_context(messages: Sequence[Message]) -> list[Message]:
-    """Return the messages without a loss."""
+    """Return the messages masked from the loss."""
     return [replace(message, learned=False) for message in messages]
 
 

@@ -1,11 +1,11 @@
-"""Notices tables whose columns do not say what to learn, and proposes a `--map`.
+"""Detect ambiguous dataset formats, and propose a `--map`.
 
 `--map` is the option with which the user names the columns, such as `prompt=question,completion=answer`. A row's
 *layout* is the meaning of its columns as far as it is known. `tokenization.rows` builds its errors with these
 functions.
 
-People copy a proposal without reading it. So it names a column only if the column's name says what it holds,
-or if there is no other.
+People copy a proposal without reading it. So it names a column only if the column's name is telling, or if there
+is no other.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _PLACEHOLDER: Final = "COLUMN"
 
 
 def explain_ambiguous_row(row: Row, layout: Layout) -> str:
-    """Return why a row that the user did not map cannot be read by its known columns, or "" if it can.
+    """Describe the ambiguity of a row that has no `--map`, or return "" if its format is clear.
 
     A row is ambiguous if it is a preference pair, or has an answer in a column that the layout does not read. The
     result continues "chat.jsonl ...", and ends with a proposal.

@@ -1,4 +1,4 @@
-"""Reads the messages and tools of a chat, in the spellings of OpenAI, TRL, Axolotl, LLaMA-Factory and others.
+"""Parse chat messages and tools in the formats of OpenAI, TRL, Axolotl, LLaMA-Factory and others.
 
 `examples.RowReader` uses a `MessageReader` to turn them all into one form, `Message`. A message's content is a string,
 or a list of typed *parts*. A *loss flag* is a key such as `"weight": 0`, which says whether a message is *learned* (has
@@ -35,7 +35,7 @@ ROLES: Final = {
     **dict.fromkeys(("function_call", "tool_call"), "assistant"),
     **dict.fromkeys(("tool", "function", "observation", "ipython", "tool_response", "function_response"), "tool"),
 }
-"""The role of each spelling."""
+"""The canonical role of each alias."""
 _CALL_ROLES: Final = ("function_call", "tool_call")
 """The content of a message with such a role is a tool call."""
 _CONTENT_KEYS: Final = ("content", "value", "text", "parts", "refusal")
@@ -81,7 +81,7 @@ class Message:
         return not (self.content or self.reasoning or self.tool_calls)
 
     def split_inline_reasoning(self) -> tuple[str, str]:
-        """Return what an answer's content has between `<think>` and `</think>`, and the text after that."""
+        """Split an answer's content into its `<think>` block and the text after it."""
         if self.role != "assistant":
             return "", self.content
         reasoning, _, text = self.content.rpartition("</think>")
@@ -161,7 +161,7 @@ class MessageReader:
         return replace(message, learned=role == "assistant" and all(flags.values()))
 
     def _read_answer(self, unread: dict[str, Any], content: Any, flags: dict[str, bool], *, is_call: bool) -> Message:
-        """Read a message of the assistant, and remove from `unread` what was read."""
+        """Read a message of the assistant, and pop the keys that it uses from `unread`."""
         if (channel := str(unread.pop("channel", "final"))) != "final":
             raise RefuseDataError(
                 f"has an answer in the channel {channel[:40]}; "
@@ -209,7 +209,7 @@ class MessageReader:
                 kind = "thought"
                 unread.pop("thought", None)
             value_key, value = _pop_first(unread, ("text", "value", "content", kind))
-            # Gemini and Bedrock have no "type". There the key says what a part is.
+            # Gemini and Bedrock have no "type". There the key names the kind of part.
             kind = kind or ("text" if value_key else next(iter(unread), "text"))
             if kind in self._ignored:
                 self.unused_keys.add(kind)
@@ -338,7 +338,7 @@ def _pop_first(unread: dict[str, Any], names: tuple[str, ...]) -> tuple[str, Any
 
 
 def _pop_loss_flags(unread: dict[str, Any]) -> dict[str, bool]:
-    """Remove the keys that say whether to learn a message or a part, and return for each if it says "learn it"."""
+    """Pop the loss flags of a message or a part. Return for each key whether it leaves the text unmasked."""
     if unsupported := unread.keys() & _UNSUPPORTED_FLAGS:
         raise RefuseDataError(f"has the key {min(unsupported)} in a message, which is not supported; {_WHOLE_MESSAGES}")
     flags = {}

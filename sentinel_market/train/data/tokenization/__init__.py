@@ -1,4 +1,4 @@
-"""Step 3 of the data pipeline: from an example to documents, which are token ids with a loss mask.
+"""Step 3 of the data pipeline: tokenize examples into documents, which are token ids with a loss mask.
 
 Start at `rows.encode_files`, the loop over all rows. `encoder` tokenizes one example with the help of `chat_template`,
 and `pairs` does so for both sides of a preference pair. `documents` defines the results.

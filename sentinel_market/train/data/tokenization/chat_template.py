@@ -1,4 +1,4 @@
-"""Renders a chat with the model's own chat template, finds the answers in the text, and checks that nothing is lost.
+"""Apply a model's chat template, locate the assistant's spans, and check that the template drops nothing.
 
 `encoder.Encoder` needs to know where the answers are, because only they are *learned*: their tokens have a loss. Few
 templates mark the assistant's text. So an answer is found by rendering the chat twice, up to the answer and with it.
@@ -34,11 +34,11 @@ KNOWN_END_TOKENS: Final = (
     *("</s>", "<eos>", "<|endoftext|>", "<|end_of_text|>"),
     *("<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<end_of_turn>", "<|end|>"),
 )
-"""What the usual model families write at the end of a text or a turn."""
+"""The end-of-text and end-of-turn tokens of common model families."""
 # Some templates write today's date. The same data must give the same tokens tomorrow.
 _FIXED_DATE: Final = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro +%}"
 _PLACEHOLDER: Final = "\ue000"
-"""A character of Unicode's private area. It shows where a template puts a message."""
+"""A private-use Unicode character, which locates a message in the rendered text."""
 _BETTER_MODEL: Final = "use a model whose template keeps them, such as Qwen/Qwen3-0.6B, or add --chat-template FILE"
 _FOLD_SYSTEM: Final = "to put it into the first user message, add --chat-template fold-system"
 _EMPTY_REASONING: Final = re.compile(r"\s*(<think>)?\s*</think>")
@@ -50,7 +50,7 @@ _MAX_PREAMBLE_CHARACTERS: Final = 32
 
 @dataclass
 class RenderedChat:
-    """A chat as the model reads it. `answers` are the spans of characters that are learned."""
+    """A rendered chat. `answers` are the character spans that have a loss."""
 
     text: str = ""
     answers: list[range] = field(default_factory=list)
@@ -69,7 +69,7 @@ class ChatTemplate:
         special_tokens: The texts of the tokenizer's special tokens.
         end_of_answer: The token that ends an answer. It need not be the one that ends a text.
         end_tokens: All special tokens that end an answer or a text.
-        prompt_suffix: What the template writes between a question and the answer, without white space around it.
+        prompt_suffix: The generation prompt: the text between a question and its answer, stripped of white space.
         is_raw: Whether it writes nothing there at all, so that an answer continues the text of its prompt.
     """
 
@@ -95,7 +95,7 @@ class ChatTemplate:
         self.end_tokens = {self.end_of_answer, str(tokenizer.eos_token), *self.special_tokens & {*KNOWN_END_TOKENS}}
 
     def render_prompt(self, messages: Sequence[Message]) -> str:
-        """Return the text up to where the next answer begins. If the template refuses, it raises as `_render`."""
+        """Render messages with the generation prompt. Raises DropRowError or RefuseDataError if the template fails."""
         return self._render(ChatExample(tuple(messages)), add_generation_prompt=True)
 
     def render_chat_prompt(self, chat: ChatExample) -> str:
@@ -105,7 +105,7 @@ class ChatTemplate:
         return prompt
 
     def render_answers(self, chat: ChatExample) -> list[RenderedChat]:
-        """Return the texts that teach the answers of a chat: one text as a rule.
+        """Render a chat into training texts with their answer spans. Usually one text covers all answers.
 
         Some templates rewrite earlier turns. Qwen3 removes their reasoning, and Mistral moves the system message. Then
         an answer gets a text of its own, so that it is learned after exactly the prompt that it has at inference.
@@ -245,7 +245,7 @@ def _template_message(message: Message) -> dict[str, Any]:
     return {"role": message.role, "content": message.content} | {key: value for key, value in optional.items() if value}
 
 
-# ---- Checks that nothing is lost. Templates silently leave out what they do not know.
+# ---- Checks that nothing is lost. Templates silently drop fields that they do not know.
 
 
 def _require_answer_kept(answer: Message, completion: str) -> None:

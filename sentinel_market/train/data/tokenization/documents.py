@@ -22,7 +22,7 @@ class Document:
 
     Attributes:
         ids: int32, shape [n + 1].
-        learned: bool, shape [n + 1]. This is the loss mask: it is true where the model learns to write the token.
+        learned: bool, shape [n + 1]. The loss mask: true where the token is a target.
     """
 
     ids: NDArray[np.int32]
@@ -41,7 +41,7 @@ class Document:
 
     @property
     def has_prompt(self) -> bool:
-        """Whether some tokens are only read. The first token never counts: nothing comes before it."""
+        """Whether some tokens are masked from the loss. The first token is never a target, so it does not count."""
         return not self.learned[1:].all()
 
     def piece(self, start: int, length: int) -> Document:
@@ -69,7 +69,7 @@ class DocumentGroup:
     documents: list[Document]
     fingerprints: tuple[bytes, ...]
     location: str
-    """Where the user finds it, such as "row 3 of chat.jsonl"."""
+    """The origin for messages, such as "row 3 of chat.jsonl"."""
 
     @classmethod
     def from_example(cls, documents: list[Document], location: str, example: Example | None = None) -> DocumentGroup:

@@ -56,7 +56,7 @@ def prompt_tokens(tokenizer: PreTrainedTokenizerBase, text: str, chat: bool, sys
 
 
 class Encoder:
-    """Makes documents with one tokenizer.
+    """Tokenize examples into documents with one tokenizer and its chat template.
 
     Attributes:
         start_ids: The start token, if the tokenizer puts one before a text.
@@ -94,11 +94,11 @@ class Encoder:
         return str(self._tokenizer.decode(list(ids), **options))
 
     def encode(self, example: Example) -> EncodedExample:
-        """Return the documents that teach an example.
+        """Tokenize an example, and compute its loss mask.
 
         Raises:
-            DropRowError: The example has nothing to learn, or the template refuses it.
-            RefuseDataError: The model would not see what the example means.
+            DropRowError: All tokens are masked, or the template rejects the example.
+            RefuseDataError: The template or the tokenizer would lose part of the example.
         """
         if isinstance(example, TokenizedExample):
             return self._encode_token_ids(example)
@@ -151,7 +151,7 @@ class Encoder:
         system = messages[0].content if messages[0].role == "system" else ""
         documents = []
         for text in texts:
-            tokenize = self._tokenize_apart if self.template.is_raw else self._tokenize_with_mask
+            tokenize = self._tokenize_per_span if self.template.is_raw else self._tokenize_with_mask
             ids, learned = tokenize(text.text, text.answers)
             documents.append(Document(ids, learned, is_chat=True, system=system, question=text.question))
         return EncodedExample(documents, notes)
@@ -180,7 +180,7 @@ class Encoder:
         return self._trim_document(replace(document, is_chat=is_chat), notes)
 
     def _encode_token_ids(self, example: TokenizedExample) -> EncodedExample:
-        """Check ready token ids against the vocabulary, and remove the padding at both ends."""
+        """Check pre-tokenized ids against the vocabulary, and remove the padding at both ends."""
         if not any(example.learned):
             raise DropRowError(_NOTHING_TO_LEARN)
         for token in example.ids:
@@ -214,7 +214,7 @@ class Encoder:
         return bool(token == self._tokenizer.pad_token_id and (not is_start or following == token))
 
     def _trim_document(self, document: Document, notes: set[str]) -> EncodedExample:
-        """Keep one start token, and cut off what follows the last learned token."""
+        """Keep one BOS token, and drop the tokens after the last target."""
         first = 0
         while first < len(document) and document.ids[first] == document.ids[first + 1] == self._tokenizer.bos_token_id:
             first += 1
@@ -229,7 +229,7 @@ class Encoder:
         return EncodedExample([document], notes)
 
     def _tokenize_with_mask(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
-        """Return the tokens of a text, and which of them end inside these spans of characters."""
+        """Return the token ids of a text, and a mask of the tokens that end inside these character spans."""
         encoding = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
         ends = np.array([end for _, end in encoding["offset_mapping"]])
         learned = np.zeros(len(ends), np.bool_)
@@ -237,7 +237,7 @@ class Encoder:
             learned |= (ends > span.start) & (ends <= span.stop)
         return np.array(encoding["input_ids"], np.int32), learned
 
-    def _tokenize_apart(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
+    def _tokenize_per_span(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
         """Like `_tokenize_with_mask`, but no token joins a prompt to its answer, because none does at inference."""
         ids, learned = self._tokenize_with_mask(text, spans)
         borders = [0, *(border for span in spans for border in (span.start, span.stop))]
@@ -289,7 +289,7 @@ class Encoder:
         return (bool(first) or text.startswith("[INST]")) and self._is_formatted_chat(text)
 
     def _is_formatted_chat(self, text: str) -> bool:
-        """Return whether a text contains what this model's template writes before an answer."""
+        """Return whether a text contains this model's generation prompt."""
         suffix = self.template.prompt_suffix
         is_distinctive = bool(self._special_token.search(suffix)) or suffix == "[/INST]"
         return bool(self._tokenizer.chat_template) and is_distinctive and suffix in text

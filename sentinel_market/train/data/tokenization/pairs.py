@@ -1,4 +1,4 @@
-"""Turns a row of preference data into two documents: the prompt with the chosen answer, and with the rejected one.
+"""Tokenize a preference pair into two documents: the prompt with the chosen answer, and with the rejected one.
 
 `rows` calls `pair_layout` to find the columns, and then `read_pair`. Each side of the pair is read like an ordinary
 row, so pairs support the same message formats and chat templates.
@@ -64,7 +64,7 @@ class EncodedPair:
 
 
 def read_pair(row: Row, layout: Layout, column_map: ColumnMap, *, encoder: Encoder) -> EncodedPair:
-    """Read a row by its `pair_layout`. Only what follows the common beginning of the two sides has a loss.
+    """Tokenize a row according to its `pair_layout`. The common prefix of the two sides is masked.
 
     Raises:
         DropRowError: The row is faulty, or its sides are no two different answers to one prompt.

@@ -1,4 +1,4 @@
-"""Reads a row as a prompt with a reference answer, for objectives that sample their own completions.
+"""Parse rows into prompts with reference answers, for objectives that sample their own completions.
 
 The prompt is a text or a chat, as in supervised data. The reference answer is a column of its own, or the last answer
 of the chat. It may be missing, because some graders need none.

@@ -1,8 +1,8 @@
-"""The loop over all rows of all files. It parses and tokenizes each, and notes in the report what was not used.
+"""The loop that parses and tokenizes all rows of all files, and records skipped data in the report.
 
-`data.prepare` calls `encode_files` for the training files and for the held-out files. A row's *layout* says what its
-columns mean. It follows from their names, or from the user's `--map` option (a `ColumnMap`). A faulty row is dropped,
-and a file without examples is left out.
+`data.prepare` calls `encode_files` for the training files and for the held-out files. A row's *layout* maps its
+columns to fields, by their names or by the `--map` option (a `ColumnMap`). An invalid row is dropped, and a file
+without examples is left out.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class EncodedRow:
 def encode_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
 ) -> list[EncodedRow]:
-    """Read all rows of these files, and add to the report. `name` is what errors call the data.
+    """Tokenize all rows of these files, and update the report. `name` is the dataset's name in errors.
 
     Raises:
         NoDataError: No row can be used. The report is unchanged then.

@@ -1,4 +1,4 @@
-"""Turns `--chat-template` into a Jinja template, which replaces the tokenizer's own in training and in the result.
+"""Resolve `--chat-template` to a Jinja template, which replaces the tokenizer's own in training and in the result.
 
 Raw text and a folded system message are templates too. So any program that reads the result formats a prompt as
 training did.

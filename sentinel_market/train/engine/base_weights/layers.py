@@ -1,4 +1,4 @@
-"""Layers whose frozen weights are stored in another form than the type in which they compute.
+"""Linear layers and embeddings that dequantize or upcast their frozen weights on the fly.
 
 Such a layer decodes a chunk of its matrix at a time, in the forward pass and again in the backward pass. So a base
 model of 16 or 4 bits is never copied to fp32, and still gives the results of its fp32 copy.
@@ -60,7 +60,7 @@ def use_exact_products(model: Any) -> None:
 
 
 def _embed(layer: Any, ids: Tensor) -> Tensor:
-    """Run the layer's own code on an fp32 table of the rows that are needed. Some families scale the rows there."""
+    """Look up and upcast only the needed rows, then run the layer's own forward, which scales them in some families."""
     small_layer = copy.copy(layer)
     small_layer._parameters = {"weight": functional.embedding(ids.flatten(), layer.weight).float()}
     small_layer.padding_idx = None

@@ -1,4 +1,4 @@
-"""Gives each frozen parameter in the type in which a device holds it."""
+"""Load frozen parameters in the dtype in which a device holds them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The codecs of the activations and their gradients that pass between pipeline stages.
 
-A codec turns the fp32 tensor of a microbatch into one tensor of *codes*. The sender signs the codes, and the receiver
-computes with their decoded values. To add a codec, subclass `BoundaryCodec`, return it from `get_codec`, and give its
-bit width and its size in `config.boundaries`.
+A codec turns the fp32 tensor of a microbatch into one tensor of *codes*. The receiver computes with their decoded
+values. To add a codec, subclass `BoundaryCodec`, return it from `get_codec`, and give its bit width and its size in
+`config.boundaries`.
 
 The bits are the same on every CPU: elementwise operations are rounded once, sums have a fixed order, and the only
 matrix product is one of small integers, which is exact in any order.
@@ -56,7 +56,7 @@ _HADAMARD: Final = np.array(
 
 
 class BoundaryCodec(ABC):
-    """How the tensors of one direction are sent."""
+    """The wire format of the activations, or of their gradients, between two stages."""
 
     @abstractmethod
     def encode(self, tensor: Tensor) -> Tensor:
@@ -77,7 +77,7 @@ class BoundaryCodec(ABC):
 
 @dataclass(frozen=True)
 class FloatCodec(BoundaryCodec):
-    """The codes are the tensor itself, rounded to a floating-point type."""
+    """A cast to a floating-point type, without further compression."""
 
     dtype: torch.dtype
 
@@ -99,7 +99,7 @@ class BlockCodec(BoundaryCodec):
     """Block-wise quantization to 8 or 4 bits, after a Hadamard rotation that spreads a large element over its block.
 
     The codes are bytes: the bf16 scale of each block, and then the integers. Source of the rotation: Ashkboos et al.,
-    "QuaRot", arXiv 2404.00456.
+    "QuaRot", https://arxiv.org/abs/2404.00456.
     """
 
     bits: int
@@ -149,7 +149,7 @@ class BlockCodec(BoundaryCodec):
 
 @dataclass(frozen=True)
 class CentredCodec(BlockCodec):
-    """The codec of activations, which have outlier channels and outlier tokens (Sun et al., arXiv 2402.17762).
+    """The codec of activations, which have outlier channels and tokens (Sun et al., https://arxiv.org/abs/2402.17762).
 
     Each channel is centred, and divided by the square root of its mean deviation, before the blocks are quantized. The
     largest tokens are sent in bf16. The codes are the indices of those tokens as uint32; then the means, the divisors
@@ -191,7 +191,7 @@ class CentredCodec(BlockCodec):
 
 
 def get_codec(training: TrainingSection, direction: Direction) -> BoundaryCodec:
-    """Return a job's codec of activations (forward), or of their gradients."""
+    """Return the run's codec of activations (forward), or of their gradients."""
     if training.activation_bits is None:
         return FloatCodec(DTYPES[training.precision])
     return (CentredCodec if direction == "forward" else BlockCodec)(training.activation_bits)
@@ -217,7 +217,7 @@ def _row_peaks(rows: Floats) -> Floats:
 
 
 def _mean_of_rows(rows: Floats) -> Floats:
-    """Return the mean of the rows, which are overwritten. A library's sum is free to choose the order of its terms."""
+    """Return the mean of the rows by a fixed pairwise sum, since a library's order may vary. It overwrites `rows`."""
     count = len(rows)
     while half := count // 2:
         rows[:half] += rows[count - half : count]

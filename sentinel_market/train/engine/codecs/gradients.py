@@ -1,4 +1,4 @@
-"""Quantizes the gradient that a worker publishes in each step, and packs it for sending.
+"""Block-wise quantization and bit packing of a step's gradient.
 
 The gradient is a flat vector of N elements, in blocks of 256. Each block has one fp32 *scale*, and each element becomes
 the small integer *code* for which `code * scale` is nearest to it. There is no error feedback. Zero is a code. So zeros
@@ -81,7 +81,7 @@ class QuantizedGradient:
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], *, size: int, bits: int) -> QuantizedGradient:
-        """Unpack an untrusted gradient. `size` is N; both it and `bits` come from the job.
+        """Unpack an untrusted gradient. `size` is N; both it and `bits` come from the spec.
 
         Raises:
             MalformedError: A shape, a type, a code or a scale is not allowed.

@@ -1,4 +1,4 @@
-"""The code of each objective in `config.objectives.OBJECTIVES`. Start at `base.TrainingObjective`."""
+"""The implementation of each objective in `config.objectives.OBJECTIVES`. Start at `base.TrainingObjective`."""
 
 from __future__ import annotations
 

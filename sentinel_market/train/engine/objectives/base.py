@@ -20,7 +20,7 @@ from sentinel_market.train.engine.stage import Stage
 class TrainingObjective(ABC):
     """The batches, the loss and the validity rules of an entry of `config.objectives.OBJECTIVES`.
 
-    Verifiers call the same methods as workers, so none may draw random numbers or keep any state.
+    A replay calls the same methods, so none may use a global random generator or keep any state.
     """
 
     @abstractmethod
@@ -31,13 +31,13 @@ class TrainingObjective(ABC):
         """
 
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
-        """Return why the objective cannot train on a well-formed corpus, as in "is not ...", or ""."""
+        """Return the problem if a well-formed corpus does not suit the objective, as in "is not ...", or else ""."""
         return ""
 
     def make_batch(
         self, corpus: Corpus, part: Sequences, rows: list[int], *, index: int, config: TrainingConfig
     ) -> Batch:
-        """Return the batch of these rows of a part of the corpus. `index` is its place in the job's order."""
+        """Return the batch of these rows of a part of the corpus. `index` is its place in the run's order."""
         return make_batch(part, rows, config.microbatch_size, objective=config.objective)
 
     def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig) -> tuple[Batch, Completions | None]:
@@ -61,6 +61,6 @@ class TrainingObjective(ABC):
         gradient: Tensor | None,
         config: TrainingConfig,
     ) -> str | None:
-        """Return why the parts of a well-formed update cannot be honest, or None. It runs no model."""
+        """Return the first invariant that a well-formed update violates, or None. It runs no model."""
         has_negative_loss = any(output.losses is not None and output.losses.min() < 0 for output in outputs)
         return "a loss is negative" if has_negative_loss else None

@@ -1,4 +1,4 @@
-"""Direct preference optimization (DPO). Source: Rafailov et al., arXiv 2305.18290, equation 7."""
+"""Direct preference optimization (DPO). Source: Rafailov et al., https://arxiv.org/abs/2305.18290, equation 7."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TIE_NATS = 1e-6
 
 
 class Dpo(TrainingObjective):
-    """Each row is a preference pair, and has one loss, in nats."""
+    """The sigmoid DPO loss: one loss, in nats, for each row, which is a preference pair."""
 
     def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
         margins = compute_preference_margins(model, microbatch)
@@ -55,7 +55,7 @@ def ranking_accuracy(losses: Tensor) -> float:
     """Return the share of pairs with a positive margin. A tie counts half, so the reference model has 0.5.
 
     Args:
-        losses: Those of DPO: fp32, shape [n].
+        losses: The DPO losses: fp32, shape [n].
     """
     gains = math.log(2) - losses.double()  # The loss is below ln 2 exactly if the margin is positive.
     scores = torch.where(gains.abs() <= _TIE_NATS, 0.5, (gains > 0).double())

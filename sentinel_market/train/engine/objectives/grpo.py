@@ -1,8 +1,8 @@
-"""Group relative policy optimization (GRPO): sample a group of completions, and move towards the better ones.
+"""Group relative policy optimization (GRPO): on-policy RL with advantages normalized within each prompt's group.
 
-Source: Shao et al., "DeepSeekMath", arXiv 2402.03300. The loss is the default of TRL's `GRPOTrainer`: a mean over all
-sampled tokens of the step, with rewards scaled within each group, and no KL term. Each batch gets one update, so the
-importance ratio is 1, and clipping never applies.
+Source: Shao et al., "DeepSeekMath", https://arxiv.org/abs/2402.03300. The loss is the default of TRL's `GRPOTrainer`:
+a mean over all sampled tokens of the step, with rewards scaled within each group, and no KL term. Each batch gets one
+update, so the importance ratio is 1, and clipping never applies.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _EPSILON: Final = 1e-4
 
 
 class Grpo(TrainingObjective):
-    """Each sampled token has one loss. Its value is minus the advantage, and only its gradient depends on the model."""
+    """The policy-gradient loss of each sampled token. Its value is minus the advantage, whatever the model."""
 
     def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
         assert config.sampling is not None
@@ -111,7 +111,7 @@ class Grpo(TrainingObjective):
 
 
 def compute_advantages(rewards: Tensor, group_size: int) -> list[float]:
-    """Return each reward's distance from the mean of its group, in standard deviations, the same on every machine.
+    """Return the advantages: each reward's z-score within its group, with the same bits on every machine.
 
     Args:
         rewards: int32, shape [C].

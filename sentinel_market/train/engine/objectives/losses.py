@@ -1,4 +1,4 @@
-"""What the losses of all objectives are built from."""
+"""Chunked per-token losses, which all objectives share."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_LOGITS = 1 << 25
 
 
 class LanguageModel(Protocol):
-    """What a loss function may use of the last `model.StageModel`, which has the shapes."""
+    """The part of the last `model.StageModel` that a loss function may use. That class documents the shapes."""
 
     section: ModelSection
     device: torch.device

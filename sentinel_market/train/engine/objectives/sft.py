@@ -11,7 +11,7 @@ from sentinel_market.train.engine.objectives.losses import LanguageModel, comput
 
 
 class Sft(TrainingObjective):
-    """Each target token has one loss, in nats."""
+    """The next-token cross-entropy: one loss, in nats, for each target token."""
 
     def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
         return compute_token_losses(model, microbatch, cross_entropy)

@@ -56,7 +56,7 @@ UNREADABLE = {
 
 @pytest.mark.parametrize("name", UNREADABLE)
 def test_what_is_no_corpus_is_refused(name: str) -> None:
-    with pytest.raises(ConfigError, match=r"the job's data cannot be read .*; choose another job"):
+    with pytest.raises(ConfigError, match=r"the run's data cannot be read"):
         read(UNREADABLE[name])
 
 

@@ -86,7 +86,7 @@ def test_forbidden_tensors_are_refused(change: dict[str, torch.Tensor]) -> None:
 
 @pytest.mark.parametrize("data", [b"\xff" * 100, (2**20).to_bytes(8, "little") + b'"' * 2**20, bytes(2**20)], ids=len)
 def test_a_large_file_is_refused_before_it_is_parsed(data: bytes) -> None:
-    with pytest.raises(MalformedError, match="larger than the job allows"):
+    with pytest.raises(MalformedError, match="larger than the spec allows"):
         read_gradient(data, bits=4)
 
 

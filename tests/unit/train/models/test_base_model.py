@@ -65,7 +65,7 @@ def test_a_strangers_folder_is_not_read_until_it_is_added(folder):
 
 
 def test_weights_of_another_digest_are_not_kept(folder):
-    with pytest.raises(ConfigError, match="and the job names abababababababab"):
+    with pytest.raises(ConfigError, match="not abababababababab"):
         load_test_model(folder, digest="ab" * 32)
     assert not store_folder().exists()
 
