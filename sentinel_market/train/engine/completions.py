@@ -74,7 +74,7 @@ class Completions:
     Attributes:
         tokens: int32, shape [C, L]. `PADDING` follows the stop token.
         probabilities: fp32, shape [C, L]. The sampling probability of each token, or 0 for padding.
-                Inexact arithmetic mostly samples the same tokens, so a replay could not detect it without them.
+            Inexact arithmetic mostly samples the same tokens, so a replay could not detect it without them.
         rewards: int32, shape [C], from 0 to `MAX_REWARD`.
     """
 

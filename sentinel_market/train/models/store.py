@@ -167,7 +167,7 @@ def open_model(catalog: Catalog, revision: str = "") -> None:
         if previous_lock is not None:
             os.close(previous_lock)
         if find_catalog(catalog.digest) is None:
-            with _writing(folder):
+            with _write_lock(folder):
                 if revision and not (folder / _CATALOG_FILE).exists():
                     write_atomically(folder / _REVISION_FILE, revision)
                 write_atomically(folder / _CATALOG_FILE, CATALOG_JSON.dump_json(catalog))
@@ -206,7 +206,7 @@ def store_tensors(
         wanted = [tensor for tensor in tensors if tensor.file == file.name]
         if not (missing := [tensor for tensor in wanted if not is_stored(file, conversion.describe(tensor))]):
             continue
-        with _write_errors(), _writing(folder), _scratch_folder(folder) as scratch:
+        with _write_errors(), _write_lock(folder), _scratch_folder(folder) as scratch:
             # Another process may have written some meanwhile, and one to convert may be here in its published form.
             missing = [tensor for tensor in missing if not is_stored(file, conversion.describe(tensor))]
             if to_read := {tensor for tensor in missing if not is_stored(file, [tensor])}:
@@ -343,7 +343,7 @@ def _lock(path: Path, operation: int) -> int:
 
 
 @contextmanager
-def _writing(folder: Path) -> Iterator[None]:
+def _write_lock(folder: Path) -> Iterator[None]:
     """Let one process write to a base model's folder, while the others wait."""
     descriptor = _lock(folder.with_suffix(".lock"), fcntl.LOCK_EX)
     try:
@@ -354,7 +354,7 @@ def _writing(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def _scratch_folder(folder: Path) -> Iterator[Path]:
-    """Give the process that is `_writing` an empty folder for unfinished files."""
+    """Give the process that is `_write_lock` an empty folder for unfinished files."""
     scratch = folder / "unfinished"
     shutil.rmtree(scratch, ignore_errors=True)  # A killed process has left it.
     scratch.mkdir()
