@@ -35,7 +35,7 @@ from sentinel_market.network.hosting.certificate import leaf_certificate, make_c
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.testnet.hardhat import start_hardhat_node
 from sentinel_market.network.testnet.local_chain import LocalChain
-from sentinel_market.network.testnet.process import HOST, ChildProcess, find_free_port, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port, wait_until_ready
 from sentinel_market.network.transport.health import coordinator_answers
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
@@ -130,7 +130,7 @@ class Simulation:
         command = [sys.executable, "-m", "sentinel_market", "run", "coordinator", f"--port={port}"]
         command += [f"--tls-certificate={pem}", f"--tls-key={pem}", f"--processes={num_processes}"]
         environment = {**environment_without_settings(), **self._storage, "SENTINEL_HOME": str(self._folder)}
-        process = ChildProcess(command, log_file=self._folder / f"{port}.log", env=environment)
+        process = ServerProcess(command, log_file=self._folder / f"{port}.log", env=environment)
         self._stack.enter_context(
             wait_until_ready(
                 process, lambda: coordinator_answers(network.require_coordinator(), network.certificate), "coordinator"

@@ -1,6 +1,6 @@
 """The module that the fork server of a local network imports. Its children then have torch loaded already.
 
-So they start at once, and share the memory of their libraries. See `utils.fork_server`.
+So they start at once, and share the memory of their libraries. See `utils.supervisor.Supervisor`.
 """
 
 from __future__ import annotations

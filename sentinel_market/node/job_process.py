@@ -192,7 +192,7 @@ class JobProcess:
             implementation = require_implementation(self.rank_devices[0], self.stopping)
         for device in self.rank_devices:
             try:
-                child = ChildProcess(stopping=self.stopping)
+                child = ChildProcess(preload=[rank.__name__], stopping=self.stopping)
             except BaseException:
                 self.close()
                 raise

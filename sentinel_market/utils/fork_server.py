@@ -1,124 +1,164 @@
-"""The program that starts the children of a `supervisor.Supervisor`, and ends them when its *owner* is gone.
+"""A fork server, whose children share the libraries that it has imported, and end when its owner does.
 
-The owner sends one JSON request a line: a `Program` to start, or a `pid` with a `signal` (0 only asks for the exit
-code). That pipe closes however the owner ends. Unlike PR_SET_PDEATHSIG, this works on every Unix and from every thread.
-
-It is started by its path, and imports only the standard library and an optional *preload* module, such as
-`lab.harness.preload`. The fork server of `multiprocessing` would run the user's script again in each child.
+The *owner* is the process that has started the server. Their socket closes however the owner ends, also after kill -9.
+Unlike PR_SET_PDEATHSIG, this works on every Unix and from every thread. The fork server of `multiprocessing` does not
+fit, because it runs the user's script again in each child.
 """
 
 from __future__ import annotations
 
-import contextlib
 import gc
-import json
 import os
 import signal
+import socket
+import subprocess
 import sys
 import threading
 import time
-from importlib import import_module
-from types import ModuleType
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from multiprocessing.connection import Connection, Pipe, wait
+from multiprocessing.reduction import recv_handle, send_handle
+from pathlib import Path
+from typing import IO, Final
+
+import psutil
 
 STOP_SECONDS: Final = 10.0
 """At the end, a child has this long between SIGTERM and SIGKILL."""
 
 
-def main() -> None:
-    """Serve requests until the owner closes their pipe.
+class ForkServer:
+    """The owner's end of a fork server. It is thread-safe, and its methods raise OSError if the server has died.
 
-    The command line has the name of the preload module, and the descriptors of three pipes: requests, replies and the
-    lifeline. Nothing is ever written to the lifeline. It closes when the owner dies, which ends preloaded children.
+    Args:
+        environment: The environment of a new interpreter. With None, the server is forked from this process, which must
+            have a single thread.
+        output: The file for all output. By default, only stderr is shown.
+        cwd: The working directory of the new interpreter.
     """
-    requests, replies, lifeline = map(int, sys.argv[2:])
+
+    def __init__(
+        self, environment: Mapping[str, str] | None, *, output: IO[bytes] | None = None, cwd: Path | None = None
+    ) -> None:
+        self._lock = threading.Lock()
+        self._requests, server_end = Pipe()
+        with server_end:
+            if environment is not None:
+                self._process: subprocess.Popen[bytes] | psutil.Process = subprocess.Popen(
+                    # With -P, a user's file such as worker.py hides no package.
+                    [sys.executable, "-P", "-u", "-m", __name__, str(server_end.fileno())],
+                    stdin=subprocess.DEVNULL,
+                    stdout=output or subprocess.DEVNULL,
+                    stderr=output,
+                    cwd=cwd,
+                    env=environment,
+                    pass_fds=[server_end.fileno()],
+                    start_new_session=True,  # Ctrl-C reaches only the owner, which then stops everything in order.
+                )
+            elif pid := os.fork():
+                self._process = psutil.Process(pid)
+            else:
+                try:
+                    self._requests.close()
+                    os.setsid()
+                    _serve(server_end)
+                finally:
+                    os._exit(1)
+
+    def preload(self, function: Callable[[], object]) -> None:
+        """Call a picklable function in the server, before any later fork. This does not wait for it."""
+        with self._lock:
+            self._requests.send((function, False))
+
+    def fork(self, function: Callable[[socket.socket], object]) -> tuple[socket.socket, Connection]:
+        """Call a picklable function in a new child, in a process group of its own. This does not wait for it.
+
+        Returns:
+            A socket whose other end is the function's argument, and a pipe that yields the child's process id and then
+            its exit code. Death by signal N gives -N.
+        """
+        connection, child_end = socket.socketpair()
+        status, server_end = Pipe()
+        with self._lock, child_end, server_end:
+            self._requests.send((function, True))
+            for end in (child_end, server_end):
+                send_handle(self._requests, end.fileno(), None)
+        return connection, status
+
+    def close(self, *, has_children: bool = True) -> None:
+        """Stop all children and the server, and wait until they are gone. Without children, this cancels `preload`."""
+        self._requests.close()
+        if not has_children:
+            self._process.kill()
+        self._process.wait()
+
+
+def _serve(requests: Connection) -> None:
+    """Serve requests until the owner is gone, and then exit. Only children return, at the end of their function."""
     # A service manager sends SIGTERM to all processes at once, and the owner still needs this one to stop the others.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-    preload = None
-    if sys.argv[1]:
-        gc.disable()
-        preload = import_module(sys.argv[1])
-        preload.load()
-        gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
-        gc.enable()
-    request = _serve(requests, replies)
-    if request is None:
+    wakeup, alarm = socket.socketpair()
+    alarm.setblocking(False)
+    signal.set_wakeup_fd(alarm.fileno())
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    children: dict[int, Connection] = {}
+    try:
+        while True:
+            if wakeup in wait([requests, wakeup]):
+                wakeup.recv(4096)
+                _reap(children)
+                continue
+            function, in_child = requests.recv()
+            if not in_child:
+                function()
+                continue
+            connection = socket.socket(fileno=recv_handle(requests))
+            status = Connection(recv_handle(requests))
+            gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
+            with suppress(OSError):  # A failed fork only closes its own sockets, so the other children live on.
+                if (pid := os.fork()) == 0:
+                    break
+                children[pid] = status
+                status.send(pid)
+            connection.close()
+            del status  # This closes it, unless it is in `children`.
+    except Exception as error:  # noqa: BLE001 (the children must end in any case)
+        if not isinstance(error, EOFError):
+            sys.excepthook(*sys.exc_info())
+        _stop(children)
         os._exit(0)  # An orderly exit of torch takes a second, and this process has nothing to save.
-    _run_child(request, lifeline, preload)
+
+    os.setsid()
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    for inherited in (requests, wakeup, alarm, status, *children.values()):
+        inherited.close()
+    connection.set_inheritable(False)
+    function(connection)
 
 
-def _serve(requests_fd: int, replies_fd: int) -> dict[str, Any] | None:
-    """Answer requests, and fork a child for each program to start.
-
-    Returns:
-        In a new child, the request that it must run. In the server, None, after it has stopped all children.
-    """
-    exit_codes: dict[int, int | None] = {}
-    with (
-        contextlib.suppress(BrokenPipeError),
-        os.fdopen(requests_fd, "rb") as requests,
-        os.fdopen(replies_fd, "wb", buffering=0) as replies,
-    ):
-        replies.write(b"{}\n")  # This tells the owner that the imports are done.
-        for line in requests:
-            request: dict[str, Any] = json.loads(line)
-            _reap(exit_codes)
-            pid = request.get("pid")
-            if pid is None:
-                pid = os.fork()
-                if pid == 0:
-                    return request
-                exit_codes[pid] = None
-            elif request["signal"] and exit_codes[pid] is None:
-                os.kill(pid, request["signal"])
-            replies.write(json.dumps({"id": request["id"], "pid": pid, "exit_code": exit_codes[pid]}).encode() + b"\n")
-    _stop_children(exit_codes)
-    return None
-
-
-def _reap(exit_codes: dict[int, int | None]) -> list[int]:
-    """Record the exit codes of ended children and kill their process groups. Return the children that still run."""
-    for pid in [pid for pid, exit_code in exit_codes.items() if exit_code is None]:
-        ended, status = os.waitpid(pid, os.WNOHANG)
+def _reap(children: dict[int, Connection]) -> None:
+    """Remove the children that have ended, kill their process groups, and send their exit codes."""
+    for pid in list(children):
+        ended, wait_status = os.waitpid(pid, os.WNOHANG)
         if ended:
-            exit_codes[pid] = os.waitstatus_to_exitcode(status)
-            with contextlib.suppress(ProcessLookupError, PermissionError):
+            with suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
-    return [pid for pid, exit_code in exit_codes.items() if exit_code is None]
+            with children.pop(pid) as status, suppress(OSError):
+                status.send(os.waitstatus_to_exitcode(wait_status))
 
 
-def _stop_children(exit_codes: dict[int, int | None]) -> None:
+def _stop(children: dict[int, Connection]) -> None:
     for stop_signal in (signal.SIGTERM, signal.SIGKILL):
-        for pid in _reap(exit_codes):
+        for pid in children:
             os.kill(pid, stop_signal)
         deadline = time.monotonic() + STOP_SECONDS
-        while _reap(exit_codes) and time.monotonic() < deadline:
-            time.sleep(0.05)
-
-
-def _run_child(request: dict[str, Any], lifeline: int, preload: ModuleType | None) -> None:
-    """Run the request in a process group of its own, with all output in its log."""
-    os.setsid()
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    log = os.open(request["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    os.dup2(log, 1)
-    os.dup2(log, 2)
-    os.close(log)
-    os.set_inheritable(lifeline, False)
-    os.environ.update(request["environment"])
-    if preload is None:
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the command would inherit that.
-        os.execvp(request["command"][0], request["command"])
-    preload.prepare(request["num_peers"])
-    threading.Thread(target=_end_with_owner, args=(lifeline,), daemon=True).start()
-    preload.run(request["command"])
-
-
-def _end_with_owner(lifeline: int) -> None:
-    """Kill this process and its children when the owner is gone. Only the owner has the other end of the pipe."""
-    os.read(lifeline, 1)
-    os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
+        while children and time.monotonic() < deadline:
+            time.sleep(0.02)
+            _reap(children)
 
 
 if __name__ == "__main__":
-    main()
+    _serve(Connection(int(sys.argv[1])))

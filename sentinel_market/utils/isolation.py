@@ -1,37 +1,33 @@
 """Child processes that compute for a program, so that nothing a job does can end the program itself.
 
 A program holds the keys and the connections. It sends a `ChildProcess` module-level functions to call, each with a time
-limit. Children are forked by a *launcher*, which has imported torch once, and has never computed or opened a key.
-When the program ends, the launcher and all children end too.
-
-`multiprocessing` does not fit, because its fork server runs the user's script again in each child.
+limit. Children are forked by the *launcher*, a `ForkServer` that has never computed or opened a key. When the program
+ends, the launcher and all children end too.
 """
 
 from __future__ import annotations
 
 import faulthandler
-import gc
 import io
 import os
 import pickle
 import resource
 import select
-import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 import psutil
-import torch
 
 from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
+from sentinel_market.utils.fork_server import ForkServer
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
@@ -43,35 +39,33 @@ _MODEL_LIBRARIES: Final = (
     "torch.fx.experimental.symbolic_shapes",  # The first backward pass would import this.
     "transformers.models.llama.modeling_llama",
     "peft",
-    "sentinel_market.protocol.messages",
-    "sentinel_market.node.rank",
 )
 START_SECONDS: Final = 600.0
 """The time limit for starting a child, and for any call that is short on a healthy machine."""
 _POLL_SECONDS: Final = 0.2
 _EXIT_SECONDS: Final = 5.0
-_WITH_MODEL_LIBRARIES: Final = b"m"
-_WITH_TORCH_ONLY: Final = b"t"
-_NEW_INTERPRETER: Final = b"n"
-"""On macOS, a forked process cannot use Metal or other system frameworks until it has called exec."""
 
 _launcher_lock = threading.Lock()
-_launcher: socket.socket | None = None
+_launcher: ForkServer | None = None
 
 
 class ChildProcess:
     """A child that calls functions for this process. Close it to kill it. One thread at a time may use it.
 
     It gets this process's environment without the SENTINEL_* variables, because those can hold secrets.
+
+    Args:
+        builds_models: Whether the launcher imports transformers and peft first. It always imports torch.
+        preload: More modules for the launcher to import, which saves each later child that time.
+        stopping: Cancels the start when set.
     """
 
-    def __init__(self, *, builds_models: bool = True, stopping: threading.Event | None = None) -> None:
-        self._socket, child_end = socket.socketpair()
+    def __init__(
+        self, *, builds_models: bool = True, preload: Sequence[str] = (), stopping: threading.Event | None = None
+    ) -> None:
+        self._socket = _fork_child(partial(_preload, builds_models, preload))
         self._socket.settimeout(START_SECONDS)
         self._process: psutil.Process | None = None
-        kind = _WITH_MODEL_LIBRARIES if builds_models else _WITH_TORCH_ONLY
-        with child_end:
-            _request_child(child_end, _NEW_INTERPRETER if psutil.MACOS else kind)
         environment = with_deterministic_settings(environment_without_settings())
         (pid,) = call_all([self], _initialize_child, environment, sys.path, timeout=START_SECONDS, stopping=stopping)
         with suppress(psutil.NoSuchProcess):
@@ -159,78 +153,46 @@ def fork_launcher() -> None:
     This process must have a single thread, must not have computed yet, and must have been started with the environment
     of `with_deterministic_settings`. Without this call, the launcher is started when the first child is needed.
     """
-    global _launcher
-    _launcher, requests = socket.socketpair()
-    if os.fork() == 0:
-        _launcher.close()
-        os.setsid()
-        _run_launcher(requests)
-    requests.close()
+    global _launcher  # noqa: PLW0603 (a process has one launcher)
+    _launcher = ForkServer(None)
 
 
-def _request_child(connection: socket.socket, kind: bytes) -> None:
-    """Ask the launcher for a child that serves this connection. Start the launcher if it is not running."""
-    global _launcher
+def _fork_child(preload: Callable[[], None]) -> socket.socket:
+    """Return the connection to a new child. Start the launcher if it is not running."""
+    global _launcher  # noqa: PLW0603 (a process has one launcher)
+
+    def fork(launcher: ForkServer) -> socket.socket:
+        if psutil.MACOS:
+            return launcher.fork(_exec_child)[0]
+        launcher.preload(preload)
+        return launcher.fork(_run_child)[0]
+
     with _launcher_lock:
         if _launcher is not None:
-            with suppress(OSError):
-                socket.send_fds(_launcher, [kind], [connection.fileno()])
-                return
-        _launcher, requests = socket.socketpair()
-        with requests:
-            process = subprocess.Popen(
-                _module_command("_run_launcher", requests),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                env=with_deterministic_settings(environment_without_settings()),
-                pass_fds=[requests.fileno()],
-                start_new_session=True,  # Ctrl-C reaches only the program.
-            )
-            threading.Thread(target=process.wait, daemon=True).start()
-            socket.send_fds(_launcher, [kind], [connection.fileno()])
+            with suppress(ConnectionError):
+                return fork(_launcher)
+            _launcher.close()
+        _launcher = ForkServer(with_deterministic_settings(environment_without_settings()))
+        return fork(_launcher)
 
 
-def _module_command(function: str, connection: socket.socket) -> list[str]:
-    """Return the command that calls a function of this module. With -P, a file of the user's hides no package."""
-    return [sys.executable, "-P", "-m", __name__, function, str(connection.fileno())]
+def _preload(builds_models: bool, modules: Sequence[str]) -> None:
+    speed_up_imports()
+    if builds_models:
+        load_model_libraries()
+    for name in ("torch", *modules):
+        import_module(name)
 
 
-def _run_launcher(requests: socket.socket) -> NoReturn:
-    """Fork a child for each connection that arrives. When the program is gone, kill the process group."""
-    try:
-        signal.signal(signal.SIGCHLD, _reap_children)
-        speed_up_imports()
-        while True:
-            kind, descriptors, _, _ = socket.recv_fds(requests, 1, 1)
-            if not kind:
-                break
-            if kind == _WITH_MODEL_LIBRARIES:
-                load_model_libraries()
-            gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
-            # A failed fork only closes this connection, so the children of other jobs live on.
-            with socket.socket(fileno=descriptors[0]) as connection, suppress(OSError):
-                if os.fork() == 0:
-                    requests.close()
-                    if kind == _NEW_INTERPRETER:
-                        connection.set_inheritable(True)
-                        os.execv(sys.executable, _module_command("_run_child", connection))
-                    _run_child(connection)
-    except Exception:  # noqa: BLE001 (nothing runs after the signal below)
-        sys.excepthook(*sys.exc_info())
-    os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
-    os._exit(1)
-
-
-def _reap_children(*_: object) -> None:
-    with suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
+def _exec_child(connection: socket.socket) -> NoReturn:
+    """Call `_run_child` in a new interpreter. On macOS, a forked process cannot use Metal until it has called exec."""
+    connection.set_inheritable(True)
+    os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, str(connection.fileno())])
 
 
 def _run_child(connection: socket.socket) -> NoReturn:
     """Call functions until the program closes the connection. A reply is an error class or None, and a value."""
     try:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         end_startup()
         connection.settimeout(None)
         while True:
@@ -264,7 +226,8 @@ class _TensorPickler(pickle.Pickler):
     """Passes CPU tensors as numpy arrays, whose memory pickle does not copy."""
 
     def reducer_override(self, value: object) -> Any:
-        if isinstance(value, torch.Tensor):
+        torch = sys.modules.get("torch")  # Without it, there are no tensors.
+        if torch is not None and isinstance(value, torch.Tensor):
             return torch.from_numpy, (value.detach().contiguous().numpy(),)
         return NotImplemented
 
@@ -308,5 +271,4 @@ def _readable(connections: Sequence[socket.socket]) -> list[socket.socket]:
 
 
 if __name__ == "__main__":
-    # Children unpickle this module's functions by its real name, so the launcher runs from there too.
-    getattr(import_module("sentinel_market.utils.isolation"), sys.argv[1])(socket.socket(fileno=int(sys.argv[2])))
+    _run_child(socket.socket(fileno=int(sys.argv[1])))

@@ -1,27 +1,24 @@
-"""Starts, watches and stops child processes. They end with this process, also when it is killed.
-
-A `Supervisor` is the client of the program in `fork_server.py`, which is the parent of the children. Chain nodes,
-coordinators, verifiers and workers of a local or a shared network all run under one.
-"""
+"""Starts, watches and stops programs, such as a chain node or a verifier. They end with this process."""
 
 from __future__ import annotations
 
-import contextlib
-import json
 import logging
 import os
 import signal
-import subprocess
-import sys
+import socket
 import threading
 import time
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from importlib import import_module
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from sentinel_market.utils import fork_server
 from sentinel_market.utils.errors import FatalError
+from sentinel_market.utils.fork_server import STOP_SECONDS, ForkServer
 from sentinel_market.utils.text import escape_controls
 
 log = logging.getLogger(__name__)
@@ -51,6 +48,9 @@ class Program:
 class _Child:
     program: Program
     pid: int
+    lifeline: socket.socket
+    status: Connection
+    exit_code: int | None = None
     started_at: float = field(default_factory=time.monotonic)
     was_stopped: bool = False
     pause: float = 0.5
@@ -63,7 +63,8 @@ class Supervisor:
     Args:
         log_file: The log of the fork server.
         environment: The environment of the fork server, which each child inherits.
-        preload: A module that the server imports in the background, and that runs each command; see `fork_server`.
+        preload: A module that runs the commands without `exec`. The server calls its `load()` in the background,
+            and each child calls its `prepare(num_peers)` and `run(command)`.
         cwd: The folder in which the children run.
     """
 
@@ -71,39 +72,23 @@ class Supervisor:
         self, log_file: Path, environment: Mapping[str, str], *, preload: str = "", cwd: Path | None = None
     ) -> None:
         self._log = log_file
+        self._preload = preload
         self._lock = threading.Lock()
-        self._is_loaded = False
-        self._num_requests = 0
         self._children: dict[str, _Child] = {}
-        server_requests, requests = os.pipe()
-        replies, server_replies = os.pipe()
-        server_lifeline, lifeline = os.pipe()
-        self._requests = os.fdopen(requests, "wb", buffering=0)
-        self._replies = os.fdopen(replies, "rb")
-        self._lifeline = os.fdopen(lifeline, "wb", buffering=0)
-        descriptors = (server_requests, server_replies, server_lifeline)
         log_file.parent.mkdir(parents=True, exist_ok=True)
         with log_file.open("ab") as output:
-            # With -P, neither the server's folder nor a user's file such as worker.py hides a package.
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-u", fork_server.__file__, preload, *map(str, descriptors)],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                cwd=cwd,
-                env=environment,
-                pass_fds=descriptors,
-                start_new_session=True,  # Ctrl-C reaches only the owner, which then stops everything in order.
-            )
-        for descriptor in descriptors:
-            os.close(descriptor)
+            self._server = ForkServer(environment, output=output, cwd=cwd)
+        if preload:
+            self._server.preload(partial(_load, preload))
 
     def start(self, name: str, program: Program) -> None:
         """Start a child."""
         program.log.parent.mkdir(parents=True, exist_ok=True)
         program.log.touch(0o600)
-        request = vars(program) | {"log": str(program.log.absolute()), "environment": dict(program.environment)}
-        self._children[name] = _Child(program, self._request(request)["pid"])
+        program = replace(program, log=program.log.absolute(), environment=dict(program.environment))
+        with self._reporting_errors():
+            lifeline, status = self._server.fork(partial(_run, program, self._preload))
+            self._children[name] = _Child(program, pid=status.recv(), lifeline=lifeline, status=status)
 
     def restart(self, name: str) -> None:
         """Run the program of a child that has ended again."""
@@ -115,19 +100,24 @@ class Supervisor:
 
     def exit_code(self, name: str) -> int | None:
         """Return None while the child runs. Death by signal N gives -N."""
-        exit_code: int | None = self._request({"pid": self._children[name].pid, "signal": 0})["exit_code"]
-        return exit_code
+        child = self._children[name]
+        with self._lock, self._reporting_errors():
+            if child.exit_code is None and child.status.poll():
+                child.exit_code = child.status.recv()
+                child.lifeline.close()
+        return child.exit_code
 
     def stop(self, name: str, stop_signal: signal.Signals = signal.SIGTERM) -> None:
         """Send a signal, and wait until the child is gone. A child that does not stop in time is killed."""
         child = self._children[name]
         child.was_stopped = True
-        self._request({"pid": child.pid, "signal": stop_signal})
-        deadline = time.monotonic() + fork_server.STOP_SECONDS
-        while self.exit_code(name) is None:
-            time.sleep(0.05)
-            if time.monotonic() > deadline:
-                self._request({"pid": child.pid, "signal": signal.SIGKILL})
+        for number in (stop_signal, signal.SIGKILL):
+            if self.exit_code(name) is None:
+                with suppress(ProcessLookupError):
+                    os.kill(child.pid, number)
+            deadline = time.monotonic() + STOP_SECONDS
+            while self.exit_code(name) is None and time.monotonic() < deadline:
+                time.sleep(0.05)
 
     def require_alive(self, *, except_for: Collection[str] = ()) -> None:
         """Raise FatalError, with the end of its log, if a child has failed that nobody stopped."""
@@ -152,33 +142,42 @@ class Supervisor:
     def close(self) -> None:
         """Stop all children, and wait until they are gone."""
         try:
-            self._requests.close()
-            if not self._is_loaded:
-                self._process.kill()
-            self._process.wait()
+            self._server.close(has_children=bool(self._children))
         finally:  # After a second Ctrl-C, this ends preloaded children at once.
-            self._lifeline.close()
-            self._replies.close()
+            for child in self._children.values():
+                child.lifeline.close()
 
-    def _request(self, request: dict[str, Any]) -> dict[str, Any]:
-        with self._lock:
-            if not self._is_loaded:
-                self._read_reply()  # The server's first line says that its imports are done.
-                self._is_loaded = True
-            self._num_requests += 1
-            with contextlib.suppress(BrokenPipeError):  # Reading the reply then fails with a message.
-                self._requests.write(json.dumps(request | {"id": self._num_requests}).encode() + b"\n")
-            while True:  # A request that Ctrl-C interrupted may have left its reply in the pipe.
-                reply = self._read_reply()
-                if reply["id"] == self._num_requests:
-                    return reply
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (EOFError, ConnectionError):
+            raise FatalError(f"the fork server has stopped. {describe_log(self._log)}") from None
 
-    def _read_reply(self) -> dict[str, Any]:
-        line = self._replies.readline()
-        if not line:
-            raise FatalError(f"the fork server has stopped. {describe_log(self._log)}")
-        reply: dict[str, Any] = json.loads(line)
-        return reply
+
+def _load(preload: str) -> None:
+    import_module(preload).load()
+
+
+def _run(program: Program, preload: str, lifeline: socket.socket) -> None:
+    """In a new child, run the program with all output in its log."""
+    with program.log.open("ab") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    os.environ.update(program.environment)
+    if not preload:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the command would inherit that.
+        os.execvp(program.command[0], list(program.command))
+    module = import_module(preload)
+    module.prepare(program.num_peers)
+    threading.Thread(target=_end_with_owner, args=(lifeline,), daemon=True).start()
+    module.run(program.command)
+
+
+def _end_with_owner(lifeline: socket.socket) -> None:
+    """Kill this process and its children when the supervisor is gone, even if the fork server has died before."""
+    lifeline.recv(1)
+    os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
 
 
 def read_tail(log_file: Path, num_lines: int) -> list[str]:

@@ -18,7 +18,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.anvil import find_anvil
 from sentinel_market.network.testnet.local_chain import LocalChain
-from sentinel_market.network.testnet.process import HOST, ChildProcess, find_free_port, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port, wait_until_ready
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.ports import port_error
 from tests.support.command_line import PASSWORD, CommandLine
@@ -59,7 +59,7 @@ def test_a_job_is_paid_in_a_token_of_six_decimals(tmp_path: Path, monkeypatch: p
     port = find_free_port()
     with ExitStack() as cleanup:
         command = [str(find_anvil()), "--quiet", "--port", str(port), "--block-time", "1"]
-        node = ChildProcess(command, log_file=tmp_path / "anvil.log")
+        node = ServerProcess(command, log_file=tmp_path / "anvil.log")
         cleanup.enter_context(wait_until_ready(node, lambda: bool(port_error(HOST, port)), "Anvil"))
         wallet = Wallet(f"http://{HOST}:{port}")
 

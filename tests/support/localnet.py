@@ -14,7 +14,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.testnet.hardhat import start_hardhat_node
 from sentinel_market.network.testnet.local_chain import LocalChain
-from sentinel_market.network.testnet.process import HOST, ChildProcess, find_free_port
+from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port
 from sentinel_market.protocol.signing import SigningKey
 
 UNIT = 10**18
@@ -96,7 +96,7 @@ class LocalNet:
 
     url: str
     chain: LocalChain
-    node: ChildProcess
+    node: ServerProcess
 
     def deploy(self, **options: Any) -> TestNetwork:
         """Deploy new contracts, with a minimum stake of 2 TEST, and slots that can be left after a second.

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.network.chain.rpc import FallbackProvider
-from sentinel_market.network.testnet.process import HOST, ChildProcess, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.files import write_atomically
@@ -88,7 +88,7 @@ class Anvil:
         self._chain_id = chain_id
         self._log_file = log_file
         self._provider = FallbackProvider([self.url], timeout=_TIMEOUT_SECONDS, pauses=())
-        self._child: ChildProcess | None = None
+        self._child: ServerProcess | None = None
         self._loaded_height = 0  # The block number at the end of the last `start`.
         self._saved_height = 0  # The newest block in the state file.
         self._safe_height = 0  # Up to here, each block is saved or empty, so a crash loses no transaction.
@@ -106,7 +106,7 @@ class Anvil:
             write_atomically(unpacked, json.dumps(compact_state(self._read_state())))
             command += ["--load-state", str(unpacked)]
         self._child = wait_until_ready(
-            ChildProcess(command, log_file=self._log_file, env={}), self._is_ready, "the test chain"
+            ServerProcess(["env", "-i", *command], log_file=self._log_file), self._is_ready, "the test chain"
         )
         try:
             unpacked.unlink(missing_ok=True)

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from sentinel_market.network.chain.rpc import FallbackProvider
-from sentinel_market.network.testnet.process import HOST, ChildProcess, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.ports import require_free_port
 from sentinel_market.utils.settings import child_environment
@@ -26,7 +26,7 @@ def find_checkout() -> Path:
     return root
 
 
-def start_hardhat_node(port: int, log_file: Path) -> ChildProcess:
+def start_hardhat_node(port: int, log_file: Path) -> ServerProcess:
     """Start a Hardhat node and wait until it answers at `http://HOST:port`."""
     require_free_port(HOST, port, name="the local chain", option="--rpc-port")
     root = find_checkout()
@@ -38,7 +38,7 @@ def start_hardhat_node(port: int, log_file: Path) -> ChildProcess:
     environment["HARDHAT_DISABLE_TELEMETRY"] = "true"
     hardhat = root / "node_modules" / "hardhat" / "dist" / "src" / "cli.js"
     command = [str(node), str(hardhat), "node", "--hostname", HOST, "--port", str(port)]
-    child = ChildProcess(command, log_file=log_file, cwd=root, env=environment)
+    child = ServerProcess(command, log_file=log_file, cwd=root, env=environment)
     return wait_until_ready(child, lambda: _silence_node(port), f"the local chain on port {port}")
 
 

@@ -18,8 +18,8 @@ READY_SECONDS: Final = 120.0
 _NAME: Final = "server"
 
 
-class ChildProcess:
-    """A child process that ends with this process, also after kill -9. Its output goes to a log file.
+class ServerProcess:
+    """A server that ends with this process, also after kill -9. Its output goes to a log file.
 
     Without `env`, it gets this process's environment without the keystore's password.
     """
@@ -58,7 +58,7 @@ class ChildProcess:
         self._is_stopped = True
         self._supervisor.close()
 
-    def __enter__(self) -> ChildProcess:
+    def __enter__(self) -> ServerProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -72,7 +72,7 @@ def find_free_port() -> int:
     return port
 
 
-def wait_until_ready(child: ChildProcess, ready: Callable[[], bool], name: str) -> ChildProcess:
+def wait_until_ready(child: ServerProcess, ready: Callable[[], bool], name: str) -> ServerProcess:
     """Return the child once it is ready. If it dies or stays silent, stop it and raise ConfigError with its output."""
     deadline = time.monotonic() + READY_SECONDS
     try:

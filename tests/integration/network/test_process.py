@@ -16,15 +16,15 @@ import pytest
 
 from sentinel_market.network.testnet.hardhat import start_hardhat_node
 from sentinel_market.network.testnet.local_chain import LocalChain
-from sentinel_market.network.testnet.process import HOST, ChildProcess, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.utils.errors import ChainMismatchError, ConfigError
 from tests.support.localnet import LocalNet
 
 PARENT = """
 import sys, time
 from pathlib import Path
-from sentinel_market.network.testnet.process import ChildProcess
-child = ChildProcess([sys.executable, "-c", sys.argv[2]], log_file=Path(sys.argv[1]))
+from sentinel_market.network.testnet.process import ServerProcess
+child = ServerProcess([sys.executable, "-c", sys.argv[2]], log_file=Path(sys.argv[1]))
 print("ready", flush=True)
 time.sleep(600)
 """
@@ -65,7 +65,7 @@ def test_children_and_grandchildren_end_with_the_parent(tmp_path: Path, number: 
 
 
 def test_stop_ends_the_group_and_tail_tells_the_end(tmp_path: Path) -> None:
-    with ChildProcess([sys.executable, "-c", GRANDCHILD], log_file=tmp_path / "log") as child:
+    with ServerProcess([sys.executable, "-c", GRANDCHILD], log_file=tmp_path / "log") as child:
         assert wait_for(child.tail)
         grandchild = int(child.tail())
         assert child.alive()
@@ -75,14 +75,14 @@ def test_stop_ends_the_group_and_tail_tells_the_end(tmp_path: Path) -> None:
 
 def test_a_child_gets_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SENTINEL_PASSWORD", "hunter2")
-    with ChildProcess(["env"], log_file=tmp_path / "log") as child:
+    with ServerProcess(["env"], log_file=tmp_path / "log") as child:
         assert wait_for(lambda: not child.alive())
     assert "PATH=" in child.log_file.read_text() and "hunter2" not in child.log_file.read_text()
 
 
 def test_a_child_that_dies_is_quoted(tmp_path: Path) -> None:
     with (
-        ChildProcess([sys.executable, "-c", "raise SystemExit('out of luck')"], log_file=tmp_path / "log") as child,
+        ServerProcess([sys.executable, "-c", "raise SystemExit('out of luck')"], log_file=tmp_path / "log") as child,
         pytest.raises(ConfigError, match="the thing did not start: out of luck"),
     ):
         wait_until_ready(child, lambda: False, "the thing")
