@@ -71,11 +71,10 @@ def main(context: click.Context) -> None:
 @click.option("--jobs", default=10, help="Each has four workers and a verifier of its own.")
 @click.option("--steps", default=20, type=click.IntRange(1, 100), help="The steps of each worker in the round.")
 @click.option("--pace", default=10.0, help="The seconds of a step.")
-@click.option("--processes", default=1, help="The processes of the coordinator.")
 @click.pass_obj
-def updates(simulation: Simulation, *, jobs: int, steps: int, pace: float, processes: int) -> None:
+def updates(simulation: Simulation, *, jobs: int, steps: int, pace: float) -> None:
     """Measure a whole round: the updates, all polls, the vote with its checkpoint, the record, and the deletions."""
-    network = simulation.start_coordinator(processes)
+    network = simulation.start_coordinator()
     posted = [simulation.post_job(network, stages=1, replicas=4, round_steps=steps) for _ in range(jobs)]
     with contextlib.ExitStack() as stack:
         teams = [join_job(stack, simulation, job, networks=(network, network)) for job in posted]

@@ -123,12 +123,12 @@ class Simulation:
         with psycopg.connect(storage["SENTINEL_DATABASE"]) as connection:
             self._postgres = psutil.Process(psutil.Process(connection.info.backend_pid).ppid())
 
-    def start_coordinator(self, num_processes: int = 1) -> Network:
+    def start_coordinator(self) -> Network:
         """Start a coordinator, and return the network as its members see it."""
         port, pem = find_free_port(), self._folder / "tls.pem"
         network = self._network.served_at(f"https://{HOST}:{port}")
         command = [sys.executable, "-m", "sentinel_market", "run", "coordinator", f"--port={port}"]
-        command += [f"--tls-certificate={pem}", f"--tls-key={pem}", f"--processes={num_processes}"]
+        command += [f"--tls-certificate={pem}", f"--tls-key={pem}"]
         environment = {**environment_without_settings(), **self._storage, "SENTINEL_HOME": str(self._folder)}
         process = ServerProcess(command, log_file=self._folder / f"{port}.log", env=environment)
         self._stack.enter_context(

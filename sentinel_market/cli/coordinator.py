@@ -7,7 +7,6 @@ are files such as training data and checkpoints. The *gateway* settings are its 
 from __future__ import annotations
 
 import ipaddress
-from functools import partial
 from pathlib import Path
 
 import click
@@ -41,13 +40,6 @@ _GB = 10**9
 )
 @click.option("--blobs", envvar="SENTINEL_BLOBS", metavar="URL", help="s3://BUCKET/PREFIX instead of local files.")
 @click.option("--public-s3-url", metavar="URL", help="S3 endpoint for members, if it differs from AWS_ENDPOINT_URL.")
-@click.option(
-    "--processes",
-    default=1,
-    show_default=True,
-    type=click.IntRange(1, 64),
-    help="Number of server processes on this port. More than one needs --database.",
-)
 @click.option(
     "--max-account-gb",
     default=2000,
@@ -104,7 +96,6 @@ def coordinator(
     directory: Path | None,
     database: str | None,
     blobs: str | None,
-    processes: int,
     public_s3_url: str | None,
     max_account_gb: int,
     max_job_gb: int,
@@ -119,7 +110,6 @@ def coordinator(
     limit_loopback: bool,
 ) -> None:
     """Store and relay the data of the network's jobs, and serve their public page. It needs no key."""
-    from sentinel_market.coordinator.processes import CoordinatorProcesses
     from sentinel_market.coordinator.server import CoordinatorServer
     from sentinel_market.coordinator.settings import CoordinatorSettings
 
@@ -146,8 +136,7 @@ def coordinator(
         max_address_connections=max_address_connections,
         address_rate=address_rate,
     )
-    server_class = CoordinatorServer if processes == 1 else partial(CoordinatorProcesses, num_processes=processes)
-    server = server_class(context.reader, settings, host=host, port=port, gateway=gateway)
+    server = CoordinatorServer(context.reader, settings, host=host, port=port, gateway=gateway)
     place = blobs or settings.directory
     click.echo(f"The coordinator listens on port {server.port} of {host}, and keeps its blobs in {place}.")
     end_startup()

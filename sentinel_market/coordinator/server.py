@@ -21,7 +21,6 @@ import uvicorn
 from sentinel_market.coordinator.app import RESPONSE_HEADERS, create_app
 from sentinel_market.coordinator.gateway.connections import MAX_HEADER_BYTES, GuardedHttpProtocol, Listener
 from sentinel_market.coordinator.gateway.gateway import Gateway
-from sentinel_market.coordinator.gateway.rate_limiter import Buckets, allocate_buckets
 from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
@@ -42,10 +41,6 @@ _BACKLOG: Final = 2048
 class CoordinatorServer(uvicorn.Server):
     """The HTTP server of a coordinator. The constructor binds the port, and port 0 chooses a free one.
 
-    Args:
-        port: A port, or a listening socket that several processes share.
-        buckets: The memory of the rate limits, if they share that too.
-
     Raises:
         ConfigError: The port is taken, or the certificate or the folder cannot be used.
     """
@@ -56,16 +51,15 @@ class CoordinatorServer(uvicorn.Server):
         settings: CoordinatorSettings,
         *,
         host: str,
-        port: int | socket.socket,
+        port: int,
         gateway: GatewaySettings | None = None,
-        buckets: Buckets | None = None,
     ) -> None:
         gateway_settings = _fit_open_file_limit(gateway or GatewaySettings())
         tls = _create_tls_context(gateway_settings)
         release = build_wheel().release
         cache = ChainCache(chain)
         chain.stop_waiting()  # The cache tries again by itself, and uses its last values in the meantime.
-        self._socket = open_port(host, port) if isinstance(port, int) else port.dup()
+        self._socket = _open_port(host, port)
         self.port: int = self._socket.getsockname()[1]
         try:
             self._coordinator = Coordinator(cache, settings)
@@ -75,10 +69,8 @@ class CoordinatorServer(uvicorn.Server):
         except ConfigError:
             self._socket.close()
             raise
-        self._gateway = Gateway(chain, gateway_settings, buckets or allocate_buckets())
-        self._listener = Listener(
-            self._socket, gateway_settings, tls=tls, metrics=self._gateway.metrics, buckets=self._gateway.buckets
-        )
+        self._gateway = Gateway(chain, gateway_settings)
+        self._listener = Listener(self._socket, gateway_settings, tls=tls, metrics=self._gateway.metrics)
         self.app = create_app(self._coordinator, self._gateway)
         config = uvicorn.Config(
             self.app,
@@ -171,7 +163,7 @@ def _create_tls_context(settings: GatewaySettings) -> ssl.SSLContext | None:
     return context
 
 
-def open_port(host: str, port: int) -> socket.socket:
+def _open_port(host: str, port: int) -> socket.socket:
     """Open the listening socket. The host :: means all IPv6 and IPv4 addresses, also on a machine without IPv6."""
     is_dual_stack = host == "::" and socket.has_dualstack_ipv6()
     if host == "::" and not is_dual_stack:

@@ -61,7 +61,7 @@ class GatewaySettings:
     Attributes:
         trusted_proxies: The networks of the reverse proxies whose X-Forwarded-For header is trusted.
         exempt_loopback: Whether programs on this machine are exempt from the per-address and per-account limits.
-        max_connections: The maximum number of open connections of one process.
+        max_connections: The maximum number of open connections.
         max_address_connections: The maximum number of connections, and of concurrent requests, of one IP address.
         header_seconds: The timeout for the TLS handshake and the headers of a client's first request.
         address_rate: The rate limit of one IP address, in requests per second. `gateway/gateway.py` weights them.

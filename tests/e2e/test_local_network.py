@@ -57,7 +57,7 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNetwork]:
     folder = tmp_path_factory.mktemp("network")
     (folder / "probe.py").write_text(PROBE)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(folder))
+        patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
         patch.setenv("OMP_NUM_THREADS", "2")
         patch.setenv("MKL_DYNAMIC", "FALSE")
         patch.setenv("SENTINEL_PASSWORD_FILE", "/the/user's/own/password")

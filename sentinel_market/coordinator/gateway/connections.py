@@ -22,7 +22,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer
 from sentinel_market.coordinator.gateway.metrics import PrometheusMetrics
-from sentinel_market.coordinator.gateway.rate_limiter import Buckets, RateLimiter
+from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 
@@ -190,15 +190,12 @@ class Listener:
         *,
         tls: ssl.SSLContext | None,
         metrics: PrometheusMetrics,
-        buckets: Buckets,
     ) -> None:
         self._listening = listening
         self._settings = settings
         self._tls = tls
         self._metrics = metrics
-        self._limiter = RateLimiter(
-            _CONNECTIONS_PER_SECOND, 2 * settings.max_address_connections, buckets, name="connection"
-        )
+        self._limiter = RateLimiter(_CONNECTIONS_PER_SECOND, 2 * settings.max_address_connections)
         self._by_address: dict[str, list[_Connection]] = {}
         self._connections: set[_Connection] = set()
         self._tasks: set[asyncio.Task[None]] = set()

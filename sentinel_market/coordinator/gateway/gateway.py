@@ -17,7 +17,7 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.gateway.faucet import Faucet
 from sentinel_market.coordinator.gateway.metrics import PrometheusMetrics
-from sentinel_market.coordinator.gateway.rate_limiter import Buckets, RateLimiter
+from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter
 from sentinel_market.coordinator.gateway.rpc_relay import RpcRelay
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.chain.client import ChainClient
@@ -46,23 +46,16 @@ class Gateway:
     an access token can name any account.
     """
 
-    def __init__(self, chain: ChainClient, settings: GatewaySettings, buckets: Buckets) -> None:
-        self.buckets = buckets
+    def __init__(self, chain: ChainClient, settings: GatewaySettings) -> None:
         self.settings = settings
         self.manifest = chain.network.manifest_bytes()
         self.metrics = PrometheusMetrics()
         self.relay = RpcRelay(chain.network)
         self.faucet = Faucet(chain, settings) if chain.network.faucet else None
-        self.address_limiter = RateLimiter(
-            settings.address_rate, _BURST_SECONDS * settings.address_rate, buckets, name="address"
-        )
-        self._account_limiter = RateLimiter(
-            settings.account_rate, _BURST_SECONDS * settings.account_rate, buckets, name="account"
-        )
-        self._listing_limiter = RateLimiter(rate=0.2, burst=30, buckets=buckets, name="listing")
-        self._speed_test_limiter = RateLimiter(
-            _SPEED_TEST_BYTES_PER_HOUR / 3600, _SPEED_TEST_BYTES_PER_HOUR, buckets, name="speed test"
-        )
+        self.address_limiter = RateLimiter(settings.address_rate, _BURST_SECONDS * settings.address_rate)
+        self._account_limiter = RateLimiter(settings.account_rate, _BURST_SECONDS * settings.account_rate)
+        self._listing_limiter = RateLimiter(rate=0.2, burst=30)
+        self._speed_test_limiter = RateLimiter(_SPEED_TEST_BYTES_PER_HOUR / 3600, _SPEED_TEST_BYTES_PER_HOUR)
 
     def close(self) -> None:
         """Cancel the queued requests of the relay and the faucet."""

@@ -1,22 +1,15 @@
-"""A token-bucket rate limiter whose memory is bounded, and shared with forked processes."""
+"""A token-bucket rate limiter whose memory is bounded."""
 
 from __future__ import annotations
 
-import mmap
-from typing import Final, TypeAlias
+from array import array
+from typing import Final
 
-_NUM_BUCKETS: Final = 1 << 20
-
-Buckets: TypeAlias = "memoryview[float]"
-
-
-def allocate_buckets() -> Buckets:
-    """Return the memory for any number of rate limiters. Processes that are forked afterwards share it."""
-    return memoryview(mmap.mmap(-1, 8 * _NUM_BUCKETS)).cast("d")
+_NUM_BUCKETS: Final = 1 << 18
 
 
 class RateLimiter:
-    """A token bucket for each key. Times are monotonic seconds.
+    """Keeps one bucket for each key. Times are monotonic seconds.
 
     A bucket is stored as the time at which it will be full again. Its place follows from Python's randomized hash of
     the key, so nobody can aim at another's bucket. There is no lock, because a lost charge lets only one request pass.
@@ -24,14 +17,12 @@ class RateLimiter:
     Args:
         rate: The refill rate, in credits per second.
         burst: The capacity of a bucket.
-        name: Limiters with the same name and the same memory share their buckets.
     """
 
-    def __init__(self, rate: float, burst: float, buckets: Buckets, *, name: str) -> None:
+    def __init__(self, rate: float, burst: float) -> None:
         self._rate = rate
         self._burst_seconds = burst / rate
-        self._full_at = buckets
-        self._name = name
+        self._full_at = array("d", [0]) * _NUM_BUCKETS
 
     def acquire(self, key: str, cost: float, *, now: float) -> float:
         """Take `cost` credits and return 0. If there are too few, take none, and return the seconds to wait."""
@@ -44,9 +35,9 @@ class RateLimiter:
         return 0
 
     def charge(self, key: str, cost: float, *, now: float) -> None:
-        """Take `cost` credits unconditionally, even if that leaves a debt. A negative cost is a refund."""
+        """Take credit for what has happened already, even if that leaves a debt. A negative cost gives credit back."""
         index = self._locate(key)
         self._full_at[index] = max(now, self._full_at[index]) + cost / self._rate
 
     def _locate(self, key: str) -> int:
-        return hash(f"{self._name} {key}") % _NUM_BUCKETS
+        return hash(key) % _NUM_BUCKETS

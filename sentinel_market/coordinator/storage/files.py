@@ -15,7 +15,7 @@ from sentinel_market.coordinator.storage.blob_store import BlobStore, BlobWriter
 
 
 class FileBlobStore(BlobStore):
-    """Stores blobs as files. Only the processes of one coordinator may use the folder."""
+    """Stores blobs as files. Only one coordinator may use the folder."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import multiprocessing
 from ipaddress import ip_network
 
 import pytest
 
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer, resolve_forwarded_for
-from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter, allocate_buckets
+from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter
 from sentinel_market.coordinator.settings import GatewaySettings
 
 SETTINGS = GatewaySettings(trusted_proxies=(ip_network("10.0.0.0/8"), ip_network("127.0.0.2")))
@@ -44,19 +43,9 @@ def test_a_client_behind_a_proxy_cannot_choose_its_address(header: str, address:
 
 
 def test_a_bucket_fills_at_its_rate_up_to_its_burst() -> None:
-    limiter = RateLimiter(2, 4, allocate_buckets(), name="test")
+    limiter = RateLimiter(2, 4)
     assert [limiter.acquire("a", 1, now=0) for _ in range(5)] == [0, 0, 0, 0, 0.5]
     assert limiter.acquire("b", 4, now=0) == 0
     assert limiter.acquire("a", 1, now=0.5) == 0
     limiter.charge("a", 24, now=1000)
     assert limiter.acquire("a", 2, now=1000) == 11
-
-
-def test_forked_processes_share_the_buckets_of_one_name() -> None:
-    buckets = allocate_buckets()
-    child = multiprocessing.get_context("fork").Process(
-        target=lambda: RateLimiter(1, 4, buckets, name="address").charge("a", 4, now=0)
-    )
-    child.start()
-    child.join()
-    assert [RateLimiter(1, 4, buckets, name=name).acquire("a", 1, now=0) for name in ("address", "account")] == [1, 0]
