@@ -1,4 +1,4 @@
-"""A TCP proxy that counts bytes and plain HTTP requests, and can make a link as slow as a home connection."""
+"""A TCP proxy that counts bytes, and can make a link as slow as a home connection."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ class Direction:
 
     rate: float = math.inf
     total_bytes: int = 0
-    total_requests: int = 0
     _busy_until: float = 0.0
 
     def schedule(self, num_bytes: int) -> float:
@@ -85,7 +84,6 @@ class Link:
         delivery = asyncio.create_task(deliver())
         with suppress(OSError):
             while chunk := await reader.read(chunk_bytes):
-                direction.total_requests += chunk.count(b" HTTP/1.1\r\n")
                 sent_at = direction.schedule(len(chunk))
                 await in_flight.put((sent_at + self._delay, chunk))
                 # A sender's queue is short, so the other connections of the link get their turn.

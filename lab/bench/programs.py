@@ -116,8 +116,6 @@ def run_job(
     num_audits: int,
     pace: float = 0.0,
     worker_link: Callable[[], Link] = Link,
-    verifier_link: Callable[[], Link] = Link,
-    checkpoint_steps: int = 1000,
     chain_link: Callable[[], Link] | None = None,
     stages: int = 1,
     microbatches: int = 1,
@@ -148,11 +146,11 @@ def run_job(
         ),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
         verification=VerificationSection(num_audits=num_audits),
-        rounds=RoundsSection(steps=round_steps, checkpoint_steps=checkpoint_steps),
+        rounds=RoundsSection(steps=round_steps, checkpoint_steps=1000),
         compute_class=native_class(Devices(), threads=1),
     ).checked()
     with tempfile.TemporaryDirectory() as directory, LocalNetwork(Path(directory), manifest=_MANIFEST) as network:
-        links = {f"worker-{slot}": worker_link() for slot in range(stages * replicas)} | {VERIFIER: verifier_link()}
+        links = {f"worker-{slot}": worker_link() for slot in range(stages * replicas)} | {VERIFIER: Link()}
         running = RunningJob(network, post_job(network, spec, data.to_bytes()), links)
 
         def start(role: str, name: str) -> None:
