@@ -1,6 +1,6 @@
 """What does the market cost in CPU seconds, against a plain `peft` loop?
 
-SmolLM2-135M trains on the demo's data on a local network, with one verifier and `--audit all`. The plain loop runs
+SmolLM2-135M trains on the demo's data on a network on this machine, with one verifier and `--audit all`. The plain loop runs
 beside it in another process, with the same batches and as many held-out passes, and without a compute class's settings.
 Every process has one thread. A program counts with its launcher and its job process. The count begins at the first
 roster, which comes before the first step, so start-up is left out on both sides and is printed separately.
@@ -22,7 +22,7 @@ import torch
 from lab.bench.peft_loop import PeftLoop
 from lab.bench.programs import cpu_seconds
 from lab.demo.plan import DATA
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 from lab.harness.workloads import REAL_MODEL
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.client import Client
@@ -78,7 +78,7 @@ def write_tiny_model(folder: Path) -> str:
     return str(folder)
 
 
-def _count_seconds(network: LocalNetwork) -> dict[str, float]:
+def _count_seconds(network: LabNetwork) -> dict[str, float]:
     return cpu_seconds(network.pids()) | {"submitter": time.process_time()}
 
 
@@ -92,14 +92,15 @@ def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> No
         device="cpu", steps=steps, audit="all", precision=precision, held_out=str(DATA / "held_out.jsonl")
     )
     with (
-        LocalNetwork(folder) as network,
+        LabNetwork(folder) as network,
         Client(settings=network.submitter_settings) as client,
         ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool,
     ):
-        quote = client.quote(model, str(DATA / "train.jsonl"), options)
-        plain_run = pool.submit(run_plain_loop, with_base_digest(quote), model, quote.data)
         network.start_verifiers()
         network.start_worker("worker-1")
+        network.wait_until_listed()
+        quote = client.quote(model, str(DATA / "train.jsonl"), options)
+        plain_run = pool.submit(run_plain_loop, with_base_digest(quote), model, quote.data)
         number = client.tune(quote)
         while not client.history(number).is_training:
             time.sleep(0.1)

@@ -20,7 +20,7 @@ import torch
 
 from lab.bench.grpo_loss import compare_with_trl
 from lab.bench.programs import cpu_seconds
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 from lab.harness.workloads import REAL_MODEL
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Client, Options
@@ -52,10 +52,11 @@ def run_job(model: str, folder: Path, steps: int) -> None:
     """Train with a worker and a verifier in two rounds, and print the rewards."""
     half = math.ceil(steps / 2)
     options = replace(OPTIONS, steps=steps, audit="all", round_steps=half, eval_steps=half, step_seconds=300)
-    with LocalNetwork(folder) as network, Client(settings=network.submitter_settings) as client:
-        quote = client.quote(model, str(DATA / "train.jsonl"), options)
+    with LabNetwork(folder) as network, Client(settings=network.submitter_settings) as client:
         network.start_verifiers()
         network.start_worker("worker-1")
+        network.wait_until_listed()
+        quote = client.quote(model, str(DATA / "train.jsonl"), options)
         number = client.tune(quote)
         shown = set()
         for progress in client.follow(number):

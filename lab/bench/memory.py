@@ -1,4 +1,4 @@
-"""Run `sentinel tune` on a local network, and print the private memory of each role beside its quote.
+"""Run `sentinel tune` on a network on this machine, and print the private memory of each role beside its quote.
 
 All arguments go to `tune`. Private memory is what Linux calls Pss_Anon: the mapped base does not count, and processes
 that were forked from one another divide the pages that they share. A role is a program with its child processes.
@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 
 from lab.bench.programs import process_tree
-from lab.harness.network import SUBMITTER, LocalNetwork
+from lab.harness.network import SUBMITTER, LabNetwork
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.engine.memory import mapped_bytes, verifier_bytes, worker_bytes
 
@@ -52,9 +52,10 @@ def main() -> None:
     """Run one job of one stage to its result folder."""
     parser = argparse.ArgumentParser(description=__doc__, usage="%(prog)s MODEL DATA [OPTIONS OF TUNE]")
     _, tune_arguments = parser.parse_known_args()
-    with tempfile.TemporaryDirectory() as directory, LocalNetwork(Path(directory)) as network:
+    with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory)) as network:
         network.start_verifiers()
         network.start_worker("worker-1")
+        network.wait_until_listed()
         result = Path(directory, "result")
         arguments = [sys.executable, "-m", "sentinel_market", "tune", *tune_arguments, "--yes"]
         command = subprocess.Popen([*arguments, "--out", result], env=os.environ | network.get_environment(SUBMITTER))

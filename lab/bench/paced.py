@@ -14,6 +14,8 @@ from unittest import mock
 from torch import Tensor
 
 from sentinel_market.node.participant import open_participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.utils.settings import load_settings
@@ -47,12 +49,14 @@ def serve_paced(*, role: str, name: str, pace: float, coordinator: str, rpc: str
         return result
 
     settings = replace(load_settings(), coordinator=coordinator, rpc=(rpc,))
+    policy = JobPolicy(private_submitters=(ANY_SUBMITTER,))
     with open_participant(settings, name, settings.password.read() or "", devices=Devices()) as node:
         if role == "worker":
-            worker_service.serve(node, worker_service.WorkerOptions(slot=int(name.rpartition("-")[2])), PacedTrainer)
+            options = worker_service.WorkerOptions(slot=int(name.rpartition("-")[2]), policy=policy)
+            worker_service.serve(node, options, PacedTrainer)
         else:
             with mock.patch("verifier.checker.audit_claim", paced_audit):
-                verifier_service.serve(node)
+                verifier_service.serve(node, policy)
 
 
 def main() -> None:

@@ -17,9 +17,8 @@ import torch
 from lab.bench.link import Link
 from lab.bench.paced import STEP_MARK
 from lab.harness.corpus import standard_library
-from lab.harness.network import PASSWORD, SUBMITTER, LocalNetwork
+from lab.harness.network import PASSWORD, SUBMITTER, WITHOUT_FEES, LabNetwork
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.hosting.manifest_options import ManifestOptions
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.job_process import native_class
@@ -36,14 +35,14 @@ _ADAPTER_WIDTHS_PER_RANK = 20
 _MAX_RANK = 1024
 _SEQ_LEN = 8
 # Workers claim slots for one contact period after they have last heard of the verifier.
-_MANIFEST = ManifestOptions(contact_seconds=600, gas_price="0", storage_price="0")
+_OPTIONS = {**WITHOUT_FEES, "contact_seconds": 600}
 
 
 @dataclass(frozen=True)
 class RunningJob:
     """A posted job whose programs run. `links` has the link of each worker and of the verifier."""
 
-    network: LocalNetwork
+    network: LabNetwork
     job_id: str
     links: Mapping[str, Link]
 
@@ -149,7 +148,7 @@ def run_job(
         rounds=RoundsSection(steps=round_steps, checkpoint_steps=1000),
         compute_class=native_class(Devices(), threads=1),
     ).checked()
-    with tempfile.TemporaryDirectory() as directory, LocalNetwork(Path(directory), manifest=_MANIFEST) as network:
+    with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory), options=_OPTIONS) as network:
         links = {f"worker-{slot}": worker_link() for slot in range(stages * replicas)} | {VERIFIER: Link()}
         running = RunningJob(network, post_job(network, spec, data.to_bytes()), links)
 
@@ -171,7 +170,7 @@ def run_job(
         yield running
 
 
-def post_job(network: LocalNetwork, spec: JobSpec, data: bytes) -> str:
+def post_job(network: LabNetwork, spec: JobSpec, data: bytes) -> str:
     """Post a job that names all verifiers of a network without fees, at one base unit a step. Return its id."""
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
     with closing(ChainClient.connect(network.network, key=key)) as chain:

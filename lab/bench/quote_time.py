@@ -10,7 +10,6 @@ import json
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Any, Final
 from unittest import mock
 
 from lab.bench.link import Link
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 from sentinel_market.cli.main import cli
 from sentinel_market.node.job_process import RemoteStage
 from sentinel_market.node.measurement import measure_machine
@@ -65,7 +64,7 @@ def run_paced_worker(name: str, coordinator: str, rpc: str) -> None:
         mock.patch.object(RemoteStage, "run_microbatches", paced),
         mock.patch("sentinel_market.node.measurement.measure_machine", measure_paced),
     ):
-        cli.main(["run", "worker", name, "--min-pay", "0.1"])
+        cli.main(["run", "worker", name, "--private-for=*"])
 
 
 def measure(folder: Path, make_link: Callable[[], Link], options: Options) -> str:
@@ -75,19 +74,16 @@ def measure(folder: Path, make_link: Callable[[], Link], options: Options) -> st
     tokenizer.save_pretrained(folder / "model")
     (folder / "model" / "config.json").write_text(json.dumps(_CONFIG | {"vocab_size": len(tokenizer)}))
     rows = [{"prompt": f"What is {number} + 1?", "completion": f"It is {number + 1}."} for number in range(400)]
-    with LocalNetwork(folder / "network") as network:
+    with LabNetwork(folder / "network") as network:
         for name in (f"worker-{stage}" for stage in range(stages)):
             network.add_staked_party(name)
             urls = map(make_link().forward, (network.url, network.network.rpc[0]))
             network.start_program(name, ["lab.bench.quote_time", "--worker", name, *urls], num_peers=stages + 1)
         (verifier,) = network.verifier_names
-        command = ["sentinel_market", "run", "verifier", verifier, "--min-pay", "0.1"]
+        command = ["sentinel_market", "run", "verifier", verifier, "--private-for=*"]
         network.start_program(verifier, command, num_peers=stages + 1)
-        settings = replace(network.submitter_settings, network_file=folder / "shared.json")
-        with Client(settings=settings) as client:
-            while len(client.coordinator.get_listings()) < stages + 1:
-                network.require_alive()
-                time.sleep(1)
+        network.wait_until_listed()
+        with Client(settings=network.submitter_settings) as client:
             quote = client.quote(folder / "model", rows, options)
             start = time.monotonic()
             for _ in client.follow(client.tune(quote), 0.5):

@@ -23,7 +23,7 @@ import psutil
 
 from lab.bench.programs import VERIFIER, process_tree
 from lab.harness.hub import serve_hub
-from lab.harness.network import OWNER, SUBMITTER, LocalNetwork
+from lab.harness.network import SUBMITTER, LabNetwork
 from lab.harness.tables import print_table
 from sentinel_market.submitter.receipt import ResultReceipt, read_receipt
 from sentinel_market.train.models.layout import get_stage_parameters
@@ -66,19 +66,19 @@ def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[R
     with (
         serve_hub(folder / "model", count_download) as url,
         patch.dict(os.environ, HF_ENDPOINT=url, HF_HOME=str(folder / "huggingface"), HF_HUB_OFFLINE="0"),
-        LocalNetwork(folder / "network") as network,
+        LabNetwork(folder / "network") as network,
     ):
 
         def start(name: str, *command: str) -> None:
             environment = {"XDG_CACHE_HOME": str(folder / "caches" / name)}
             network.start_program(name, ["sentinel_market", *command], environment=environment)
 
-        only_public = ("--private-for", network.identities[OWNER].account)
-        start(VERIFIER, "run", "verifier", VERIFIER, *only_public)
+        start(VERIFIER, "run", "verifier", VERIFIER)
         for stage in range(stages):
             name = f"worker-{stage}"
             network.add_staked_party(name)
-            start(name, "run", "worker", name, "--slot", str(stage), *only_public)
+            start(name, "run", "worker", name, "--slot", str(stage))
+        network.wait_until_listed()
         options = ("--stages", str(stages), "--audit", "all", "--yes", "--out", str(folder / "result"))
         start(SUBMITTER, "tune", "stand-in/model", *tune_arguments, *options)
         _watch_memory(network, usage)
@@ -87,7 +87,7 @@ def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[R
     return read_receipt(folder / "result"), usage
 
 
-def _watch_memory(network: LocalNetwork, usage: dict[str, Usage]) -> None:
+def _watch_memory(network: LabNetwork, usage: dict[str, Usage]) -> None:
     """Note the peaks, and print the submitter's output, until the submitter has ended."""
     with network.get_log_file(SUBMITTER).open() as log:
         while network.exit_code(SUBMITTER) is None:

@@ -163,7 +163,7 @@ class Scenario:
 
     def read_schema(self) -> str:
         """Return the revision of the coordinator's database."""
-        file = self._folder / "operator/.sentinel/shared-network/coordinator/coordinator.sqlite3"
+        file = self._folder / "operator/.sentinel/network/coordinator/coordinator.sqlite3"
         with closing(sqlite3.connect(file)) as database:
             return str(database.execute("SELECT version_num FROM alembic_version").fetchone()[0])
 

@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
 from sentinel_market.submitter.history import JobHistory
 
@@ -26,7 +26,7 @@ class KilledProcess:
 class Outage:
     """Kills both at once. The worker restarts after a second, and the verifier after a round has ended without it."""
 
-    def __init__(self, network: LocalNetwork, worker: str, verifier: str) -> None:
+    def __init__(self, network: LabNetwork, worker: str, verifier: str) -> None:
         self._network = network
         self._worker = worker
         self._verifier = verifier

@@ -70,7 +70,6 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
     steps = 32
     return Options(
-        device="cpu",
         seed=seed,
         held_out=str(DATA / "held_out.jsonl"),
         stages=NUM_STAGES,
@@ -84,5 +83,13 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         num_audits=0,  # This leaves the one random audit that each slot gets in each round.
         eval_steps=steps,
         eval_sequences=12,
-        timeout_seconds=600,  # All parties share one machine, which may be slow.
+        # The quote would choose these three from measured speeds, so that runs with one seed could differ.
+        compute_class="native",
+        bits=8,
+        activation_bits=8,
+        # The honest workers measure a machine that is busy with the job. So they seem slow, and ask for more.
+        highest_price="0.01",
+        auction_seconds=60,
+        step_seconds=120,
+        timeout_seconds=600,
     )

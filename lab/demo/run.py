@@ -26,12 +26,11 @@ from lab.demo.plan import (
 )
 from lab.demo.report import write_report
 from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names, read_summary
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_answers, show_result
 from sentinel_market.cli.output import format_table
 from sentinel_market.cli.tuning import quote_or_advise
-from sentinel_market.network.hosting.manifest_options import ManifestOptions
 from sentinel_market.node.evidence import pull_evidence
 from sentinel_market.submitter import Client, JobProgress
 from sentinel_market.submitter.history import JobHistory
@@ -42,7 +41,6 @@ from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically
 
 _POLL_SECONDS: Final = 2.0
-_CHAIN_POLL_SECONDS: Final = 0.5
 _RULING_SECONDS: Final = 600
 """After the job's end, the demo waits at most this long for reports that are still open."""
 _NUM_REQUESTS: Final = 40
@@ -70,15 +68,12 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
     plan = plan_demo(seed)
     model_folder = folder / "model"
     print_line(context, "Starting a network on this machine ...")
-    network = LocalNetwork(
-        folder,
-        verifiers=NUM_VERIFIERS,
-        workers=NUM_STAGES,
-        funds=parse_amount(FUNDS),
-        manifest=ManifestOptions(),
-        poll_seconds=_CHAIN_POLL_SECONDS,
+    network = LabNetwork(
+        folder, verifiers=NUM_VERIFIERS, workers=NUM_STAGES, funds=parse_amount(FUNDS), min_pay=None, options={}
     )
     with network, Client(settings=network.submitter_settings) as client:
+        print_line(context, "Workers and verifiers measure this machine and list their prices ...")
+        _start_first_parties(network, plan)
         if offline:
             print_line(context, "Offline: a tiny model from random weights is trained. It will not be useful.")
         options = job_options(seed, network.verifier_accounts)
@@ -118,15 +113,19 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
     print_line(context, "The chain confirms it: both cheats are slashed, nobody else, and all are paid.")
 
 
-def _run_job(
-    context: CommandContext, network: LocalNetwork, client: Client, *, number: int, plan: DemoPlan, outage: Outage
-) -> JobHistory:
-    """Start all parties, and follow the job until it has ended and no report is open."""
+def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
+    """Start the verifiers and the cheats, and wait for their listings, on which the quote is based."""
     network.start_verifiers()
     for cheat in plan.cheats:
         options = ["--slot", str(cheat.slot), "--attack", str(cheat.attack), "--from-step", str(cheat.first_false_step)]
         network.start_worker(cheat.name, options=options, program=("lab", "worker", "start"))
+    network.wait_until_listed()
 
+
+def _run_job(
+    context: CommandContext, network: LabNetwork, client: Client, *, number: int, plan: DemoPlan, outage: Outage
+) -> JobHistory:
+    """Follow the job until it has ended and no report is open. Start a slot's honest worker once a cheat holds it."""
     printer = ProgressPrinter(context)
     waiting = list(plan.honest_workers)
     for progress in client.follow(number, _POLL_SECONDS):
@@ -149,18 +148,18 @@ def _run_job(
         time.sleep(_POLL_SECONDS)
 
 
-def _require_alive(network: LocalNetwork, history: JobHistory) -> None:
+def _require_alive(network: LabNetwork, history: JobHistory) -> None:
     """Raise FatalError if a program has failed. That of a reported cheat may, because it ends when it is banned."""
     names = get_party_names(network)
     network.require_alive(except_for=[names[history.leases[case.report.accused].worker] for case in history.cases])
 
 
-def _have_all_been_paid(network: LocalNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
+def _have_all_been_paid(network: LabNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
     paid = {history.leases[work.worker].worker for record in history.records for work in record.work}
     return {worker.name for worker in workers} <= {get_party_names(network)[account] for account in paid}
 
 
-def _describe_progress(network: LocalNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
+def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
     """Return the progress with the demo's events, and with recorded steps only, because a cheat's are rolled back."""
     notes = describe_events(history, get_party_names(network))
     step = history.job.recorded_steps

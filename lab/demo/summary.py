@@ -10,7 +10,7 @@ from pydantic import BaseModel, PlainSerializer
 from lab.demo.events import find_slashes
 from lab.demo.outage import KilledProcess
 from lab.demo.plan import DemoPlan, WorkerPlan
-from lab.harness.network import SUBMITTER, LocalNetwork
+from lab.harness.network import SUBMITTER, LabNetwork
 from sentinel_market.protocol.messages import Cause
 from sentinel_market.submitter.history import JobHistory
 
@@ -102,13 +102,13 @@ class Summary(BaseModel):
     result: str
 
 
-def get_party_names(network: LocalNetwork) -> dict[str, str]:
+def get_party_names(network: LabNetwork) -> dict[str, str]:
     """Return the name of each account."""
     return {identity.account: name for name, identity in network.identities.items()}
 
 
 def read_summary(
-    network: LocalNetwork,
+    network: LabNetwork,
     history: JobHistory,
     plan: DemoPlan,
     *,
@@ -186,7 +186,7 @@ def find_failures(summary: Summary) -> list[str]:
 class _BalanceReader:
     """Reads all balances at one block. Programs withdraw at any time, so mixing blocks could count money twice."""
 
-    def __init__(self, network: LocalNetwork) -> None:
+    def __init__(self, network: LabNetwork) -> None:
         self.network = network
         self.block = network.reader.block_number()
 

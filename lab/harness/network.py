@@ -1,8 +1,8 @@
 """A network whose processes the caller controls, for the demo, the benchmarks and the tests.
 
-It has a Hardhat chain, a coordinator and *parties*: an owner, a submitter, verifiers and workers. Each party has its
-own folder (its *home*), and an identity: a funded account, and a hot key that signs its work. The submitter is the
-calling process. Each other party runs as a child process, which the caller can stop, kill and restart.
+It starts a Hardhat node, and runs the code of `sentinel network up --rpc` on it. Then it adds *parties*: a submitter,
+verifiers and workers, each with its own home and a funded identity. The submitter is the calling process. The others
+are child processes, which the caller can stop, kill and restart.
 """
 
 from __future__ import annotations
@@ -11,61 +11,52 @@ import signal
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
+from lab.harness.hardhat import start_hardhat_node
+from lab.harness.local_chain import LocalChain
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.hosting.manifest_options import ManifestOptions
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.hosting.bootstrap import OPERATOR
+from sentinel_market.network.hosting.folder import NetworkFolder
+from sentinel_market.network.hosting.launch import run_network
+from sentinel_market.network.hosting.options import TEST_TOKEN
 from sentinel_market.network.keys.keystore import Identity, Keystore
-from sentinel_market.network.testnet.hardhat import start_hardhat_node
-from sentinel_market.network.testnet.local_chain import POLL_SECONDS, LocalChain
+from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.process import HOST, find_free_port
-from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import FatalError
-from sentinel_market.utils.ports import require_free_port
 from sentinel_market.utils.settings import PasswordSource, Settings, environment_without_settings
 from sentinel_market.utils.startup import with_deterministic_settings
 from sentinel_market.utils.supervisor import Program, Supervisor, describe_log
 
 SUBMITTER: Final = "submitter"
 COORDINATOR: Final = "coordinator"
-OWNER: Final = "owner"
-_WORKER_PROGRAM: Final = ("sentinel_market", "run", "worker")
-PASSWORD: Final = "local"
+PASSWORD: Final = "lab"
 """The password of all keys. It is not secret, because they hold only test money."""
-DEFAULT_FUNDS: Final = 1_000_000 * 10**TEST_CURRENCY.decimals
-"""The submitter's money, and the stake of each worker."""
-_WITHOUT_FEES: Final = ManifestOptions(gas_price="0", storage_price="0")
-_PRELOAD: Final = "lab.harness.preload"
-_START_SECONDS: Final = 120.0
+WITHOUT_FEES: Final = {"gas_price": "0", "storage_price": "0"}
+_WORKER_PROGRAM: Final = ("sentinel_market", "run", "worker")
 
 
-class LocalNetwork:
+class LabNetwork:
     """A context manager that starts the chain and the coordinator, and stops all processes at its end.
 
-    Parties have names: `owner`, `submitter`, `verifier-1` and so on, and those given to `start_worker`.
-
     Args:
-        directory: A folder that no earlier network has used.
+        directory: The operator's home, which no earlier network has used.
         verifiers: How many verifiers get keys and are admitted. `start_verifiers` runs them.
-        workers: How many workers will compute at the same time. They share the cores, and so do the verifiers.
+        workers: How many workers will compute at the same time. Each program takes such a share of the cores.
         funds: The submitter's money and the stake of each worker, in base units.
-        manifest: The contact period and the prices. By default gas and storage are free.
-        min_hold_period: The seconds after a claim in which a worker cannot leave.
-        poll_seconds: The time between two polls of the chain by a busy party.
-        countersignatures: How many other verifiers must confirm a report.
-        owner: The account that admits and removes verifiers. By default it is that of the party `owner`.
-        port, rpc_port: The ports of the coordinator and of the chain. By default they are free ones.
-        log_dir: The folder of the logs. The default is `directory/logs`.
+        min_pay: The `--min-pay` of workers and verifiers. With None they ask for the usual price of this machine.
+        options: Further options of `sentinel network up`, as fields of `ShareOptions`.
 
     Attributes:
-        network: The addresses of the chain and the contracts.
-        chain: The test controls of the Hardhat node, for example to move its clock.
-        reader: A client that reads the chain.
+        identities: The identity of each party: `submitter`, `verifier-1` and so on, and the workers.
+        network: The manifest, with the URLs of the Hardhat node and of the coordinator.
         url: The coordinator's address. It also serves the web page.
-        supervisor: The parent of the parties' processes.
+        chain: The test controls of the Hardhat node.
+        reader: A client that reads the chain.
     """
 
     def __init__(
@@ -74,44 +65,30 @@ class LocalNetwork:
         *,
         verifiers: int = 1,
         workers: int = 1,
-        funds: int = DEFAULT_FUNDS,
-        manifest: ManifestOptions = _WITHOUT_FEES,
-        min_hold_period: int = 1,
-        poll_seconds: float = POLL_SECONDS,
-        countersignatures: int = 1,
-        owner: str | None = None,
-        port: int | None = None,
-        rpc_port: int | None = None,
-        log_dir: Path | None = None,
+        funds: int = 1_000_000 * 10**TEST_CURRENCY.decimals,
+        min_pay: str | None = "0",
+        options: Mapping[str, Any] = WITHOUT_FEES,
     ) -> None:
         self.directory = directory.absolute()
         self.verifier_names = tuple(f"verifier-{number + 1}" for number in range(verifiers))
         self.identities: dict[str, Identity] = {}
         self.funds = funds
+        self._operator = Settings(
+            home=self.directory, network_file=self.directory / "network.json", password=PasswordSource(value=PASSWORD)
+        )
+        self.folder = NetworkFolder.in_home(self._operator)
         self._num_workers = workers
-        self._manifest = manifest
-        self._min_hold_period = min_hold_period
-        self._poll_seconds = poll_seconds
-        self._countersignatures = countersignatures
-        self._owner = owner
-        self._port = port
-        self._rpc_port = rpc_port
-        self._log_dir = log_dir or self.directory / "logs"
-        self._cleanup = ExitStack()
+        self._role_flags = ["--device=cpu", f"--private-for={ANY_SUBMITTER}"]
+        self._role_flags += [] if min_pay is None else [f"--min-pay={min_pay}"]
+        self._options = options
 
     def __enter__(self) -> Self:
-        try:
-            self._start()
-        except BaseException:
-            self.close()
-            raise
+        with ExitStack() as cleanup:
+            self._start(cleanup)
+            self._cleanup = cleanup.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Stop all processes, and wait until they are gone. The folder stays."""
         self._cleanup.close()
 
     @property
@@ -125,12 +102,9 @@ class LocalNetwork:
         return tuple(sorted((self.identities[name].account for name in self.verifier_names), key=str.lower))
 
     def get_settings(self, name: str) -> Settings:
-        """Return the settings with which a party runs."""
-        return Settings(
-            home=self.directory / "homes" / name,
-            network_file=self.directory / "network.json",
-            password=PasswordSource(value=PASSWORD),
-        )
+        """Return the settings of a party. It reaches the chain directly, like a member that has its own node."""
+        home = self.directory / "homes" / name
+        return Settings(home=home, network_file=self.folder.coordinator_file, password=self._operator.password)
 
     def get_environment(self, name: str) -> dict[str, str]:
         """Return the variables that give a command the settings of a party."""
@@ -143,33 +117,23 @@ class LocalNetwork:
 
     def get_log_file(self, name: str) -> Path:
         """Return the file with all output of a party's processes."""
-        return self._log_dir / f"{name}.log"
-
-    def start_verifiers(self, *, device: str = "cpu", share_cores: bool = True) -> None:
-        """Start all verifiers. Without `share_cores`, each is in the compute class of a worker started by hand."""
-        for name in self.verifier_names:
-            command = ["sentinel_market", "run", "verifier", name, "--device", device]
-            self.start_program(name, command, num_peers=len(self.verifier_names) if share_cores else 1)
-
-    def start_worker(
-        self, name: str, *, device: str = "cpu", options: Sequence[str] = (), program: Sequence[str] = _WORKER_PROGRAM
-    ) -> None:
-        """Give a worker keys and stake if it has none, and run `python -m PROGRAM NAME OPTIONS`."""
-        if name not in self.identities:
-            self.add_staked_party(name)
-        command = [*program, name, "--device", device, *options]
-        self.start_program(name, command, num_peers=self._num_workers)
+        return self.directory / "logs" / f"{name}.log"
 
     def add_staked_party(self, name: str) -> None:
         """Make an identity with gas, stake and a registered hot key."""
         self._create_identity(name)
         self._fund(name, stake=self.funds)
 
-    def add_verifier(self, name: str) -> None:
-        """Make an identity with gas and a registered hot key, and admit it."""
-        self._create_identity(name)
-        self._fund(name)
-        self.chain.admit(self.network, self.identities[name].account)
+    def start_verifiers(self) -> None:
+        """Run `sentinel run verifier` for each verifier."""
+        for name in self.verifier_names:
+            command = ["sentinel_market", "run", "verifier", name, *self._role_flags]
+            self.start_program(name, command, num_peers=self._num_workers)
+
+    def start_worker(self, name: str, *, options: Sequence[str] = (), program: Sequence[str] = _WORKER_PROGRAM) -> None:
+        """Give a new worker keys and stake, and run `python -m PROGRAM NAME OPTIONS`."""
+        self.add_staked_party(name)
+        self.start_program(name, [*program, name, *self._role_flags, *options], num_peers=self._num_workers)
 
     def start_program(
         self, name: str, command: Sequence[str], *, num_peers: int = 1, environment: Mapping[str, str] | None = None
@@ -177,80 +141,69 @@ class LocalNetwork:
         """Run `python -m COMMAND` with a party's settings. `Program` describes the other arguments."""
         environment = {**self.get_environment(name), **(environment or {})}
         program = Program(command=command, environment=environment, log=self.get_log_file(name), num_peers=num_peers)
-        self.supervisor.start(name, program)
+        self._parties.start(name, program)
+
+    def wait_until_listed(self) -> None:
+        """Wait until all parties that were started have measured the machine and are online, as a quote needs."""
+        accounts = {self.identities[name].account for name in self._parties.pids()}
+        with closing(connect_coordinator(self.reader)) as coordinator:
+            while not accounts <= {listing.account for listing in coordinator.get_listings()}:
+                self.require_alive()
+                time.sleep(0.5)
 
     def kill(self, name: str) -> None:
         """End a party's process as a crash does, and wait until it is gone. `coordinator` is a name too."""
-        self.supervisor.stop(name, signal.SIGKILL)
-
-    def stop(self, name: str) -> None:
-        """End a party's process as Ctrl-C does, and wait until it is gone."""
-        self.supervisor.stop(name)
+        self._find_supervisor(name).stop(name, signal.SIGKILL)
 
     def restart(self, name: str) -> None:
-        """Run the command of a killed or stopped party again."""
-        self.supervisor.restart(name)
-
-    def pids(self) -> dict[str, int]:
-        """Return the process id of the chain, and of each party's newest process."""
-        return {"chain": self._node.pid} | self.supervisor.pids()
+        """Run the command of a killed party again."""
+        self._find_supervisor(name).restart(name)
 
     def exit_code(self, name: str) -> int | None:
         """Return None while a party's process runs. Death by signal N gives -N."""
-        return self.supervisor.exit_code(name)
+        return self._find_supervisor(name).exit_code(name)
+
+    def pids(self) -> dict[str, int]:
+        """Return the process id of the chain, of the coordinator, and of each party's newest process."""
+        return {"chain": self._node.pid} | self._hosted.pids() | self._parties.pids()
 
     def require_alive(self, *, except_for: Collection[str] = ()) -> None:
-        """Raise FatalError, with the end of its log, if a process has failed that nobody killed or stopped."""
-        self._require_chain()
-        self.supervisor.require_alive(except_for=except_for)
-
-    def keep_alive(self) -> None:
-        """Restart the parties that have ended. Raises FatalError if the chain has stopped."""
-        self._require_chain()
-        self.supervisor.restart_ended()
-
-    def _require_chain(self) -> None:
+        """Raise FatalError, with the end of its log, if a process has failed that nobody killed."""
         if not self._node.alive():
-            raise FatalError(f"the local chain has stopped. {describe_log(self.get_log_file('chain'))}")
+            raise FatalError(f"the chain has stopped. {describe_log(self.get_log_file('chain'))}")
+        self._hosted.require_alive()
+        self._parties.require_alive(except_for=except_for)
 
-    def _start(self) -> None:
-        """Start the chain, deploy the contracts, fund the accounts, and start the coordinator."""
+    def _find_supervisor(self, name: str) -> Supervisor:
+        return self._parties if name in self._parties.pids() else self._hosted
+
+    def _start(self, cleanup: ExitStack) -> None:
+        """Start the chain and the network, and fund the parties. Their fork server loads torch in the meantime."""
         environment = with_deterministic_settings(environment_without_settings())
         environment.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
         environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # Large tensors then take few page faults.
         environment.setdefault("TORCH_COMPILE_DISABLE", "1")  # Compiling would take longer than the lab's jobs.
-        supervisor = Supervisor(self.get_log_file("fork-server"), environment, preload=_PRELOAD)
-        self.supervisor = self._cleanup.enter_context(closing(supervisor))
-        rpc_port = self._rpc_port or find_free_port()
-        self._node = self._cleanup.enter_context(start_hardhat_node(rpc_port, self.get_log_file("chain")))
-        self._cleanup.callback(supervisor.close)  # The parties must stop before their chain does.
+        self._parties = Supervisor(self.get_log_file("fork-server"), environment, preload="lab.harness.preload")
+        cleanup.callback(self._parties.close)
 
-        for name in (OWNER, SUBMITTER):
+        rpc_port = find_free_port()
+        self._node = cleanup.enter_context(start_hardhat_node(rpc_port, self.get_log_file("chain")))
+        rpc = (f"http://{HOST}:{rpc_port}",)
+        self.chain = LocalChain(rpc)
+        self.chain.give_gas(self.folder.keystore.create(OPERATOR, PASSWORD, light=True).account)
+        for name in (SUBMITTER, *self.verifier_names):
             self._create_identity(name)
-        port = self._port or find_free_port()
-        require_free_port(HOST, port, name="the coordinator", option="--port")
-        self.url = f"http://{HOST}:{port}"
-        self.chain = LocalChain([f"http://{HOST}:{rpc_port}"])
-        owner = self._owner or self.identities[OWNER].account
-        self.chain.give_gas(owner)
-        network = self.chain.deploy(
-            coordinator=self.url,
-            owner=owner,
-            countersignatures=self._countersignatures,
-            min_hold_period=self._min_hold_period,
-        )
-        self.network = replace(self._manifest.apply(network), poll_seconds=self._poll_seconds)
-        self.network.save(self.submitter_settings.network_file)
-        self.reader = self._cleanup.enter_context(closing(ChainClient.connect(self.network)))
+        options = {"rpc": rpc, "token": TEST_TOKEN, "confirmations": 0, "port": find_free_port(), "min_stake": "1"}
+        options |= {"verifier": self.verifier_accounts, **self._options}
+        self._hosted = cleanup.enter_context(run_network(self._operator, None, options)).supervisor
+        cleanup.callback(self._parties.close)  # The parties must stop before their coordinator and their chain do.
 
+        self.network = load_network(self.folder.coordinator_file)
+        self.url = self.network.require_coordinator()
+        self.reader = cleanup.enter_context(closing(ChainClient.connect(self.network)))
         self._fund(SUBMITTER, money=self.funds)
         for name in self.verifier_names:
-            self.add_verifier(name)
-
-        storage = self.get_settings(COORDINATOR).home / "storage"
-        options = ["--host", HOST, "--port", str(port), "--dir", str(storage)]
-        self.start_program(COORDINATOR, ["sentinel_market", "run", "coordinator", *options])
-        self._wait_for_coordinator()
+            self._fund(name)
 
     def _create_identity(self, name: str) -> None:
         self.identities[name] = Keystore(self.get_settings(name).keys_dir).create(name, PASSWORD, light=True)
@@ -265,12 +218,3 @@ class LocalNetwork:
             if stake:
                 client.vault.deposit(stake)
             client.vault.set_hot_key(identity.hot, stake)
-
-    def _wait_for_coordinator(self) -> None:
-        deadline = time.monotonic() + _START_SECONDS
-        while time.monotonic() < deadline:
-            self.require_alive()
-            if coordinator_answers(self.url):
-                return
-            time.sleep(0.1)
-        raise FatalError(f"the local coordinator did not start. {describe_log(self.get_log_file(COORDINATOR))}")

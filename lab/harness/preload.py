@@ -1,4 +1,4 @@
-"""The module that the fork server of a local network imports. Its children then have torch loaded already.
+"""The module that the fork server of a `LabNetwork` imports. Its children then have torch loaded already.
 
 So they start at once, and share the memory of their libraries. See `utils.supervisor.Supervisor`.
 """

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.network import PASSWORD, LocalNetwork
+from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.blobs import read_checkpoints
@@ -31,7 +31,7 @@ def on_a_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
     byte_tokenizer().save_pretrained(write_model(tmp_path / "base"))
     write_rows(tmp_path / "chats.jsonl", chat_rows(60))
     write_rows(tmp_path / "pairs.jsonl", PAIRS)
-    with LocalNetwork(tmp_path / "network") as network:
+    with LabNetwork(tmp_path / "network") as network:
         monkeypatch.setenv("SENTINEL_HOME", str(network.submitter_settings.home))
         monkeypatch.setenv("SENTINEL_NETWORK", str(network.submitter_settings.network_file))
         monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from transformers import AutoConfig
 
 from examples import experts
-from lab.harness.network import PASSWORD, LocalNetwork
+from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import find_changes
@@ -137,7 +137,7 @@ def test_experts_on_this_machine() -> None:
 
 @pytest.mark.usefixtures("two_tasks")
 def test_experts_on_a_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with LocalNetwork(tmp_path / "network") as network:
+    with LabNetwork(tmp_path / "network") as network:
         settings = network.submitter_settings
         monkeypatch.setenv("SENTINEL_HOME", str(settings.home))
         monkeypatch.setenv("SENTINEL_NETWORK", str(settings.network_file))

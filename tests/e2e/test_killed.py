@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from lab.bench.programs import post_job
-from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LocalNetwork
+from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import RoundsSection
@@ -50,7 +50,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     rounds = RoundsSection(steps=4, checkpoint_steps=12)
     spec = make_spec(model, steps=60, stages=stages, replicas=replicas, audit="all", rounds=rounds)
 
-    with LocalNetwork(tmp_path / "network", verifiers=3, poll_seconds=0.25) as network:
+    with LabNetwork(tmp_path / "network", verifiers=3, poll_seconds=0.25) as network:
         market = network.reader.market
         job_id = post_job(network, spec, chats().to_bytes())
 

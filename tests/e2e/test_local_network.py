@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 from sentinel_market.utils.errors import FatalError
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
@@ -43,17 +43,17 @@ if __name__ == "__main__":
 SCRIPT_WITHOUT_GUARD = """
 import sys
 from pathlib import Path
-from lab.harness.network import LocalNetwork
+from lab.harness.network import LabNetwork
 
 with open("runs.txt", "a") as runs:
     runs.write("run\\n")
-with LocalNetwork(Path("network")) as network:
+with LabNetwork(Path("network")) as network:
     network.require_alive()
 """
 
 
 @pytest.fixture(scope="module")
-def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNetwork]:
+def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabNetwork]:
     folder = tmp_path_factory.mktemp("network")
     (folder / "probe.py").write_text(PROBE)
     with pytest.MonkeyPatch.context() as patch:
@@ -61,11 +61,11 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNetwork]:
         patch.setenv("OMP_NUM_THREADS", "2")
         patch.setenv("MKL_DYNAMIC", "FALSE")
         patch.setenv("SENTINEL_PASSWORD_FILE", "/the/user's/own/password")
-        with LocalNetwork(folder) as network:
+        with LabNetwork(folder) as network:
             yield network
 
 
-def read_facts(network: LocalNetwork, name: str, *, start: int = 1) -> dict[str, object]:
+def read_facts(network: LabNetwork, name: str, *, start: int = 1) -> dict[str, object]:
     """Wait for the line that the probe prints in its first or a later start."""
     log = network.get_log_file(name)
     while len(lines := re.findall(r"^\{.*\}$", log.read_text(), re.MULTILINE)) < start:
@@ -84,7 +84,7 @@ def is_running(pid: object) -> bool:
 
 @pytest.mark.parametrize(("num_peers", "num_threads"), [(1, 2), (3, 1)])
 def test_a_child_has_torch_its_share_of_the_cores_and_only_its_own_settings(
-    network: LocalNetwork, num_peers: int, num_threads: int
+    network: LabNetwork, num_peers: int, num_threads: int
 ) -> None:
     name = f"peer-of-{num_peers}"
     network.start_program(name, ["probe", "wait"], num_peers=num_peers)
@@ -94,7 +94,7 @@ def test_a_child_has_torch_its_share_of_the_cores_and_only_its_own_settings(
     assert "SENTINEL_PASSWORD_FILE" not in facts
 
 
-def test_a_killed_child_takes_its_children_along_and_can_start_again(network: LocalNetwork) -> None:
+def test_a_killed_child_takes_its_children_along_and_can_start_again(network: LabNetwork) -> None:
     network.start_program("victim", ["probe", "wait"])
     grandchild = read_facts(network, "victim")["grandchild"]
     network.kill("victim")
@@ -106,7 +106,7 @@ def test_a_killed_child_takes_its_children_along_and_can_start_again(network: Lo
     assert read_facts(network, "victim", start=2)["grandchild"] != grandchild
 
 
-def test_a_child_that_fails_is_named_with_the_end_of_its_log(network: LocalNetwork) -> None:
+def test_a_child_that_fails_is_named_with_the_end_of_its_log(network: LabNetwork) -> None:
     network.start_program("unlucky", ["probe", "fail"])
     while network.exit_code("unlucky") is None:
         time.sleep(0.1)

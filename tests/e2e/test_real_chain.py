@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from lab.harness.local_chain import LocalChain
 from sentinel_market.network.chain.abis import encode_creation
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.anvil import find_anvil
-from sentinel_market.network.testnet.local_chain import LocalChain
 from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port, wait_until_ready
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.ports import port_error

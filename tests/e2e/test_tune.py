@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from lab.bench.peft_loop import PeftLoop
 from lab.demo.plan import DATA, MODEL
-from lab.harness.network import PASSWORD, LocalNetwork
+from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.cli.main import cli
 from sentinel_market.submitter import Client, Quote, read_options
 from sentinel_market.submitter.receipt import read_receipt
@@ -112,7 +112,7 @@ def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
 
 
 def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with LocalNetwork(tmp_path / "network") as network:
+    with LabNetwork(tmp_path / "network") as network:
         settings, account = network.submitter_settings, network.identities["submitter"].account
         monkeypatch.setenv("SENTINEL_HOME", str(settings.home))
         monkeypatch.setenv("SENTINEL_NETWORK", str(settings.network_file))

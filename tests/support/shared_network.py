@@ -13,8 +13,8 @@ from pathlib import Path
 
 import psutil
 
+from lab.harness.local_chain import LocalChain
 from sentinel_market.network.manifest import Network, load_network
-from sentinel_market.network.testnet.local_chain import LocalChain
 from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.utils.settings import environment_without_settings
 

@@ -22,7 +22,7 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.testnet.local_chain import GAS_GIFT_WEI, LocalChain
+from sentinel_market.network.testnet.minter import GAS_GIFT_WEI, Minter
 from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.utils.errors import ChainMismatchError, TransactionRejectedError
@@ -91,7 +91,7 @@ class Faucet:
 
     def _fund(self, keys_low_on_gas: Sequence[str], amounts: dict[str, int]) -> None:
         try:
-            self._local_chain.fund(self._chain.network, gas=keys_low_on_gas, amounts=amounts)
+            self._minter.fund(self._chain.network, gas=keys_low_on_gas, amounts=amounts)
         except TransactionRejectedError:
             raise HTTPException(
                 422, "the chain refuses a payment to these addresses; name those of your keys"
@@ -101,8 +101,8 @@ class Faucet:
             raise HTTPException(503, "the faucet does not work on this chain; tell the operator") from None
 
     @cached_property
-    def _local_chain(self) -> LocalChain:
-        return LocalChain(self._chain.network.rpc)
+    def _minter(self) -> Minter:
+        return Minter(self._chain.network.rpc)
 
 
 def _build_refusal(reason: str, *, since: float) -> HTTPException:

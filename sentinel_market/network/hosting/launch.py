@@ -30,7 +30,7 @@ from sentinel_market.network.hosting.options import ShareOptions, public_url, re
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.testnet.anvil import Anvil
-from sentinel_market.network.testnet.local_chain import POLL_SECONDS, LocalChain
+from sentinel_market.network.testnet.minter import Minter
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import Domain
@@ -46,6 +46,7 @@ _TICK_SECONDS: Final = 0.25
 _START_SECONDS: Final = 300
 """The startup timeout of each program."""
 _FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
+_TEST_CHAIN_POLL_SECONDS: Final = 1.0
 _PORT_SECONDS: Final = 5.0
 """After kill -9, the earlier run's coordinator may keep its port for this long."""
 _STORAGE_VARIABLES: Final = ("AWS_", "PG")
@@ -232,13 +233,14 @@ def _prepare_chain(
         network = replace(load_network(folder.coordinator_file), rpc=rpc)
     else:
         if anvil is not None:
+            minter = Minter(rpc)
             for identity in bootstrapper.identities.values():
-                LocalChain(rpc).give_gas(identity.account)
-                LocalChain(rpc).give_gas(identity.hot)
+                minter.give_gas(identity.account)
+                minter.give_gas(identity.hot)
         plan = TransactionPlan(None)
         network = replace(bootstrapper.deploy(plan), certificate=pin)
         if anvil is not None:
-            network = replace(network, faucet=True, poll_seconds=POLL_SECONDS)
+            network = replace(network, faucet=True, poll_seconds=_TEST_CHAIN_POLL_SECONDS)
             anvil.save()
         # Only starting the programs tests the excluded options, so `run_network` stores those afterwards.
         write_atomically(

@@ -1,7 +1,6 @@
-"""Local test chains.
+"""The test chain of `sentinel network up`.
 
-- `hardhat.py` starts an ephemeral chain for local networks and tests.
-- `anvil.py` runs the persistent chain of a shared test network.
-- `local_chain.py` deploys the contracts on either, funds accounts and advances the clock. Start reading there.
+- `anvil.py` runs it, and keeps its state. Start reading there.
+- `minter.py` funds accounts on it, for the faucet and for the operator.
 - `process.py` ensures that no node outlives the program that started it.
 """

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from lab.harness.local_chain import LocalChain
 from sentinel_market.cli.reference import list_commands
 from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.manifest import load_network
-from sentinel_market.network.testnet.local_chain import LocalChain
 from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.utils.settings import environment_without_settings
 from tests.support.command_line import PASSWORD

@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from lab.bench.programs import post_job
-from lab.harness.network import PASSWORD, LocalNetwork
+from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.node.job_process import native_class
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.train.compute.device import Devices
@@ -37,13 +37,13 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> ModelSection:
 
 
 @pytest.fixture
-def network(tmp_path: Path) -> Iterator[LocalNetwork]:
-    with LocalNetwork(tmp_path / "network", verifiers=1, poll_seconds=0.25) as network:
+def network(tmp_path: Path) -> Iterator[LabNetwork]:
+    with LabNetwork(tmp_path / "network", verifiers=1, poll_seconds=0.25) as network:
         network.add_staked_party(NAME)
         yield network
 
 
-def wait_until(network: LocalNetwork, condition: Callable[[], object]) -> None:
+def wait_until(network: LabNetwork, condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 240
     while not condition():
         network.require_alive()
@@ -52,7 +52,7 @@ def wait_until(network: LocalNetwork, condition: Callable[[], object]) -> None:
 
 
 @contextmanager
-def torchrun(network: LocalNetwork, *options: str, program: str = "worker", name: str = NAME) -> Iterator[psutil.Popen]:
+def torchrun(network: LabNetwork, *options: str, program: str = "worker", name: str = NAME) -> Iterator[psutil.Popen]:
     """Start the worker on a terminal, and type the password. Return torchrun."""
     settings, log = network.get_settings(name), network.get_log_file(name)
     environment = {"SENTINEL_HOME": str(settings.home), "SENTINEL_NETWORK": str(settings.network_file)}
@@ -80,7 +80,7 @@ def kill_tree(root: psutil.Process) -> None:
             process.kill()
 
 
-def post(network: LocalNetwork, model: ModelSection, **settings: Any) -> Callable[[], Job]:
+def post(network: LabNetwork, model: ModelSection, **settings: Any) -> Callable[[], Job]:
     """Post a job of three microbatches a step, and return the function that reads it."""
     settings = {"audit": "all", "batch_size": 3, "microbatch_size": 1} | settings
     job_id = post_job(network, make_spec(model, **settings), chats().to_bytes())
@@ -93,19 +93,19 @@ def find_ranks(launcher: psutil.Popen) -> list[psutil.Process]:
     return [process for process in processes if Path(f"/proc/{process.pid}/oom_score_adj").read_text() == "1000\n"]
 
 
-def paid_steps(network: LocalNetwork, job: Job, slot: int = 0) -> int:
+def paid_steps(network: LabNetwork, job: Job, slot: int = 0) -> int:
     """Return the paid steps of the first worker in a slot."""
     records = network.reader.market.list_records(job)
     return sum(work.steps for record in records for work in record.work if (work.slot, work.lease) == (slot, 1))
 
 
-def dropped(network: LocalNetwork, job: Job) -> list[LeaseId]:
+def dropped(network: LabNetwork, job: Job) -> list[LeaseId]:
     return [worker for record in network.reader.market.list_records(job) for worker in record.dropped]
 
 
 @pytest.mark.slow
 def test_fsdp2_passes_the_audits_of_one_process_and_survives_a_killed_rank(
-    network: LocalNetwork, model: ModelSection
+    network: LabNetwork, model: ModelSection
 ) -> None:
     network.start_verifiers()
     with torchrun(network) as launcher:
@@ -130,7 +130,7 @@ def test_fsdp2_passes_the_audits_of_one_process_and_survives_a_killed_rank(
 
 
 @pytest.mark.soak
-def test_a_verifier_audits_tensor_parallelism_by_the_same_command(network: LocalNetwork, model: ModelSection) -> None:
+def test_a_verifier_audits_tensor_parallelism_by_the_same_command(network: LabNetwork, model: ModelSection) -> None:
     compute_class = native_class(Devices("cpu", 2, tensor_parallel=True))
     with (
         torchrun(network, "--tensor-parallel"),

@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lab.harness.local_chain import LocalChain
 from sentinel_market.network.testnet import anvil as anvil_module
 from sentinel_market.network.testnet.anvil import Anvil
-from sentinel_market.network.testnet.local_chain import LocalChain
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.settings import host_of
 from tests.support.jobs_on_chain import close_round, post_job

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -14,9 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from sentinel_market.network.testnet.hardhat import start_hardhat_node
-from sentinel_market.network.testnet.local_chain import LocalChain
-from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
+from lab.harness.local_chain import LocalChain
+from sentinel_market.network.testnet.process import ServerProcess, wait_until_ready
 from sentinel_market.utils.errors import ChainMismatchError, ConfigError
 from tests.support.localnet import LocalNet
 
@@ -86,16 +84,6 @@ def test_a_child_that_dies_is_quoted(tmp_path: Path) -> None:
         pytest.raises(ConfigError, match="the thing did not start: out of luck"),
     ):
         wait_until_ready(child, lambda: False, "the thing")
-
-
-def test_a_port_in_use_is_named(tmp_path: Path) -> None:
-    with socket.socket() as taken:
-        taken.bind((HOST, 0))
-        taken.listen()
-        port = taken.getsockname()[1]
-        with pytest.raises(ConfigError, match=f"port {port} of 127.0.0.1: Address already in use.*--rpc-port"):
-            start_hardhat_node(port, tmp_path / "log")
-    assert not (tmp_path / "log").exists()
 
 
 @pytest.mark.chain

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.harness.hardhat import find_checkout
+from lab.harness.local_chain import LocalChain
 from sentinel_market.network.testnet import anvil as anvil_module
-from sentinel_market.network.testnet.hardhat import find_checkout
-from sentinel_market.network.testnet.local_chain import LocalChain
 from sentinel_market.network.testnet.process import find_free_port
 from tests.support.localnet import run_localnet
 

@@ -1,4 +1,4 @@
-"""Starts a Hardhat node, the throwaway chain of local networks and tests.
+"""Starts a Hardhat node, the throwaway chain of the lab and the tests.
 
 It mines a block each second, and one at once for each transaction.
 """
@@ -12,13 +12,12 @@ from pathlib import Path
 from sentinel_market.network.chain.rpc import FallbackProvider
 from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
-from sentinel_market.utils.ports import require_free_port
 from sentinel_market.utils.settings import child_environment
 
 
 def find_checkout() -> Path:
     """Return the checkout that this package runs from. It contains Node's packages."""
-    root = Path(__file__).resolve().parents[3]
+    root = Path(__file__).resolve().parents[2]
     if not (root / "node_modules" / "hardhat").is_dir():
         raise ConfigError(
             f"there is no node_modules/hardhat in {root}; run `make setup` in a checkout: it installs the local chain"
@@ -28,7 +27,6 @@ def find_checkout() -> Path:
 
 def start_hardhat_node(port: int, log_file: Path) -> ServerProcess:
     """Start a Hardhat node and wait until it answers at `http://HOST:port`."""
-    require_free_port(HOST, port, name="the local chain", option="--rpc-port")
     root = find_checkout()
     node = Path(sys.executable).with_name("node")
     if not node.exists():
