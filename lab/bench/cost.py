@@ -1,6 +1,6 @@
 """What does the market cost in CPU seconds, against a plain `peft` loop?
 
-SmolLM2-135M trains on the demo's data on a network on this machine, with one verifier and `--audit all`. The plain loop runs
+SmolLM2-135M trains on the demo's data on a lab network, with one verifier and `--audit all`. The plain loop runs
 beside it in another process, with the same batches and as many held-out passes, and without a compute class's settings.
 Every process has one thread. A program counts with its launcher and its job process. The count begins at the first
 roster, which comes before the first step, so start-up is left out on both sides and is printed separately.

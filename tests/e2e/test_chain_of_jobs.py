@@ -37,6 +37,7 @@ def on_a_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
         monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
         network.start_verifiers()
         network.start_worker("worker")
+        network.wait_until_listed()
         yield
 
 

@@ -21,13 +21,13 @@ from lab.bench.seeds import describe_runs
 from lab.demo.summary import Summary, find_failures
 from lab.harness.network import PASSWORD
 from sentinel_market.network.hosting.manifest_options import DEFAULT_GAS_PRICE
+from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.market import coordinator_fee
-from sentinel_market.submitter.quoting.request import LOCAL_RULES
 from sentinel_market.utils.amounts import parse_amount
+from tests.support.command_line import CommandLine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
-SENTINEL = [sys.executable, "-m", "sentinel_market"]
 ROUND_STEPS = 4
 
 
@@ -79,23 +79,9 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> FinishedDemo:
     return FinishedDemo(folder, output, Summary.model_validate_json((folder / "summary.json").read_text()))
 
 
-def test_both_cheats_are_slashed_and_nobody_else(demo: FinishedDemo) -> None:
+def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(demo: FinishedDemo) -> None:
     summary = demo.summary
-    parties = [*summary.workers, *summary.verifiers]
-    assert [party.name for party in parties if party.stake_after != party.stake_before] == ["worker-1", "worker-2"]
-    assert [worker.name for worker in summary.workers if worker.banned] == ["worker-1", "worker-2"]
-    assert len({party.address for party in parties}) == 7
-    assert all(len(set(cheat.signers)) == 2 for cheat in summary.workers[:2])
-
-
-def test_the_job_pays_for_gas_and_storage(demo: FinishedDemo) -> None:
-    job = demo.summary.job
-    assert job.fee > coordinator_fee(job.paid, LOCAL_RULES.fee_bps)
-    assert min(verifier.paid for verifier in demo.summary.verifiers) > parse_amount(DEFAULT_GAS_PRICE)
-
-
-def test_the_screen_finds_one_cheat_and_a_random_audit_the_other(demo: FinishedDemo) -> None:
-    late_cheat, early_cheat = demo.summary.workers[:2]
+    late_cheat, early_cheat, first_stage, last_stage = summary.workers
     assert late_cheat.finding is not None
     assert early_cheat.finding is not None
     assert (late_cheat.finding.cause, late_cheat.finding.step) == ("screen", late_cheat.first_false_step)
@@ -104,13 +90,45 @@ def test_the_screen_finds_one_cheat_and_a_random_audit_the_other(demo: FinishedD
     assert 1 < early_cheat.finding.step <= ROUND_STEPS
     assert "gradient is 1 % off" in early_cheat.finding.reason
 
+    parties = [*summary.workers, *summary.verifiers]
+    assert len({party.address for party in parties}) == 7
+    assert [party.name for party in parties if party.stake_after != party.stake_before] == ["worker-1", "worker-2"]
+    assert [worker.name for worker in summary.workers if worker.banned] == ["worker-1", "worker-2"]
+    assert all(len(set(cheat.signers)) == 2 for cheat in (late_cheat, early_cheat))
 
-@pytest.mark.parametrize("event", ["the EMA check flagged worker-1", "worker-1 is slashed", "worker-2 is slashed"])
-def test_an_event_is_printed_once_though_three_verifiers_see_it(demo: FinishedDemo, event: str) -> None:
-    assert demo.output.count(event) == 1
+    assert (late_cheat.steps, first_stage.steps) == (2 * ROUND_STEPS, summary.steps - 2 * ROUND_STEPS)
+    assert (early_cheat.steps, last_stage.steps) == (0, summary.steps)
+    assert first_stage.paid > 0 < last_stage.paid
+    assert summary.job.fee > coordinator_fee(summary.job.paid, ShareOptions().fee_bps), "storage is paid for"
+    assert min(verifier.paid for verifier in summary.verifiers) > parse_amount(DEFAULT_GAS_PRICE)
+
+    assert [victim.role for victim in summary.killed] == ["verifier", "worker"]
+    for victim in summary.killed:
+        assert victim.back_at_step is not None
+        assert 0 < victim.step < victim.back_at_step <= summary.steps
+        log = (demo.folder / "logs" / f"{victim.name}.log").read_text()
+        assert log.count(f" run {victim.role} {victim.name} ") == 2
 
 
-def test_the_figure_shows_each_step_and_both_slashes(demo: FinishedDemo) -> None:
+def test_the_output_names_each_event_once_and_the_logs_hold_no_secret(demo: FinishedDemo) -> None:
+    for event in ("the EMA check flagged worker-1", "worker-1 is slashed", "worker-2 is slashed"):
+        assert demo.output.count(event) == 1
+    assert [line for line in demo.output.splitlines() if len(line) > 80 and str(demo.folder) not in line] == []
+    assert "Exact answers to 40 held-out requests: 0 % before" in demo.output
+
+    logs = "".join(log.read_text() for log in (demo.folder / "logs").iterdir())
+    assert "Traceback" not in logs
+    for name in ("worker-3", "verifier-1"):
+        keystore = Keystore(demo.folder / "homes" / name / "keys")
+        assert keystore._decrypt_file(keystore.path(name, "hot"), name, PASSWORD).hex() not in logs
+
+
+def test_the_files_are_of_use_without_the_network(demo: FinishedDemo, tmp_path: Path) -> None:
+    assert "<svg" in (demo.folder / "report.html").read_text()
+    assert (demo.folder / "model" / "model.safetensors").is_file()
+    assert sorted(path.name for path in (demo.folder / "evidence").iterdir()) == ["worker-1", "worker-2"]
+    CommandLine(tmp_path)("case", "replay", demo.folder / "evidence" / "worker-1")
+
     figure = ElementTree.parse(demo.folder / "figure.svg").getroot()
     loss, threshold, metric = (line.attrib["points"].split() for line in figure.iterfind("{*}polyline"))
     assert len(loss) == demo.summary.steps
@@ -118,26 +136,13 @@ def test_the_figure_shows_each_step_and_both_slashes(demo: FinishedDemo) -> None
     assert heights[0] < heights[1]
     assert sum("is slashed 0.50 TEST" in text for text in figure.itertext()) == 2
 
-
-def test_a_cheat_loses_its_round_and_a_waiting_worker_takes_its_slot(demo: FinishedDemo) -> None:
-    late_cheat, early_cheat, first_stage, last_stage = demo.summary.workers
-    assert late_cheat.steps == 2 * ROUND_STEPS
-    assert first_stage.steps == demo.summary.steps - late_cheat.steps
-    assert (early_cheat.steps, last_stage.steps) == (0, demo.summary.steps)
+    run = {"summary": json.loads((demo.folder / "summary.json").read_text()), "failed": [], "seconds": 1}
+    assert describe_runs([run]).startswith("cheats banned 2/2, 1 by the screen  honest harmed 0/2")
 
 
-def test_a_killed_verifier_and_a_killed_worker_come_back(demo: FinishedDemo) -> None:
-    assert [victim.role for victim in demo.summary.killed] == ["verifier", "worker"]
-    for victim in demo.summary.killed:
-        assert victim.back_at_step is not None
-        assert 0 < victim.step < victim.back_at_step <= demo.summary.steps
-        log = (demo.folder / "logs" / f"{victim.name}.log").read_text()
-        assert log.count(f" run {victim.role} {victim.name} ") == 2
-
-
-@pytest.mark.parametrize(
-    ("group", "index", "changes", "failure"),
-    [
+def test_each_check_of_the_demo_can_fail(demo: FinishedDemo) -> None:
+    assert find_failures(demo.summary) == []
+    for group, index, changes, failure in (
         ("workers", 0, {"banned": False}, "worker-1 cheats, and is slashed and banned"),
         ("workers", 0, {"finding": None}, "the screen has found a cheat"),
         ("workers", 0, {"signers": ["verifier-1"]}, "two verifiers have signed the report against worker-1"),
@@ -148,46 +153,14 @@ def test_a_killed_verifier_and_a_killed_worker_come_back(demo: FinishedDemo) -> 
         ("workers", 3, {"received": 0}, "worker-4 has received its pay"),
         ("verifiers", 0, {"received": 0}, "verifier-1 has received its pay"),
         ("verifiers", 1, {"paid": 1}, "the chain has paid what the records say"),
-    ],
-)
-def test_a_failed_check_is_named(
-    demo: FinishedDemo, group: str, index: int, *, changes: dict[str, object], failure: str
-) -> None:
-    summary = demo.summary.model_copy(deep=True)
-    assert find_failures(summary) == []
-    parties = getattr(summary, group)
-    parties[index] = parties[index].model_copy(update=changes)
-    assert failure in "\n".join(find_failures(summary))
+    ):
+        summary = demo.summary.model_copy(deep=True)
+        parties = getattr(summary, group)
+        parties[index] = parties[index].model_copy(update=changes)
+        assert failure in "\n".join(find_failures(summary))
 
 
-def test_the_output_fits_a_terminal(demo: FinishedDemo) -> None:
-    assert [line for line in demo.output.splitlines() if len(line) > 80 and str(demo.folder) not in line] == []
-    assert "Exact answers to 40 held-out requests: 0 % before" in demo.output
-
-
-def test_the_benchmark_reads_the_summary(demo: FinishedDemo) -> None:
-    run = {"summary": json.loads((demo.folder / "summary.json").read_text()), "failed": [], "seconds": 1}
-    assert describe_runs([run]).startswith("cheats banned 2/2, 1 by the screen  honest harmed 0/2")
-
-
-def test_the_files_are_of_use_without_the_network(demo: FinishedDemo) -> None:
-    assert "<svg" in (demo.folder / "report.html").read_text()
-    assert (demo.folder / "model" / "model.safetensors").is_file()
-    assert sorted(path.name for path in (demo.folder / "evidence").iterdir()) == ["worker-1", "worker-2"]
-    command = [*SENTINEL, "case", "replay", str(demo.folder / "evidence" / "worker-1")]
-    replay = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert replay.returncode == 0, replay.stdout + replay.stderr
-
-
-def test_logs_hold_no_key_and_no_traceback(demo: FinishedDemo) -> None:
-    logs = "".join(log.read_text() for log in (demo.folder / "logs").iterdir())
-    assert "Traceback" not in logs
-    for name in ("worker-3", "verifier-1"):
-        keystore = Keystore(demo.folder / "homes" / name / "keys")
-        assert keystore._decrypt_file(keystore.path(name, "hot"), name, PASSWORD).hex() not in logs
-
-
-@pytest.mark.slow
+@pytest.mark.soak
 def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
     with running_demo(tmp_path) as process:
         wait_for_first_step(process)

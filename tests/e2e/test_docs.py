@@ -27,11 +27,12 @@ from sentinel_market.train.models.store import add_base_model, mark_public
 from sentinel_market.utils.settings import environment_without_settings
 from tests.support.models import write_model
 from tests.support.pages import Step, Terminal, read_steps
+from tests.support.shared_network import assert_no_verifier_has_crashed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[2]
-FIRST_PAGES = {"README.md": [pytest.mark.slow], "docs/quickstart.md": []}
+FIRST_PAGES = ("README.md", "docs/quickstart.md")
 MODELS = ["HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-135M"]
 REVISION = "1" * 40
 ADDRESS = "0x" + "12" * 20
@@ -42,8 +43,7 @@ def list_pages() -> list[Any]:
     paths = sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
     with_commands = [path for path in paths if re.search(r"^```(sh|python)$", path.read_text(), re.MULTILINE)]
     names = [path.relative_to(ROOT).as_posix() for path in with_commands]
-    pages = FIRST_PAGES | {name: [pytest.mark.docs] for name in names if name not in FIRST_PAGES}
-    return [pytest.param(name, marks=marks) for name, marks in pages.items()]
+    return [*FIRST_PAGES, *(pytest.param(name, marks=pytest.mark.docs) for name in names if name not in FIRST_PAGES)]
 
 
 def write_hub_cache(folder: Path) -> None:
@@ -126,6 +126,8 @@ def test_the_commands_of_a_page_run(page: str, tmp_path: Path, capsys: pytest.Ca
         for step in steps:
             terminal.perform(step)
         terminal.stop_background()
+    if page == "README.md":
+        assert_no_verifier_has_crashed(tmp_path / "home" / ".sentinel")
 
     num_run = sum(step.kind == "shell" for step in steps)
     with capsys.disabled():

@@ -20,8 +20,8 @@ from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import find_changes
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.evaluation.generation import TextGenerator
-from tests.e2e.test_network_up import assert_no_verifier_has_crashed
 from tests.support.models import write_model
+from tests.support.shared_network import assert_no_verifier_has_crashed
 from tests.unit.lab.test_examples import EXAMPLES, NEW_PROMPTS, write_two_tasks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docs, pytest.mark.timeout(900)]
@@ -43,7 +43,6 @@ def in_a_folder_with_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("STEPS", str(STEPS))
     monkeypatch.setenv("OUT", "out")
     monkeypatch.setenv("PORT", str(find_free_port()))
-    monkeypatch.setenv("RPC_PORT", str(find_free_port()))
 
 
 def run_example(*command: str | Path) -> str:
@@ -144,6 +143,7 @@ def test_experts_on_a_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
         network.start_verifiers()
         network.start_worker("worker")
+        network.wait_until_listed()
 
         output = run_example(*TRAIN_EXPERTS, "--key", "submitter", "--yes")
 

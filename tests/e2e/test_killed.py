@@ -1,4 +1,7 @@
-"""Each role is killed at random moments, and then all but the chain at once, while a worker cheats."""
+"""Each role is killed at random moments, and then all but the chain at once, while a worker cheats.
+
+CI kills each role once, in `test_demo.py` and `tests/integration/distributed/test_torchrun.py`.
+"""
 
 from __future__ import annotations
 
@@ -16,23 +19,32 @@ from lab.bench.programs import post_job
 from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.protocol.job import RoundsSection
-from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from tests.integration.programs.checks import build_stages, train_honestly
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
-
-SOAK = [(seed, 1 + seed % 2, 1 + seed // 2 % 2) for seed in range(1, 9)]
+pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize(
-    ("seed", "stages", "replicas"), [(0, 2, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in SOAK)]
-)
-@pytest.mark.slow
+def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
+    """The job's last checkpoint has the bits of honest training."""
+    records, stages = network.reader.market.list_records(job), build_stages(spec)
+    key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
+    with CoordinatorClient(network.url, network.reader.domain, key) as coordinator:
+
+        def download(digest: str) -> bytes:
+            return coordinator.get_blob(job.id, digest, max_bytes=1 << 30) or b""
+
+        blobs = map(download, CheckpointManifest.from_bytes(download(records[-1].checkpoint)).stages)
+        recorded = [Checkpoint.from_bytes(blob, size=stage.size) for blob, stage in zip(blobs, stages, strict=True)]
+    assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
+
+
+@pytest.mark.parametrize(("seed", "stages", "replicas"), [(seed, 1 + seed % 2, 1 + seed // 2 % 2) for seed in range(8)])
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -50,7 +62,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     rounds = RoundsSection(steps=4, checkpoint_steps=12)
     spec = make_spec(model, steps=60, stages=stages, replicas=replicas, audit="all", rounds=rounds)
 
-    with LabNetwork(tmp_path / "network", verifiers=3, poll_seconds=0.25) as network:
+    with LabNetwork(tmp_path / "network", verifiers=3) as network:
         market = network.reader.market
         job_id = post_job(network, spec, chats().to_bytes())
 
@@ -96,19 +108,4 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
         for name in workers:
             account = network.reader.vault.get_account(network.identities[name].account)
             assert account.stake == network.funds
-
-        key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
-        with CoordinatorClient(network.url, network.reader.domain, key) as coordinator:
-
-            def download(digest: str) -> bytes:
-                return coordinator.get_blob(job_id, digest, max_bytes=1 << 30) or b""
-
-            blobs = [
-                download(digest) for digest in CheckpointManifest.from_bytes(download(records[-1].checkpoint)).stages
-            ]
-
-    models = build_stages(spec)
-    recorded = [
-        Checkpoint.from_bytes(blob, size=stage.size).digest() for blob, stage in zip(blobs, models, strict=True)
-    ]
-    assert recorded == [state.digest() for state in train_honestly(spec, records, models)]
+        assert_exact(network, spec, job)

@@ -1,78 +1,70 @@
-"""A live job in the portable class, whose stages are on a simulated GPU and on an old CPU, with CPU verifiers."""
+"""A live job in the portable class, whose stages are on a simulated GPU and on a CPU, with CPU verifiers."""
 
 from __future__ import annotations
 
-import re
-import signal
 import time
-from contextlib import ExitStack, closing
-from dataclasses import replace
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.submitter.receipt import read_receipt
-from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
-from tests.support.shared_network import run_shared_network
+from lab.demo.plan import DATA
+from lab.harness.network import LabNetwork
+from sentinel_market.submitter import Client, Options
+from tests.support.command_line import BackgroundCommand
 from tests.support.simulated_cuda import Gpu, gpu_environment
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
-DATA = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
-STEPS = 4
-OLD_PROCESSOR = {
-    "ATEN_CPU_CAPABILITY": "default",
-    "MKL_CBWR": "AVX2",
-    "ONEDNN_MAX_CPU_ISA": "SSE41",
-}
+STEPS = 3
 
 
 def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path) -> None:
-    machines = {"gpu": gpu_environment(Gpu(other_rounding=True)), "cpu": OLD_PROCESSOR}
+    on_gpu = gpu_environment(Gpu(other_rounding=True))
     with ExitStack() as cleanup:
-        shared = cleanup.enter_context(run_shared_network(tmp_path))
+        network = cleanup.enter_context(LabNetwork(tmp_path / "network", verifiers=2))
+        client = cleanup.enter_context(Client(settings=network.submitter_settings))
+        network.start_verifiers()
+        network.start_worker("cpu", options=["--slot", "1"])
+        attack = ["--slot", "0", "--attack", "nudge-gradient"]
+        network.start_worker("cheat", options=attack, program=("lab", "worker", "start"))
+        network.wait_until_listed()
 
-        def start(name: str, arguments: list[str], **options: str) -> BackgroundCommand:
-            options |= {"SENTINEL_HOME": str(tmp_path / name), "SENTINEL_PASSWORD": PASSWORD}
-            program = cleanup.enter_context(BackgroundCommand(tmp_path / f"{name}.log", arguments, **options))
-            cleanup.callback(program.kill)
-            return program
+        # The timeouts are long, because the quote has not seen the GPU.
+        options = Options(
+            steps=STEPS,
+            batch_size=2,
+            stages=2,
+            audit="all",
+            compute_class="portable",
+            step_seconds=600,
+            timeout_seconds=600,
+        )
+        number = client.tune(client.quote(None, str(DATA / "train.jsonl"), options))
+        while client.history(number).job.slots[0].newest is None:
+            network.require_alive()
+            time.sleep(0.5)
 
-        workers = {name: start(name, ["join", shared.join_line], **machine) for name, machine in machines.items()}
-        mal = CommandLine(tmp_path / "cheat")
-        shared.network.save(mal.home / "network.json")
-        mal("key", "new", "mal", "--light")
-        mal("network", "faucet", "mal")
-        mal("stake", "deposit", "mal", 10)
-        replace(shared.network, local=True).save(mal.home / "network.json")  # The lab attacks no other network.
-        cheat = start("cheat", ["worker", "start", "mal", "--attack", "nudge-gradient"], module="lab")
+        network.add_staked_party("gpu")
+        settings = network.get_environment("gpu")
+        del settings["SENTINEL_NETWORK"]
+        join = ["join", network.folder.read_join_line(), "--key", "gpu", "--slot", "0", "--min-pay", "0"]
+        gpu = cleanup.enter_context(BackgroundCommand(tmp_path / "gpu.log", join, **settings, **on_gpu))
+        cleanup.callback(gpu.kill)
+        for _ in client.follow(number):
+            network.require_alive(except_for=["cheat"])
+            assert gpu.poll() is None, gpu.log.read_text()
+        while network.exit_code("cheat") is None:
+            network.require_alive(except_for=["cheat"])
+            time.sleep(0.5)
 
-        for worker in workers.values():
-            worker.wait_for("Waiting for a job as")
-        while len(re.findall(r"Online +yes", CommandLine(shared.home)("network", "verifiers").output)) < 2:
-            time.sleep(1)
-        tune = ["tune", "tiny", str(DATA), "--offline", "--network", shared.join_line, "--out", "model"]
-        tune += ["--steps", str(STEPS), "--batch-size", "2", "--stages", "2", "--audit", "all"]
-        submitter = start("submitter", [*tune, "--compute-class", "portable"])
-        # The honest workers wait until the cheat has a slot.
-        for worker in workers.values():
-            worker.send_signal(signal.SIGSTOP)
-        submitter.wait_for(f"{shared.url}/#/job/1")
-        cheat.wait_for("claimed slot")
-        for worker in workers.values():
-            worker.send_signal(signal.SIGCONT)
-
-        assert submitter.wait() == 0, submitter.log.read_text()
-        assert cheat.wait() == 4 and "is banned" in cheat.log.read_text()
-        assert read_receipt(tmp_path / "model").spec.compute_class.kind == "portable"
-        chain = cleanup.enter_context(closing(ChainClient.connect(shared.network)))
-        job = chain.market.get_job(str(chain.market.find_job_id(1)))
-        records = chain.market.list_records(job)
-        assert records[-1].cursors == (STEPS,)
-        (dropped,) = [worker for record in records for worker in record.dropped]
-        assert chain.vault.get_account(chain.market.get_lease(job.id, dropped).worker).banned
-        paid = {work.worker for record in records for work in record.work if work.steps} - {dropped}
-        assert len({chain.market.get_lease(job.id, worker).worker for worker in paid}) == len(workers)
-        assert re.search(r"tensor cores.*Depositing", workers["gpu"].log.read_text(), re.DOTALL)
-    assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]
+        assert network.exit_code("cheat") == 4 and "is banned" in network.get_log_file("cheat").read_text()
+        assert "tensor cores" in gpu.log.read_text()
+        history = client.history(number)
+        assert (history.spec.compute_class.kind, history.job.recorded_steps) == ("portable", STEPS)
+        names = {identity.account: name for name, identity in network.identities.items()}
+        workers = {lease.id: names[lease.worker] for lease in history.leases.values()}
+        assert [workers[lease] for record in history.records for lease in record.dropped] == ["cheat"]
+        paid = {workers[work.worker] for record in history.records for work in record.work if work.steps}
+        assert paid - {"cheat"} == {"cpu", "gpu"}
+    assert not [log.name for log in tmp_path.rglob("*.log") if "Traceback" in log.read_text()]

@@ -40,42 +40,37 @@ def find_program(shared: SharedNetwork, name: str) -> psutil.Process:
     return [process for process in shared.processes() if f" run {name}" in " ".join(process.cmdline())][-1]
 
 
-def test_one_port_is_public_and_each_program_has_only_its_secrets(
+def assert_private(shared: SharedNetwork) -> None:
+    """Only the coordinator's port is public, only it gets the storage's secret, and only the owner can read files."""
+    command, *children = shared.processes()
+    sockets = [connection for process in (command, *children) for connection in process.net_connections()]
+    addresses = [connection.laddr for connection in sockets if connection.status == psutil.CONN_LISTEN]
+    assert {address.port for address in addresses if not is_loopback(address.ip)} == {shared.port}
+    assert {address.port for address in addresses} - {shared.port} <= set(BLOCKED_PORTS)
+
+    coordinator = find_program(shared, "coordinator")
+    assert "SENTINEL_PASSWORD_FILE" not in coordinator.environ()
+    # Verifiers inherit the environment of the fork server, which is among the children.
+    assert [child for child in children if "AWS_SECRET_ACCESS_KEY" in child.environ()] == [coordinator]
+    assert not [file for file in shared.folder.glob("*.*") if file.stat().st_mode & 0o077]
+    assert (shared.folder / "password").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_power_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
-    with run_shared_network(tmp_path, host="market.example") as shared:
-        processes = shared.processes()
-        sockets = [connection for process in processes for connection in process.net_connections()]
-        addresses = [connection.laddr for connection in sockets if connection.status == psutil.CONN_LISTEN]
-        assert {address.port for address in addresses if not is_loopback(address.ip)} == {shared.port}
-        assert {address.port for address in addresses} - {shared.port} <= set(BLOCKED_PORTS)
-
-        assert "SENTINEL_PASSWORD_FILE" not in find_program(shared, "coordinator").environ()
-        assert "AWS_SECRET_ACCESS_KEY" not in find_program(shared, "verifier").environ()
-        assert not [file for file in (shared.folder).glob("*.*") if file.stat().st_mode & 0o077]
-        assert (shared.folder / "password").stat().st_mode & 0o777 == 0o600
-
+    with run_shared_network(tmp_path, *COORDINATOR_ONLY, host="market.example") as shared:
+        assert_private(shared)
+        digest = shared.join_line.partition("#")[2]
         status = CommandLine(shared.home).json("network", "status")
         assert (status["join_line"], status["coordinator_answers"]) == (shared.join_line, True)
         assert int(status["deployment"]["min_stake"]) == UNIT // 10
-        assert len(status["verifiers"]) == 2
 
         find_program(shared, "coordinator").kill()
         wait_until(lambda: "coordinator has ended" in shared.log.read_text())
         wait_until(lambda: coordinator_answers(shared.url, shared.network.certificate))
-        processes = shared.processes()
-        assert shared.log.read_text().count("has ended") == 1  # No verifier has crashed.
-    assert shared.process.returncode == 0
-    assert not psutil.wait_procs(processes, timeout=30)[1]
 
-
-def test_stake_records_and_blobs_survive_a_restart_and_a_kill(tmp_path: Path) -> None:
-    with run_shared_network(tmp_path, *COORDINATOR_ONLY) as shared:
-        digest = shared.join_line.partition("#")[2]
-        assert all(
-            is_loopback(connection.laddr.ip) for connection in find_program(shared, "coordinator").net_connections()
-        )
         net = TestNetwork(shared.chain, shared.network, new_key())
         submitter, worker, verifier = net.party(), net.party(5 * UNIT), net.party()
         spec = make_spec()
@@ -95,7 +90,10 @@ def test_stake_records_and_blobs_survive_a_restart_and_a_kill(tmp_path: Path) ->
             with closing(connect_coordinator(submitter.chain, submitter.cold_key)) as coordinator:
                 assert coordinator.get_blob(job_id, blob, max_bytes=4) == b"data"
 
+        processes = shared.processes()
         shared.stop()
+        assert shared.process.returncode == 0
+        assert not psutil.wait_procs(processes, timeout=30)[1]
         refusal = CommandLine(shared.home)("network", "up", "--share", "a.example", "--fee-bps", 0, code=2)
         assert "--fee-bps cannot change" in refusal.output
         shared.start("2001:db8::1")
@@ -108,6 +106,8 @@ def test_stake_records_and_blobs_survive_a_restart_and_a_kill(tmp_path: Path) ->
         shared.kill()
         shared.start()
         assert shared.join_line.endswith(digest)
+        connections = find_program(shared, "coordinator").net_connections()
+        assert all(is_loopback(connection.laddr.ip) for connection in connections)
         require_all_kept()
         close_round(job_id, [verifier], lease, 1)
 

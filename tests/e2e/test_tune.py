@@ -119,6 +119,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
         network.start_verifiers()
         network.start_worker("worker")
+        network.wait_until_listed()
         Path("job.toml").write_text("opening_price = 0.01\nhighest_price = 1\nauction_seconds = 1000000\n")
         flags = ("--config", "job.toml", "--keep-history", "--yes", "--json")
         funds = network.reader.token.balance_of(account)
@@ -138,7 +139,6 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         assert second["held_out"][0]["loss"] == pytest.approx(first["held_out"][-1]["loss"], abs=1e-4)
 
 
-@pytest.mark.slow
 def test_a_public_model_learns() -> None:
     """This test needs the model hub, or the hub's cache, and fails without."""
     data = DATA / "train.jsonl"

@@ -7,7 +7,6 @@ import re
 import signal
 import time
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -45,11 +44,11 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         mal("key", "new", "mal", "--light")
         mal("network", "faucet", "mal")
         mal("stake", "deposit", "mal", 10)
-        replace(shared.network, local=True).save(cheat_home / "network.json")  # The lab attacks no other network.
         attack = ["worker", "start", "mal", "--attack", "flip-gradient"]
         cheat = start("cheat", attack, module="lab", SENTINEL_HOME=str(cheat_home), SENTINEL_PASSWORD=PASSWORD)
 
-        worker.wait_for("Waiting for a job as")
+        for program in (worker, cheat):
+            program.wait_for("Waiting for a job as")
         while not re.search(r"Online +yes", member("network", "verifiers").output):
             time.sleep(1)
         assert read_status()["worker"]["pid"] == worker.pid

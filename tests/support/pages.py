@@ -37,7 +37,7 @@ _SIGNS_OF_LIFE = {
     r"sentinel run coordinator": "listens",
 }
 """The commands that run until Ctrl-C, and what each prints when it is ready."""
-_JOIN_LINE = re.compile(r"https://\S+#[0-9a-f]{32}")
+_JOIN_LINE = re.compile(r"https?://\S+#[0-9a-f]{32}")
 _COMMAND_SECONDS = 600
 
 

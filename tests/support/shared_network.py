@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from lab.harness.local_chain import LocalChain
+from sentinel_market.network.hosting.bootstrap import OWN_VERIFIERS
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.utils.settings import environment_without_settings
@@ -100,3 +101,10 @@ def run_shared_network(folder: Path, *options: str, host: str = "127.0.0.1") -> 
         yield shared
     finally:
         shared.stop()
+
+
+def assert_no_verifier_has_crashed(home: Path) -> None:
+    """`sentinel network up` restarts a verifier that crashes, so only the logs show it."""
+    for name in OWN_VERIFIERS:
+        log = (home / "logs" / f"{name}.log").read_text()
+        assert log.count("Waiting for jobs that name") == 1 and "Traceback" not in log, log

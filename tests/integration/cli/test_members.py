@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from sentinel_market.network.hosting.certificate import leaf_certificate, make_c
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.testnet.process import find_free_port
+from sentinel_market.node import measurement
 from sentinel_market.node.maintenance import collect_money
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
@@ -113,6 +115,15 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[JobPolicy]:
     starts: list[JobPolicy] = []
     monkeypatch.setattr("sentinel_market.cli.membership.roles.serve_role", lambda *args: starts.append(args[2]))
     return starts
+
+
+@pytest.fixture(scope="module", autouse=True)
+def measured_once() -> Iterator[None]:
+    """Each benchmark of the machine runs for the first `join` only."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("_measure_in_child", "measure_disk_speed"):
+            patch.setattr(measurement, name, cache(getattr(measurement, name)))
+        yield
 
 
 def interrupt(*_: object, **__: object) -> None:
@@ -290,7 +301,6 @@ def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member
     assert member.status()["pid"] is None
 
 
-@pytest.mark.slow
 def test_the_service_runs_what_was_agreed(
     market: SharedMarket, member: Member, tmp_path: Path, served: list[JobPolicy]
 ) -> None:

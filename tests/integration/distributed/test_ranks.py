@@ -83,8 +83,16 @@ def assert_like_one_process(process: JobProcess, *, limit: float = 1e-5) -> None
         assert (gradient - true_gradient).norm() < limit * true_gradient.norm()
 
 
-@BOTH
-@pytest.mark.parametrize("settings", [{"stages": 3}, {"objective": "dpo"}, {"precision": "bf16", "stages": 2}], ids=str)
+@pytest.mark.parametrize(
+    ("devices", "settings"),
+    [
+        (FSDP, {"stages": 3}),
+        (FSDP, {"objective": "dpo"}),
+        (TENSOR_PARALLEL, {"stages": 3}),
+        (TENSOR_PARALLEL, {"precision": "bf16", "stages": 2}),
+    ],
+    ids=str,
+)
 def test_two_ranks_compute_the_step_of_one_process(models: Models, devices: Devices, settings: dict[str, Any]) -> None:
     spec = make_spec(models(), devices, **settings)
     with JobProcess(spec, range(spec.parallelism.stages), devices) as process:

@@ -18,15 +18,17 @@ import psutil
 import pytest
 
 from lab.bench.programs import post_job
-from lab.harness.network import PASSWORD, LabNetwork
+from lab.harness.network import COORDINATOR, PASSWORD, WITHOUT_FEES, LabNetwork
 from sentinel_market.node.job_process import native_class
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
+from tests.e2e.test_killed import assert_exact
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 NAME = "ranks"
 
@@ -38,13 +40,13 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> ModelSection:
 
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[LabNetwork]:
-    with LabNetwork(tmp_path / "network", verifiers=1, poll_seconds=0.25) as network:
+    with LabNetwork(tmp_path / "network", options={**WITHOUT_FEES, "contact_seconds": 600}) as network:
         network.add_staked_party(NAME)
         yield network
 
 
 def wait_until(network: LabNetwork, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 240
+    deadline = time.monotonic() + 600
     while not condition():
         network.require_alive()
         assert time.monotonic() < deadline, network.get_log_file(NAME).read_text()
@@ -57,6 +59,7 @@ def torchrun(network: LabNetwork, *options: str, program: str = "worker", name: 
     settings, log = network.get_settings(name), network.get_log_file(name)
     environment = {"SENTINEL_HOME": str(settings.home), "SENTINEL_NETWORK": str(settings.network_file)}
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "-m", program, name, *options]
+    command += ["--min-pay=0", "--private-for=*"]
     keyboard, terminal = pty.openpty()
     with ExitStack() as cleanup, log.open("w") as output:
         cleanup.callback(os.close, keyboard)
@@ -80,10 +83,14 @@ def kill_tree(root: psutil.Process) -> None:
             process.kill()
 
 
-def post(network: LabNetwork, model: ModelSection, **settings: Any) -> Callable[[], Job]:
-    """Post a job of three microbatches a step, and return the function that reads it."""
-    settings = {"audit": "all", "batch_size": 3, "microbatch_size": 1} | settings
-    job_id = post_job(network, make_spec(model, **settings), chats().to_bytes())
+def make_audited_spec(model: ModelSection, **settings: Any) -> JobSpec:
+    """Return a job of three microbatches a step."""
+    return make_spec(model, audit="all", batch_size=3, microbatch_size=1, **settings)
+
+
+def post(network: LabNetwork, spec: JobSpec) -> Callable[[], Job]:
+    """Post a job, and return the function that reads it."""
+    job_id = post_job(network, spec, chats().to_bytes())
     return lambda: network.reader.market.get_job(job_id)
 
 
@@ -103,30 +110,34 @@ def dropped(network: LabNetwork, job: Job) -> list[LeaseId]:
     return [worker for record in network.reader.market.list_records(job) for worker in record.dropped]
 
 
-@pytest.mark.slow
-def test_fsdp2_passes_the_audits_of_one_process_and_survives_a_killed_rank(
+def test_fsdp2_ends_exactly_after_kill_9_of_a_rank_the_verifier_and_the_coordinator(
     network: LabNetwork, model: ModelSection
 ) -> None:
     network.start_verifiers()
     with torchrun(network) as launcher:
-        unsharded = post(network, load_test_model(model.name, method="full"), steps=4)
-        wait_until(network, lambda: unsharded().has_ended)
-        long_job = post(network, model, steps=50)
-        wait_until(network, lambda: long_job().recorded_steps >= 4)
+        spec = make_audited_spec(model, steps=24)
+        job = post(network, spec)
+        wait_until(network, lambda: job().recorded_steps >= 2)
         _, second_rank = find_ranks(launcher)
         second_rank.kill()
-        wait_until(network, lambda: long_job().has_ended)
+        for name in ("verifier-1", COORDINATOR):
+            network.kill(name)
+        assert not job().has_ended
+        for name in (COORDINATOR, "verifier-1"):
+            network.restart(name)
+        wait_until(network, lambda: job().has_ended)
 
-        next_job = post(network, model, steps=4, precision="bf16")
-        wait_until(network, lambda: next_job().has_ended)
+        # Full training runs on one of the devices.
+        unsharded = post(network, make_audited_spec(load_test_model(model.name, method="full"), steps=2))
+        wait_until(network, lambda: unsharded().has_ended)
         processes = launcher.children(recursive=True)
         launcher.send_signal(signal.SIGINT)
         launcher.wait(120)
         _, alive = psutil.wait_procs(processes, timeout=10)
     assert all(process.status() == psutil.STATUS_ZOMBIE for process in alive)
-    assert (paid_steps(network, long_job()), paid_steps(network, next_job())) == (50, 4)
-    assert not dropped(network, long_job()) + dropped(network, next_job())
-    assert paid_steps(network, unsharded()) == 4  # Full training runs on one of the devices.
+    assert (paid_steps(network, job()), paid_steps(network, unsharded())) == (24, 2)
+    assert not dropped(network, job()) + dropped(network, unsharded())
+    assert_exact(network, spec, job())
 
 
 @pytest.mark.soak
@@ -136,6 +147,6 @@ def test_a_verifier_audits_tensor_parallelism_by_the_same_command(network: LabNe
         torchrun(network, "--tensor-parallel"),
         torchrun(network, "--tensor-parallel", program="verifier", name="verifier-1"),
     ):
-        job = post(network, model, steps=4, compute_class=compute_class)
+        job = post(network, make_audited_spec(model, steps=4, compute_class=compute_class))
         wait_until(network, lambda: job().has_ended)
     assert (paid_steps(network, job()), dropped(network, job())) == (4, [])
