@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Literal
 
 from lab.harness.network import LabNetwork
 from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
 from sentinel_market.submitter.history import JobHistory
-
-_WORKER_DOWN_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,35 +21,28 @@ class KilledProcess:
 
 
 class Outage:
-    """Kills both at once. The worker restarts after a second, and the verifier after a round has ended without it."""
+    """Kills the verifier, and the worker once a round has closed without that verifier. Then both start again.
+
+    A program measures the machine at each start. The job waits for the worker meanwhile, so it cannot end before the
+    verifier is back.
+    """
 
     def __init__(self, network: LabNetwork, worker: str, verifier: str) -> None:
         self._network = network
         self._worker = worker
         self._verifier = verifier
-        self._killed_at: float | None = None
         self._down: set[str] = set()
         self._newest_step: dict[str, int] = {}
 
     def advance(self, history: JobHistory, *, is_due: bool) -> list[str]:
         """Kill or restart the processes whose time has come, and return messages for the user."""
-        network, worker, verifier = self._network, self._worker, self._verifier
-        if self._killed_at is None:
-            if not is_due:
-                return []
-            self._down = {worker, verifier}
-            for name in self._down:
-                network.kill(name)
-            self._killed_at = time.monotonic()
-            self._newest_step = {name: max(self._signed_steps(history, name), default=0) for name in self._down}
-            return [f"The demo kills {worker} and {verifier} with SIGKILL."]
+        worker, verifier = self._worker, self._verifier
+        if is_due and not self._newest_step:
+            return [self._kill(history, verifier)]
+        if verifier in self._down and history.job.recorded_steps > self._newest_step[verifier]:
+            return ["Two verifiers have closed a round alone.", self._kill(history, worker), self._restart(verifier)]
         if worker in self._down:
-            if time.monotonic() - self._killed_at >= _WORKER_DOWN_SECONDS:
-                self._restart(worker)
-                return [f"The demo restarts {worker} with the same command."]
-        elif verifier in self._down and history.job.recorded_steps > self._newest_step[verifier]:
-            self._restart(verifier)
-            return [f"Two verifiers have closed a round alone. The demo restarts {verifier}."]
+            return [self._restart(worker)]
         return []
 
     def list_killed(self, history: JobHistory) -> list[KilledProcess]:
@@ -67,9 +57,16 @@ class Outage:
             for name, step in sorted(self._newest_step.items())
         ]
 
-    def _restart(self, name: str) -> None:
+    def _kill(self, history: JobHistory, name: str) -> str:
+        self._network.kill(name)
+        self._down.add(name)
+        self._newest_step[name] = max(self._signed_steps(history, name), default=0)
+        return f"The demo kills {name} with SIGKILL."
+
+    def _restart(self, name: str) -> str:
         self._network.restart(name)
         self._down.remove(name)
+        return f"The demo restarts {name} with the same command."
 
     def _signed_steps(self, history: JobHistory, name: str) -> list[int]:
         """Return the steps, counted from 1, of a worker's updates or of the records for which a verifier has voted."""
