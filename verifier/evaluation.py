@@ -6,7 +6,6 @@ it has no step to check. One result is enough, so the verifiers of a job take tu
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -39,7 +38,7 @@ class _PendingEvaluation:
         checkpoint: Its digest.
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
-        due_at: When this verifier's turn begins, by `time.monotonic`.
+        due_at: When this verifier's turn begins.
     """
 
     checkpoint: str
@@ -54,6 +53,7 @@ class HeldOutEvaluator:
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
         self._checkpoints = checkpoints
         self._context = context
+        self._clock = context.session.participant.clock
         self._spec = context.session.spec
         self._pending: _PendingEvaluation | None = None
         self._newest: str | None = None
@@ -98,7 +98,7 @@ class HeldOutEvaluator:
                 checkpoint=plan.checkpoint,
                 steps=plan.recorded_steps,
                 weights=[state.weights for state in states],
-                due_at=time.monotonic() + turn * _TURN_SECONDS,
+                due_at=self._clock.now() + turn * _TURN_SECONDS,
             )
 
     def evaluate_if_due(self, snapshot: JobSnapshot) -> None:
@@ -108,7 +108,7 @@ class HeldOutEvaluator:
             return
         if self._is_published(pending.checkpoint, snapshot):
             self._pending = None
-        elif time.monotonic() >= pending.due_at:
+        elif self._clock.now() >= pending.due_at:
             self._pending = None
             with suppress(NonFiniteError):
                 self._publish_loss(pending, snapshot)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -72,7 +71,7 @@ class _Entry:
         statuses: Those of the other participants. They are read only while jobs compete for room.
         idle_record: The record after which the job was last found to have nothing to verify.
         stopping: Ends the task.
-        retry_at: No task starts before this time of `time.monotonic`.
+        retry_at: No task starts before this time.
     """
 
     job: Job
@@ -87,11 +86,10 @@ class _Entry:
     failures: int = 0
     retry_at: float = 0.0
 
-    @property
-    def is_ready(self) -> bool:
-        """Whether a task may start now."""
+    def is_ready(self, now: float) -> bool:
+        """Return whether a task may start."""
         is_over = self.job.has_ended or self.status[0] == "refused"
-        return self.task is None and not is_over and time.monotonic() >= self.retry_at
+        return self.task is None and not is_over and now >= self.retry_at
 
     @property
     def needs_model(self) -> bool:
@@ -110,6 +108,7 @@ class JobTable:
     def __init__(self, participant: Participant, policy: JobPolicy, availability: Availability) -> None:
         self.has_queue = False
         self._participant = participant
+        self._clock = participant.clock
         self._policy = policy
         self._availability = availability
         self._capacity = measure_capacity(policy.machine)
@@ -171,8 +170,8 @@ class JobTable:
             ProtocolMismatchError: The protocol versions differ, so no job can go on.
             DeviceError: The device no longer works.
         """
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
+        until = self._clock.now() + seconds
+        while self._clock.now() < until:
             for entry in self._entries.values():
                 if entry.outcome is not None and entry.outcome.done():
                     self._end_task(entry, entry.outcome)
@@ -185,7 +184,8 @@ class JobTable:
     def _start_inspections(self) -> None:
         """Inspect new jobs. One submitter cannot take all places, and those with refused jobs come last."""
         submitters = {entry.job.submitter for entry in self._entries.values() if entry.task == "inspect"}
-        waiting = [entry for entry in self._entries.values() if entry.is_ready and entry.inspection is None]
+        now = self._clock.now()
+        waiting = [entry for entry in self._entries.values() if entry.is_ready(now) and entry.inspection is None]
         waiting.sort(key=lambda entry: (self._refusals[entry.job.submitter], entry.failures, entry.job.number))
         for entry in waiting:
             if len(submitters) < MAX_INSPECTIONS and entry.job.submitter not in submitters:
@@ -224,19 +224,21 @@ class JobTable:
 
     def _start_votes(self) -> None:
         """Vote for the acceptance of inspected jobs, and for the end of idle jobs that are closed."""
+        now = self._clock.now()
         room = _MAX_VOTES - sum(entry.task == "vote" for entry in self._entries.values())
         for entry in sorted(self._entries.values(), key=lambda entry: entry.retry_at):
             is_due = not entry.job.is_accepted or (entry.job.is_closed and not entry.needs_model)
-            if room > 0 and is_due and entry.is_ready and entry.voter is not None:
+            if room > 0 and is_due and entry.is_ready(now) and entry.voter is not None:
                 room -= 1
                 self._start_task(entry, "vote", partial(_vote, entry.voter))
 
     def _find_competing(self) -> list[tuple[_Entry, Inspection]]:
         """Return the jobs that are being verified, or could be."""
+        now = self._clock.now()
         return [
             (entry, entry.inspection)
             for entry in self._entries.values()
-            if entry.inspection is not None and (entry.task == "verify" or (entry.is_ready and entry.needs_model))
+            if entry.inspection is not None and (entry.task == "verify" or (entry.is_ready(now) and entry.needs_model))
         ]
 
     def _assign_capacity(self) -> None:
@@ -355,7 +357,7 @@ class JobTable:
         finally:
             entry.task, entry.outcome = None, None
             end_progress(entry.job.number)
-        entry.retry_at = max(entry.retry_at, time.monotonic() + pause)
+        entry.retry_at = max(entry.retry_at, self._clock.now() + pause)
 
     def _set_status(self, entry: _Entry, state: State, reason: str = "") -> None:
         if reason and entry.status != (state, reason):
@@ -374,10 +376,10 @@ class JobTable:
             for job_id, entry in entries.items():
                 status = entry.status
                 sent_status, renew_at = sent.get(job_id, (None, 0.0))
-                if entry.task == "verify" or (status == sent_status and time.monotonic() < renew_at):
+                if entry.task == "verify" or (status == sent_status and self._clock.now() < renew_at):
                     continue
                 is_final = send_status(self._participant, job_id, "verifier", *status) and status[0] == "refused"
-                sent[job_id] = status, float("inf") if is_final else time.monotonic() + interval
+                sent[job_id] = status, float("inf") if is_final else self._clock.now() + interval
 
 
 def _vote(voter: IdleJobVoter, _: Participant) -> None:

@@ -10,10 +10,9 @@ from __future__ import annotations
 import logging
 import shutil
 import threading
-import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -80,7 +79,7 @@ def count_turns(
 
 @dataclass(kw_only=True)
 class _Progress:
-    """This verifier's progress in one case. Times are those of `time.monotonic`.
+    """This verifier's progress in one case.
 
     Attributes:
         expires_at: The chain's time at which the accused can no longer be slashed.
@@ -90,8 +89,8 @@ class _Progress:
     """
 
     reporter: str
+    seen_at: float
     expires_at: int = 0
-    seen_at: float = field(default_factory=time.monotonic)
     replay: Future[Ruling] | None = None
     stopping: threading.Event = field(default_factory=threading.Event)
     deadline: float = 0.0
@@ -127,6 +126,7 @@ class Judge:
 
     def __init__(self, participant: Participant, policy: JobPolicy) -> None:
         self._participant = participant
+        self._clock = participant.clock
         self._policy = policy
         self._deployment = participant.chain.deployment
         self._dockets: dict[str, _Docket] = {}
@@ -142,14 +142,18 @@ class Judge:
         with ThreadPoolExecutor(MAX_REPLAYS) as threads:
             try:
                 while not self._participant.stopping.wait(self._participant.idle_seconds):
-                    self._end_replays()
-                    try:
-                        self._start_replays(self._advance_jobs(), threads)
-                    except RecoverableError as error:
-                        self._warnings.warn(error)
+                    self.advance(threads)
             finally:
                 for progress in self._replays:
                     progress.stopping.set()
+
+    def advance(self, threads: Executor) -> None:
+        """Run one pass: publish finished rulings, send the slashes that are due, and start replays in `threads`."""
+        self._end_replays()
+        try:
+            self._start_replays(self._advance_jobs(), threads)
+        except RecoverableError as error:
+            self._warnings.warn(error)
 
     def _advance_jobs(self) -> list[_DueReplay]:
         """Advance the cases of all reported jobs, and return those to replay. An error holds up only its own job."""
@@ -227,7 +231,7 @@ class Judge:
             else:
                 has_work = True
                 start_at = progress.seen_at + (turns + (case.report.accused in accused)) * turn_seconds
-                if progress.replay is None and time.monotonic() >= max(start_at, progress.retry_at):
+                if progress.replay is None and self._clock.now() >= max(start_at, progress.retry_at):
                     due.append(_DueReplay(case, job, spec, progress))
             if case.outcome == "open":
                 accused.add(case.report.accused)
@@ -239,7 +243,7 @@ class Judge:
         report = case.report
         if case.slash is not None or case.id in docket.closed or not job.has_lease(report.accused):
             return False
-        progress = docket.cases.setdefault(case.id, _Progress(reporter=report.reporter))
+        progress = docket.cases.setdefault(case.id, _Progress(reporter=report.reporter, seen_at=self._clock.now()))
         if job.time >= progress.expires_at:
             lease = self._participant.chain.market.get_lease(job.id, report.accused, block=job.block)
             progress.expires_at = lease.ends_at + self._deployment.slashable_period
@@ -247,15 +251,15 @@ class Judge:
                 docket.closed.add(case.id)
         return case.id not in docket.closed
 
-    def _start_replays(self, due: Sequence[_DueReplay], threads: ThreadPoolExecutor) -> None:
+    def _start_replays(self, due: Sequence[_DueReplay], threads: Executor) -> None:
         """Start replays, for the reporters that have waited longest. A case that has failed comes after new ones."""
         order = sorted(due, key=lambda item: (self._served_at.get(item.progress.reporter, 0.0), item.progress.attempts))
         for item in order:
             progress = item.progress
             if len(self._replays) < MAX_REPLAYS and all(other.reporter != progress.reporter for other in self._replays):
-                self._served_at[progress.reporter] = time.monotonic()
+                self._served_at[progress.reporter] = self._clock.now()
                 progress.stopping = threading.Event()
-                progress.deadline = time.monotonic() + REPLAY_SHARE * self._deployment.slashable_period
+                progress.deadline = self._clock.now() + REPLAY_SHARE * self._deployment.slashable_period
                 progress.replay = threads.submit(self._replay, item)
                 self._replays.append(progress)
 
@@ -284,7 +288,7 @@ class Judge:
         """Take the results of finished replays, and stop those that take too long. Raises DeviceError."""
         for progress in self._replays:
             assert progress.replay is not None
-            if time.monotonic() > progress.deadline:
+            if self._clock.now() > progress.deadline:
                 progress.stopping.set()
             if not progress.replay.done():
                 continue
@@ -295,7 +299,7 @@ class Judge:
                 progress.ruling = progress.replay.result()
             progress.attempts += 1
             pause = self._participant.idle_seconds * 2 ** min(progress.attempts, _MAX_DOUBLINGS)
-            progress.replay, progress.retry_at = None, time.monotonic() + pause
+            progress.replay, progress.retry_at = None, self._clock.now() + pause
         self._replays = [progress for progress in self._replays if progress.replay is not None]
 
     def _publish_ruling(self, case: Case, ruling: Ruling) -> None:
@@ -321,9 +325,9 @@ class Judge:
             return False
         delay = votes.SEND_DELAY_SECONDS + participant.idle_seconds
         if progress.send_at is None:
-            progress.send_at = time.monotonic() + signers.index(participant.account) * delay
-        if time.monotonic() >= progress.send_at:
-            progress.send_at = time.monotonic() + len(signers) * delay
+            progress.send_at = self._clock.now() + signers.index(participant.account) * delay
+        if self._clock.now() >= progress.send_at:
+            progress.send_at = self._clock.now() + len(signers) * delay
             countersignatures = {ruling.verifier: bytes.fromhex(ruling.signature or "") for ruling in upheld}
             try:
                 participant.chain.court.slash(case.report, bytes.fromhex(case.signature), countersignatures)

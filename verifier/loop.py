@@ -10,7 +10,6 @@ identifies the round.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
@@ -51,7 +50,7 @@ _IDLE_SHARE: Final = 1 / 2
 
 @dataclass(kw_only=True)
 class _Round:
-    """This verifier's progress in one round. Times are those of `time.monotonic`.
+    """This verifier's progress in one round.
 
     Attributes:
         snapshot: The job when the round began.
@@ -70,7 +69,7 @@ class _Round:
     is_first_of_feed: bool
     start: Sequence[Checkpoint]
     trackers: list[ReplicaTracker]
-    began_at: float = field(default_factory=time.monotonic)
+    began_at: float
     voted_for: list[RoundEnd] = field(default_factory=list)
     unanswered_seconds: float = 0.0
     has_checked_storage: bool = False
@@ -125,8 +124,11 @@ class JobVerifier:
         self._round: _Round | None = None
         self._sender = RecordSender(context.session.participant, context.session.feed)
         self._contact_seconds = context.session.participant.chain.network.contact_seconds
-        self._clocks = WorkerClocks(self._spec.rounds, self._contact_seconds)
-        self._busy_at = time.monotonic()
+        self._clock = context.session.participant.clock
+        self._clocks = WorkerClocks(self._spec.rounds, self._contact_seconds, self._clock)
+        self._warnings = WarningLog(log)
+        self._idle_record: str | None = None
+        self._busy_at = self._clock.now()
         # This is why the job's process could not be started again in the last pass of the loop.
         self._obstacle: str | None = None
         # Every step of these workers is audited.
@@ -144,72 +146,72 @@ class JobVerifier:
             DeviceError: The device no longer works.
         """
         with closing(self._checkpoints):
-            idle_record = self._verify()
+            is_active = True
+            while is_active and not self._session.participant.stopping.is_set():
+                is_active = self.advance()
         self._session.flush()
-        return idle_record
+        return self._idle_record
 
-    def _verify(self) -> str | None:
+    def advance(self) -> bool:
+        """Run one pass of the loop, and return whether the job needs another. Raises the errors of `run`."""
         session = self._session
-        warnings = WarningLog(log)
-        idle_record = None
-        while idle_record is None and not session.participant.stopping.is_set():
-            snapshot = session.snapshot
-            try:
-                # Each record on the chain begins a new round, from the record's checkpoint.
-                current = self._sync_round(snapshot)
-                self._clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
-                self._publish_status(current, snapshot)
+        snapshot = session.snapshot
+        try:
+            # Each record on the chain begins a new round, from the record's checkpoint.
+            current = self._sync_round(snapshot)
+            self._clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
+            self._publish_status(current, snapshot)
 
-                # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
-                is_running = not snapshot.job.has_ended
-                if is_running and self._check_next_steps(current, snapshot):
-                    continue
+            # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
+            is_running = not snapshot.job.has_ended
+            if is_running and self._check_next_steps(current, snapshot):
+                return True
 
-                # Vote for each record that is due, unless one more poll brings a further step, or the audit that
-                # each slot gets before a record fails.
-                may_vote = is_running and not self._checkpoints.is_awaited
-                due_records = self._find_due_round_ends(current, snapshot) if may_vote else []
-                new_records = [record for record in due_records if record not in current.voted_for]
-                if new_records:
-                    session.feed.poll()
-                    if self._check_next_steps(current, snapshot) or not self._audit_before_record(current):
-                        continue
-                for record in new_records:
-                    publish_vote(
-                        session,
-                        snapshot.plan,
-                        record,
-                        start=current.start,
-                        trackers=current.trackers,
-                        checkpoints=self._checkpoints,
-                    )
-                    current.voted_for.append(record)
+            # Vote for each record that is due, unless one more poll brings a further step, or the audit that
+            # each slot gets before a record fails.
+            may_vote = is_running and not self._checkpoints.is_awaited
+            due_records = self._find_due_round_ends(current, snapshot) if may_vote else []
+            new_records = [record for record in due_records if record not in current.voted_for]
+            if new_records:
+                session.feed.poll()
+                if self._check_next_steps(current, snapshot) or not self._audit_before_record(current):
+                    return True
+            for record in new_records:
+                publish_vote(
+                    session,
+                    snapshot.plan,
+                    record,
+                    start=current.start,
+                    trackers=current.trackers,
+                    checkpoints=self._checkpoints,
+                )
+                current.voted_for.append(record)
 
-                # Send a record that has enough votes. The contract pays its steps, and drops its faulty workers.
-                if is_running:
-                    self._sender.send_if_due(snapshot)
+            # Send a record that has enough votes. The contract pays its steps, and drops its faulty workers.
+            if is_running:
+                self._sender.send_if_due(snapshot)
 
-                self._evaluator.evaluate_if_due(snapshot)
-                if snapshot.job.has_ended and self._evaluator.is_idle and not self._has_last_uploads():
-                    break
-                self._wait_for_change(current, snapshot, due_records)
-                is_idle = not due_records and self._is_idle(current, snapshot)
-                if is_idle and self._checkpoints.hand_over(snapshot, self._evaluator.find_best(snapshot)):
-                    idle_record = snapshot.plan.parent
-            except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
-                if self._round is None:
-                    raise
-                if snapshot.job.has_ended and not self._reporter.is_uploading:
-                    break
-                self._clocks.observe(snapshot.job, is_watching=False)
-                self._obstacle = str(error) if isinstance(error, JobUnavailableError) else None
-                warnings.warn(error)
-                session.wait()
-            except ProcessFailedError as error:
-                self._note_process_failure(error, snapshot)
-            except StoppedError:
-                break
-        return idle_record
+            self._evaluator.evaluate_if_due(snapshot)
+            if snapshot.job.has_ended and self._evaluator.is_idle and not self._has_last_uploads():
+                return False
+            self._wait_for_change(current, snapshot, due_records)
+            is_idle = not due_records and self._is_idle(current, snapshot)
+            if is_idle and self._checkpoints.hand_over(snapshot, self._evaluator.find_best(snapshot)):
+                self._idle_record = snapshot.plan.parent
+        except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
+            if self._round is None:
+                raise
+            if snapshot.job.has_ended and not self._reporter.is_uploading:
+                return False
+            self._clocks.observe(snapshot.job, is_watching=False)
+            self._obstacle = str(error) if isinstance(error, JobUnavailableError) else None
+            self._warnings.warn(error)
+            session.wait()
+        except ProcessFailedError as error:
+            self._note_process_failure(error, snapshot)
+        except StoppedError:
+            return False
+        return self._idle_record is None
 
     def _has_last_uploads(self) -> bool:
         """Return whether evidence, or the best checkpoint with the last loss, is still on its way."""
@@ -246,11 +248,16 @@ class JobVerifier:
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         self._context.checker.begin_round()
         self._clocks.witnessed.clear()
-        self._busy_at = time.monotonic()
+        self._busy_at = self._clock.now()
         self._context.qualifications.keep_only(snapshot.leases)  # No other worker can have a step audited.
         trackers = [ReplicaTracker(self._context, snapshot, replica, start=start) for replica in plan.replicas]
         self._round = _Round(
-            snapshot=snapshot, feed_id=feed_id, is_first_of_feed=is_new_feed, start=start, trackers=trackers
+            snapshot=snapshot,
+            feed_id=feed_id,
+            is_first_of_feed=is_new_feed,
+            start=start,
+            trackers=trackers,
+            began_at=self._clock.now(),
         )
         if plan.checkpoint is not None:
             job = snapshot.job
@@ -323,7 +330,7 @@ class JobVerifier:
         timed_out = {}
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)
-        lasted_until = time.monotonic()
+        lasted_until = self._clock.now()
         for tracker in trackers:
             compute_ms |= tracker.compute_ms
             members = tracker.replica_plan.members
@@ -441,8 +448,8 @@ class JobVerifier:
             or self._reporter.is_uploading
         )
         if is_busy:
-            self._busy_at = time.monotonic()
-        return time.monotonic() - self._busy_at > _IDLE_SHARE * self._contact_seconds
+            self._busy_at = self._clock.now()
+        return self._clock.now() - self._busy_at > _IDLE_SHARE * self._contact_seconds
 
     def _find_accused(self, snapshot: JobSnapshot) -> set[LeaseId]:
         """Return the workers against which any verifier of the job has published a finding (a refused step)."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import enum
 import secrets
-import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -83,7 +82,7 @@ class ReplicaTracker:
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: Why a step is refused, if one is.
         failure: Why the job itself is at fault: the next step gives NaN or Inf here too, or is too slow here too.
-        accepted_at: When the newest step was accepted, by `time.monotonic`.
+        accepted_at: When the newest step was accepted.
     """
 
     def __init__(
@@ -97,7 +96,7 @@ class ReplicaTracker:
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: str | None = None
-        self.accepted_at = time.monotonic()
+        self.accepted_at = context.session.participant.clock.now()
         self._tried: tuple[int, int] | None = None
         self._context = context
         self._round_plan = snapshot.plan
@@ -205,7 +204,7 @@ class ReplicaTracker:
                 self.unaudited.add(member)
         self.states = states
         self.steps += 1
-        self.accepted_at = time.monotonic()
+        self.accepted_at = self._context.session.participant.clock.now()
         self._newest_updates = tuple(update.signed.digest for update in updates)
         self._step = self._begin_step()
         return StepStatus.ACCEPTED

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -57,10 +56,10 @@ def serve(participant: Participant, policy: JobPolicy | None = None) -> None:
                     block = participant.chain.confirmed_block()
                     _require_not_removed(participant, block)
                     jobs.refresh(block)
-                    if time.monotonic() >= next_maintenance:
+                    if participant.clock.now() >= next_maintenance:
                         collect_money(participant)
                         remove_old_files(participant, keep=jobs.job_ids)
-                        next_maintenance = time.monotonic() + participant.maintenance_seconds
+                        next_maintenance = participant.clock.now() + participant.maintenance_seconds
                 except (RecoverableError, TransactionRejectedError) as error:
                     warnings.warn(error)
                 availability.report(is_idle=availability.reason is not None and jobs.is_idle)

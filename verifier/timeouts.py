@@ -8,12 +8,12 @@ its slot during that round, and no other member of its replica has left before i
 from __future__ import annotations
 
 import math
-import time
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.node.clock import Clock
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
@@ -85,17 +85,18 @@ class WorkerClocks:
         witnessed: See `find_liable`.
     """
 
-    def __init__(self, rounds: RoundsSection, contact_seconds: int) -> None:
+    def __init__(self, rounds: RoundsSection, contact_seconds: int, clock: Clock) -> None:
         self.witnessed: set[LeaseId] = set()
+        self._clock = clock
         self._rounds = rounds
         self._contact_seconds = contact_seconds
         self._delays: dict[LeaseId, float] = defaultdict(float)
         self._waited: dict[LeaseId, tuple[Hashable, float]] = {}
-        self._observed_at = time.time()
+        self._observed_at = clock.wall_time()
 
     def observe(self, job: Job, *, is_watching: bool) -> None:
         """Note who holds a slot. After a time without watching, workers get a new chance to make contact."""
-        now = time.time()  # Unlike the monotonic clock, this shows that the machine has slept.
+        now = self._clock.wall_time()  # A suspension of the machine must show.
         if not is_watching or now - self._observed_at > 2 * self._contact_seconds:
             self.witnessed.clear()
             self._waited.clear()

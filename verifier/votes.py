@@ -5,7 +5,6 @@ The Market contract accepts a record once the job's threshold of verifiers has s
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -107,14 +106,14 @@ class RecordSender:
 
     def send_if_due(self, snapshot: JobSnapshot) -> None:
         """Count the votes, and send. Raises ChainUnavailableError or TransactionRejectedError."""
-        chain = self._participant.chain
+        chain, clock = self._participant.chain, self._participant.clock
         if (quorum := find_quorum(self._feed.messages(VoteMessage), snapshot, chain.domain)) is None:
             return
         delay = SEND_DELAY_SECONDS + chain.network.poll_seconds
         if self._parent != snapshot.plan.parent:
             self._parent = snapshot.plan.parent
-            self._send_at = time.monotonic() + find_turn(snapshot.job, self._participant.account) * delay
-        if time.monotonic() < self._send_at:
+            self._send_at = clock.now() + find_turn(snapshot.job, self._participant.account) * delay
+        if clock.now() < self._send_at:
             return
         try:
             chain.market.close_round(*quorum)
@@ -123,7 +122,7 @@ class RecordSender:
             if error.name not in ("WrongParent", "JobHasEnded"):
                 raise
         finally:
-            self._send_at = time.monotonic() + delay
+            self._send_at = clock.now() + delay
 
 
 class IdleJobVoter:

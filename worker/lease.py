@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Sequence
 
 from sentinel_market.network.retry import WarningLog
@@ -180,7 +179,7 @@ class LeaseKeeper:
 
     def _watch_verifiers(self, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""
-        now = time.monotonic()
+        now = self._participant.clock.now()
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:
@@ -201,11 +200,15 @@ class LeaseKeeper:
 
     def _search(self, standstill: Standstill | None) -> None:
         """Look for other work now and then, while this job cannot start."""
-        if standstill is None or self.job.time < self._hold_ends_at or time.monotonic() < self._next_search:
+        if (
+            standstill is None
+            or self.job.time < self._hold_ends_at
+            or self._participant.clock.now() < self._next_search
+        ):
             return
         try:
             if (number := self._find_other_work(standstill)) is not None:
                 self.leave(JobIdleError(f"it cannot start yet, and job {number} is closer to starting"))
         except RecoverableError as error:
             self._warnings.warn(error)
-        self._next_search = time.monotonic() + self._participant.idle_seconds
+        self._next_search = self._participant.clock.now() + self._participant.idle_seconds

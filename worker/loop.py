@@ -8,7 +8,6 @@ check the steps later, and put a round record on the chain, which pays them and 
 from __future__ import annotations
 
 import logging
-import time
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -69,6 +68,7 @@ class TrainingRun:
         replica = snapshot.plan.find_replica(keeper.lease.id)
         assert replica is not None
         self._session = session
+        self._clock = session.participant.clock
         self._job = snapshot.job
         self._round = snapshot.plan
         self._replica = replica
@@ -112,7 +112,7 @@ class TrainingRun:
                     continue
 
                 # Run the forward and backward passes. Like the verifiers, step with the quantized gradient.
-                start = time.monotonic()
+                start = self._clock.now()
                 link = self._begin_step(state.weights, batch)
                 try:
                     with link:
@@ -123,7 +123,7 @@ class TrainingRun:
                     log.warning("Job %d, step %d: training diverged: %s.", self._job.number, self._cursor + 1, error)
                     self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
                     self._wait_until_run_is_over()
-                seconds = time.monotonic() - start - self._waited_seconds
+                seconds = self._clock.now() - start - self._waited_seconds
 
                 # Sign the step, and upload it in the background. A later round record pays for it.
                 previous_digest = self._publish_update(
@@ -153,9 +153,9 @@ class TrainingRun:
         )
 
     def _wait_for_neighbours(self) -> None:
-        start = time.monotonic()
+        start = self._clock.now()
         self._wait()
-        self._waited_seconds += time.monotonic() - start
+        self._waited_seconds += self._clock.now() - start
 
     def _publish_update(self, update: Update, claim: ClaimDigests, previous_digest: str, *, seconds: float) -> str:
         """Sign the step's inputs and outputs (`claim`), and queue the upload. Return the digest of the message."""

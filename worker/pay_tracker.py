@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from typing import Final, NamedTuple
 
+from sentinel_market.node.clock import Clock
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.job import JobSpec
@@ -65,7 +65,10 @@ class PayTracker:
         min_hourly_pay: The owner's minimum, in base units.
     """
 
-    def __init__(self, spec: JobSpec, lease: Lease, *, promised_seconds: float | None, min_hourly_pay: int) -> None:
+    def __init__(
+        self, spec: JobSpec, lease: Lease, clock: Clock, *, promised_seconds: float | None, min_hourly_pay: int
+    ) -> None:
+        self._clock = clock
         self._spec = spec
         self._promised_seconds = promised_seconds
         self._min_hourly_pay = min_hourly_pay
@@ -73,19 +76,19 @@ class PayTracker:
         self._price = lease.price
         # This is the number of the newest step, counted from 1, and its compute time in seconds.
         self._newest_step: tuple[int, float] | None = None
-        self._next_log_time = time.monotonic() + _LOG_SECONDS
+        self._next_log_time = self._clock.now() + _LOG_SECONDS
         # This maps each unrecorded step to its compute time in seconds.
         self._unrecorded: dict[StepId, float] = {}
         self._settled_steps = 0
         self._settled_seconds = 0.0
         self._paid_steps = 0
         self._training_seconds = 0.0
-        self._progress_time = self._step_time = self._update_time = time.monotonic()
+        self._progress_time = self._step_time = self._update_time = self._clock.now()
 
     @property
     def seconds_since_step(self) -> float:
         """The time since the newest step, or since the worker was last unable to train through nobody's fault."""
-        return time.monotonic() - self._step_time
+        return self._clock.now() - self._step_time
 
     def add_step(self, step: StepId, seconds: float) -> None:
         """Count a step that has been published, and the time that it took."""
@@ -93,16 +96,16 @@ class PayTracker:
         if self._newest_step is None:
             self._next_log_time = 0.0
         self._newest_step = (step.cursor + 1, seconds)
-        self._progress_time = self._step_time = time.monotonic()
+        self._progress_time = self._step_time = self._clock.now()
 
     def excuse_wait(self) -> None:
         """Do not count the time until now as a stall."""
-        self._progress_time = self._step_time = time.monotonic()
+        self._progress_time = self._step_time = self._clock.now()
 
     def excuse_catching_up(self) -> None:
         """Count the time since the last `update` neither as a stall, nor as time for which the job should pay."""
         self.excuse_wait()
-        self._update_time = time.monotonic()
+        self._update_time = self._clock.now()
 
     def update(self, snapshot: JobSnapshot, *, is_training: bool) -> None:
         """Take in the newest record and the time that has passed, and log the progress now and then.
@@ -113,7 +116,7 @@ class PayTracker:
         Raises:
             JobNotWorthwhileError: The job has stalled, does not pay, or pays much less than it promised.
         """
-        now = time.monotonic()
+        now = self._clock.now()
         if is_training:
             self._training_seconds += now - self._update_time
         self._update_time = now
@@ -148,7 +151,7 @@ class PayTracker:
                 self._settled_seconds += self._unrecorded.pop(step)
         if (paid_steps := snapshot.paid_steps.get(self._worker, 0)) > self._paid_steps:
             self._paid_steps = paid_steps
-            self._progress_time = time.monotonic()
+            self._progress_time = self._clock.now()
 
         # `limit` is how many steps may be unrecorded at once, by count and by time at the mean speed so far.
         limit = max_unrecorded_steps(self._spec)
@@ -170,8 +173,8 @@ class PayTracker:
         earned = show_amount(self._price * self._paid_steps)
         text = f"Job {snapshot.job.number}: step {step}/{steps}, {seconds:.1f} s/step, {earned} earned"
         has_bar = show_progress(snapshot.job.number, text, completed=step, total=steps)
-        if not has_bar and time.monotonic() >= self._next_log_time:
-            self._next_log_time = time.monotonic() + _LOG_SECONDS
+        if not has_bar and self._clock.now() >= self._next_log_time:
+            self._next_log_time = self._clock.now() + _LOG_SECONDS
             log.info("%s.", text)
 
     def may_start_step(self) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import shutil
 import threading
-import time
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -95,7 +94,7 @@ class WorkerOptions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Candidate:
+class Candidate:
     """A slot that this worker would claim now."""
 
     job: Job
@@ -128,23 +127,29 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
         heartbeat,
         OpenJobsPoller(participant) as open_jobs,
         closing(
-            _Worker(
-                participant, options, trainer_class, heartbeat=heartbeat, availability=availability, open_jobs=open_jobs
+            Worker(
+                participant,
+                options,
+                trainer_class,
+                heartbeat=heartbeat,
+                availability=availability,
+                open_jobs=open_jobs,
+                abandoning=_start_stop_timer(participant, options.stop_seconds),
             )
         ) as worker,
     ):
         while not participant.stopping.is_set():
             try:
-                if time.monotonic() >= next_maintenance:
+                if participant.clock.now() >= next_maintenance:
                     if worker.resume_slots():
                         interval = participant.idle_seconds
                     _run_maintenance(participant, heartbeat)
-                    next_maintenance = time.monotonic() + interval
+                    next_maintenance = participant.clock.now() + interval
                     interval = min(2 * interval, participant.maintenance_seconds)
                 if worker.serve_best_job():
                     interval = participant.idle_seconds
                     _run_maintenance(participant, heartbeat)
-                    next_maintenance = time.monotonic() + interval
+                    next_maintenance = participant.clock.now() + interval
                 participant.stopping.wait(_WAKE_SECONDS)
             except (RecoverableError, TransactionRejectedError) as error:
                 warnings.warn(error)
@@ -179,7 +184,7 @@ def _start_stop_timer(participant: Participant, seconds: float | None) -> thread
     return abandoning
 
 
-class _Worker:
+class Worker:
     """The state of a worker between jobs: the jobs that it skips, and the trainer that it has built."""
 
     def __init__(
@@ -191,6 +196,7 @@ class _Worker:
         heartbeat: ListingHeartbeat,
         availability: Availability,
         open_jobs: OpenJobsPoller,
+        abandoning: threading.Event,
     ) -> None:
         self._participant = participant
         self._options = options
@@ -198,8 +204,8 @@ class _Worker:
         self._heartbeat = heartbeat
         self._availability = availability
         self._open_jobs = open_jobs
-        self._abandoning = _start_stop_timer(participant, options.stop_seconds)
-        self._skipped = SkippedJobs(log)
+        self._abandoning = abandoning
+        self._skipped = SkippedJobs(log, participant.clock.now)
         self._sent_reasons: dict[str, str] = {}
         self._lost_deposits: Counter[str] = Counter()
         # These are the jobs that it has left for others, and the job for which it has just left one.
@@ -248,7 +254,7 @@ class _Worker:
         """Claim the best slot that is on offer, and work there. Return whether there was one."""
         self._may_hold_slot = False  # After any error that leaves a slot held, `resume_slots` runs first.
         job_ids = self._open_jobs.job_ids()
-        candidates = self._find_candidates(job_ids) if job_ids and self._may_claim() else []
+        candidates = self.find_candidates(job_ids) if job_ids and self._may_claim() else []
         if self._trainer is not None and all(candidate.job.id != self._trainer_job_id for candidate in candidates):
             self.close()  # Another worker was quicker, or this one is paused.
         self.rest_if_unavailable()
@@ -272,9 +278,9 @@ class _Worker:
         """Return whether the worker is available for as long as it would have to hold a slot."""
         return self._availability.lasts(self._participant.chain.deployment.min_hold_period)
 
-    def _find_candidates(
+    def find_candidates(
         self, job_ids: Collection[str], *, freed_stake: int = 0, full_verifiers: Collection[str] = ()
-    ) -> list[_Candidate]:
+    ) -> list[Candidate]:
         """Read these jobs from the chain, and return a slot in each one that is worth claiming now.
 
         Args:
@@ -297,7 +303,7 @@ class _Worker:
                     candidates.append(candidate)
         return candidates
 
-    def _evaluate_job(self, job: Job, freed_stake: int, full_verifiers: Collection[str]) -> _Candidate | None:
+    def _evaluate_job(self, job: Job, freed_stake: int, full_verifiers: Collection[str]) -> Candidate | None:
         """Return the slot to claim now. If there is none, skip the job until there may be one, and return None.
 
         Raises:
@@ -346,14 +352,14 @@ class _Worker:
             return None
         hourly_pay = pay.hourly(job.slots[slot].price)
         opening = describe_opening(job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers)
-        return _Candidate(job=job, spec=spec, slot=slot, opening=opening)
+        return Candidate(job=job, spec=spec, slot=slot, opening=opening)
 
     def _find_other_work(self, job: Job, standstill: Standstill) -> int | None:
         """Return the number of the job for which to leave a slot that cannot train, and make it the next one."""
         chain = self._participant.chain
         max_wait = chain.deployment.min_hold_period + chain.network.contact_seconds
         job_ids = [job_id for job_id in self._open_jobs.job_ids() if job_id != job.id]
-        others = self._find_candidates(job_ids, freed_stake=job.terms.stake, full_verifiers=standstill.full_verifiers)
+        others = self.find_candidates(job_ids, freed_stake=job.terms.stake, full_verifiers=standstill.full_verifiers)
         for other in sorted(others, key=lambda other: other.opening.order):
             has_left_before = other.job.id in self._left_for_others
             if should_switch(standstill, other.opening, max_wait_seconds=max_wait, has_left_before=has_left_before):
@@ -391,7 +397,7 @@ class _Worker:
         require_trial_pass(trainer, training_config(spec))
         return trainer
 
-    def _claim_slot(self, candidate: _Candidate) -> Lease | None:
+    def _claim_slot(self, candidate: Candidate) -> Lease | None:
         """Claim the slot on the chain, which reserves the stake. Return None if another worker was quicker."""
         market, job = self._participant.chain.market, candidate.job
         self._may_hold_slot = True
@@ -440,7 +446,7 @@ class _Worker:
             self._heartbeat.set_busy(False)
             end_progress(job.number)
         with suppress(RecoverableError):
-            self._explain_end(job, lease, mismatch)
+            self.explain_end(job, lease, mismatch)
         if keeper.reason is not None:
             raise keeper.reason
 
@@ -484,7 +490,9 @@ class _Worker:
         """
         spec, policy, lease = session.spec, self._options.policy, keeper.lease
         promised = None if policy.machine is None else worker_seconds(spec, policy.machine)
-        pay = PayTracker(spec, lease, promised_seconds=promised, min_hourly_pay=policy.hourly_price)
+        pay = PayTracker(
+            spec, lease, self._participant.clock, promised_seconds=promised, min_hourly_pay=policy.hourly_price
+        )
         corpus: Corpus | None = None
         paid_at_failure = None
         warnings = WarningLog(log)
@@ -511,7 +519,7 @@ class _Worker:
                 log.warning("Job %d: %s. It is started again.", snapshot.job.number, error)
             session.wait()
 
-    def _explain_end(self, job: Job, lease: Lease, mismatch: str) -> None:
+    def explain_end(self, job: Job, lease: Lease, mismatch: str) -> None:
         """Log what a lease has earned, and why it was dropped, if it was.
 
         Raises:

@@ -6,6 +6,7 @@ import logging
 import math
 import time
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from sentinel_market.protocol.market import Job
@@ -42,14 +43,15 @@ class WarningLog:
 class SkippedJobs:
     """The jobs that a program skips: with exponential backoff after a transient error, and otherwise forever."""
 
-    def __init__(self, logger: logging.Logger) -> None:
+    def __init__(self, logger: logging.Logger, now: Callable[[], float]) -> None:
         self._logger = logger
+        self._now = now
         self._until: dict[str, float] = {}
         self._failures: Counter[str] = Counter()
 
     def contains(self, job_id: str) -> bool:
         """Return whether the job is skipped now."""
-        return time.monotonic() < self._until.get(job_id, 0.0)
+        return self._now() < self._until.get(job_id, 0.0)
 
     def add(self, job: Job, error: Exception, *, seconds: float = _SKIP_SECONDS) -> None:
         """Skip a job because of an error, and log the first error and the final one.
@@ -64,8 +66,8 @@ class SkippedJobs:
         if is_temporary:
             pause = seconds * 2 ** min(self._failures[job.id], _MAX_DOUBLINGS)
         self._failures[job.id] += 1
-        self._until[job.id] = time.monotonic() + pause
+        self._until[job.id] = self._now() + pause
 
     def add_silently(self, job_id: str, *, seconds: float = math.inf) -> None:
         """Skip a job without a warning, because it has ended, is meant for others, or has no slot to claim yet."""
-        self._until[job_id] = time.monotonic() + seconds
+        self._until[job_id] = self._now() + seconds

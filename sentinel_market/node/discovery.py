@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from contextlib import suppress
 from typing import Final, Self
 
@@ -142,7 +141,7 @@ class OpenJobsPoller:
         version = ""
         warnings = WarningLog(log)
         while not self._closed.is_set():
-            earliest_next = time.monotonic() + participant.chain.network.poll_seconds
+            earliest_next = participant.clock.now() + participant.chain.network.poll_seconds
             try:
                 open_jobs = participant.coordinator.get_open_jobs(after=version, wait=MAX_WAIT_SECONDS)
                 version = open_jobs.version
@@ -154,5 +153,5 @@ class OpenJobsPoller:
             except RecoverableError as error:
                 if not self._closed.is_set():
                     warnings.warn(error)
-                earliest_next = time.monotonic() + participant.idle_seconds
-            self._closed.wait(earliest_next - time.monotonic())
+                earliest_next = participant.clock.now() + participant.idle_seconds
+            self._closed.wait(earliest_next - participant.clock.now())

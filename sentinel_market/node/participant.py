@@ -18,6 +18,7 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.clock import Clock
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.compute.device import Devices
@@ -41,6 +42,7 @@ class Participant:
         devices: The devices on which the child processes of its jobs compute.
         stopping: Requests a graceful shutdown when set.
         pause_switch: The flag file with which its owner pauses it.
+        clock: The source of all its deadlines and durations.
     """
 
     chain: ChainClient
@@ -51,6 +53,7 @@ class Participant:
     devices: Devices = field(default_factory=Devices)
     stopping: threading.Event = field(default_factory=threading.Event)
     pause_switch: PauseSwitch | None = None
+    clock: Clock = field(default_factory=Clock)
 
     @property
     def idle_seconds(self) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from collections.abc import Sequence
 from typing import Final, Self
 
@@ -32,6 +31,7 @@ class Presence:
     def __init__(self, participant: Participant, job_id: str, role: ListedRole) -> None:
         self.statuses: tuple[SeenStatus, ...] = ()
         self._participant = participant
+        self._clock = participant.clock
         self._job_id = job_id
         self._role: ListedRole = role
         self._contact_seconds = participant.chain.network.contact_seconds
@@ -54,7 +54,7 @@ class Presence:
     @property
     def is_current(self) -> bool:
         """Whether the last renewal has succeeded, and began less than half of `contact_seconds` ago."""
-        return time.monotonic() - self._renewed_at < self._contact_seconds / 2
+        return self._clock.now() - self._renewed_at < self._contact_seconds / 2
 
     def set(self, state: State, reason: str = "", awaited: Sequence[Awaited] = ()) -> None:
         """Change the status. A new state or reason is sent at once, and `awaited` with the next renewal."""
@@ -66,15 +66,16 @@ class Presence:
 
     def _renew_until_closed(self) -> None:
         while not self._is_closing:
-            next_renewal = time.monotonic() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
-            self._renew()
-            self._wake.wait(max(0, next_renewal - time.monotonic()))
+            next_renewal = self._clock.now() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
+            self.renew()
+            self._wake.wait(max(0, next_renewal - self._clock.now()))
             self._wake.clear()
         if self._status is not None and self._status != self._sent:
             _put_status(self._participant, self._job_id, self._status)
 
-    def _renew(self) -> None:
-        started_at = time.monotonic()
+    def renew(self) -> None:
+        """Send the status once, and read the others."""
+        started_at = self._clock.now()
         if (status := self._status) is None:
             return
         try:

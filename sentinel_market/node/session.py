@@ -118,12 +118,12 @@ class JobSession:
             Exception: The error that has ended a background thread, such as MalformedError for a round record that
                 does not fit the job.
         """
-        start = time.monotonic()
+        start = self.participant.clock.now()
         self._has_changed.wait(RETRY_SECONDS)
         self._has_changed.clear()
         if self._failure is not None:
             raise self._failure
-        return min(time.monotonic() - start, RETRY_SECONDS)
+        return min(self.participant.clock.now() - start, RETRY_SECONDS)
 
     def wake(self) -> None:
         """Interrupt the current or the next `wait`. Any thread may call this."""
@@ -141,9 +141,9 @@ class JobSession:
 
     def flush(self, seconds: float = FLUSH_SECONDS) -> None:
         """Wait until the outbox is empty, but at most this many seconds."""
-        deadline = time.monotonic() + seconds
+        deadline = self.participant.clock.now() + seconds
         while not self.outbox.is_empty(self.feed.id):
-            if time.monotonic() > deadline or self._failure is not None:
+            if self.participant.clock.now() > deadline or self._failure is not None:
                 log.warning("Job %d: the last uploads did not reach the coordinator.", self.snapshot.job.number)
                 return
             time.sleep(0.05)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -30,3 +32,18 @@ def lora(folders: dict[str, Path]) -> ModelSection:
 @pytest.fixture(scope="session")
 def full(folders: dict[str, Path]) -> ModelSection:
     return load_test_model(folders["qwen2.5"], method="full")
+
+
+@pytest.fixture
+def post_job(lora: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """Makes a `ScriptedJob` from its options."""
+    from tests.support.scripted_job import ScriptedJob
+
+    monkeypatch.setattr("verifier.loop.require_working_devices", lambda *_: None)  # The probe needs a child process.
+    return partial(ScriptedJob, lora, tmp_path)
+
+
+@pytest.fixture
+def start_job(post_job: Callable[..., Any]) -> Callable[..., Any]:
+    """Makes a `ScriptedJob` whose first round has begun."""
+    return lambda **options: post_job(**options).start()

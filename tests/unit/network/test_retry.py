@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 
 def test_the_final_reason_for_skipping_a_job_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    skipped, job = SkippedJobs(log), Mock(id="job", number=1)
+    skipped, job = SkippedJobs(log, lambda: 0.0), Mock(id="job", number=1)
     for error in (JobUnavailableError("no stake"), JobUnavailableError("no stake"), ConfigError("no trust")):
         skipped.add(job, error)
     assert caplog.messages == ["Job 1 is skipped: no stake.", "Job 1 is skipped: no trust."]

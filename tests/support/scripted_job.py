@@ -1,0 +1,521 @@
+"""A job in memory, in which a test scripts the workers and moves the clock. Its verifiers run the real loop.
+
+    job = start_job(stages=2)                      # a fixture; all slots are claimed, and the round has begun
+    job.train(2)                                   # two honest steps, which the verifiers check
+    job.train(lies={0: ("activation", scale(2))})  # a false one
+    job.wait(60)                                   # a minute passes
+    job.findings, job.records, job.dropped         # the outcome
+
+Steps are real, on a tiny model in this process.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from sentinel_market.node.catch_up import CheckpointSource
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.presence import Presence, send_status
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
+from sentinel_market.protocol.messages import (
+    DivergedMessage,
+    FindingMessage,
+    Message,
+    ReportMessage,
+    Signed,
+    TensorMessage,
+    UpdateMessage,
+    VoteMessage,
+    sign_message,
+    to_micronats,
+)
+from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.protocol.status import State
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.payloads import encode_update, save_output
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import (
+    Update,
+    run_passes,
+    step_loss,
+    train_step,
+    with_activations,
+    with_output_gradients,
+)
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.verification.claims import StepClaim, digest_claim
+from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
+from tests.support.models import chats, make_job_spec, with_corpus
+from verifier.checker import StepChecker
+from verifier.loop import JobVerifier
+from verifier.qualification import Qualifications
+from verifier.replica import JobContext
+from verifier.votes import IdleJobVoter
+
+M = TypeVar("M", bound=Message)
+StartJob = Callable[..., "ScriptedJob"]
+"""The type of the fixtures `post_job` and `start_job`."""
+Lie = tuple[str, Callable[[Tensor], Tensor]]
+"""The output to falsify (`gradient`, `activation` or `input_gradient`), and the change."""
+
+ROUNDS = RoundsSection(steps=4, seconds=900, step_seconds=100, timeout_seconds=120)
+PRICE = 1000
+FIRST = LeaseId(0, 1)
+
+
+def scale(factor: float) -> Callable[[Tensor], Tensor]:
+    return lambda tensor: tensor * factor
+
+
+def overflow(_: Tensor) -> Tensor:
+    raise NonFiniteError("it overflows")
+
+
+SMALL_LIE: Mapping[int, Lie] = {0: ("gradient", scale(1.01))}
+"""Only an audit finds it."""
+
+
+@cache
+def _key(number: int) -> SigningKey:
+    return SigningKey(number.to_bytes(32, "big"))
+
+
+_build_model = cache(StageModel)
+_chats = cache(chats)
+
+
+class LocalStage(Stage):
+    """A stage in this process, in place of a `RemoteStage`.
+
+    Attributes:
+        lie: Changes its outputs while it is set.
+        num_runs: The computations so far. At a verifier, each is an audit or an evaluation.
+        seconds_per_run: Each adds this to `compute_seconds`.
+    """
+
+    def __init__(self, spec: JobSpec, stage: int) -> None:
+        self._model = model = _build_model(spec.model, stage, spec.parallelism.stages)
+        super().__init__(model.section, stage, model.num_stages, model.specs)
+        self.process = SimpleNamespace(compute_class=spec.compute_class)
+        self.lie: Lie | None = None
+        self.num_runs = 0
+        self.seconds_per_run = self.compute_seconds = 0.0
+
+    def load_weights(self, weights: Tensor) -> None:
+        self.num_runs += 1
+        self.compute_seconds += self.seconds_per_run
+        self._model.load_weights(weights)
+
+    def load_reference(self, weights: Tensor) -> None:
+        self._model.load_reference(weights)
+
+    def sample(self, *args: Any) -> tuple[Tensor, Tensor]:
+        return self._model.sample(*args)
+
+    def accumulated_gradient(self) -> Tensor:
+        return self._model.accumulated_gradient()
+
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        return self._falsify("gradient", super().compute_gradient(config))
+
+    def run_microbatches(self, *args: Any) -> list[MicrobatchOutput]:
+        kinds = ("activation", "input_gradient")
+        return [
+            replace(output, **{kind: self._falsify(kind, getattr(output, kind)) for kind in kinds})
+            for output in self._model.run_microbatches(*args)
+        ]
+
+    def _falsify(self, kind: str, tensor: Any) -> Any:
+        return self.lie[1](tensor) if self.lie and self.lie[0] == kind and tensor is not None else tensor
+
+
+class SteppedSession(JobSession):
+    """A session without threads. `sync` does their work once, and `wait` calls `on_wait` for the seconds that pass."""
+
+    on_wait: Callable[[], float]
+
+    def sync(self) -> None:
+        self.snapshot = poll_job(self.participant.chain, self.job_id, self.spec, previous=self.snapshot)
+        self.feed.forget_recorded(self.snapshot.plan.cursors)
+        with suppress(CoordinatorUnavailableError):
+            self.feed.poll()
+            while not self.outbox.is_empty(self.feed.id):
+                self.outbox.upload_next(self.feed.id, is_urgent=True)
+                self.outbox.upload_next(self.feed.id)
+                self.feed.poll()
+
+    def wait(self) -> float:
+        self.sync()
+        seconds = self.on_wait()
+        self.sync()
+        return seconds
+
+
+class Verifier:
+    """A `JobVerifier` that runs only during `poll`.
+
+    Attributes:
+        is_active: Whether its loop goes on. A test clears it to stop the verifier.
+    """
+
+    def __init__(self, job: ScriptedJob, participant: Participant, *, audit_seconds: float = 0.0) -> None:
+        self.participant = participant
+        self._storage = job.storage
+        self.stages = job.build_stages()
+        self.session = SteppedSession(participant, JOB, job.spec)
+        self.presence = Presence(participant, JOB, "verifier")
+        self.presence.set("working")
+        self.presence.renew()
+        qualifications = Qualifications(participant.directory / JOB / "qualifications")
+        self.context = JobContext(
+            session=self.session,
+            presence=self.presence,
+            corpus=job.corpus,
+            process=SimpleNamespace(stages=self.stages, describe_mismatch=lambda: "Compare the machines."),
+            checker=StepChecker(job.spec, self.stages, qualifications),
+            qualifications=qualifications,
+            audit_seconds=audit_seconds,
+        )
+        self.loop = JobVerifier(self.context)
+        self.is_active = True
+
+    @property
+    def num_runs(self) -> list[int]:
+        """The computations of each stage so far."""
+        return [stage.num_runs for stage in self.stages]
+
+    def poll(self, seconds: float) -> None:
+        """Run the loop up to its next wait, which takes these seconds."""
+        waits = [seconds]
+        self.session.on_wait = waits.pop
+        self.presence.renew()
+        self.session.sync()
+        for _ in range(200):
+            if not (waits and self.is_active):
+                break
+            self.is_active = self.loop.advance()
+        else:
+            raise AssertionError("the verifier never waits")
+        self.presence.renew()
+        for thread in threading.enumerate():
+            if (
+                thread.name == "checkpoint upload"
+                and self._storage.max_blob_bytes is None
+                and not self._storage.is_down
+            ):
+                thread.join()
+
+
+@dataclass
+class _Run:
+    states: list[Checkpoint]
+    cursor: int
+    previous: list[str]
+
+
+class ScriptedJob:
+    """A posted job. Unless `settings` say otherwise, it has 100 steps in rounds of 4, and no step is drawn.
+
+    Attributes:
+        parties: The participants of its verifiers, in the order of the terms.
+        verifiers: Their loops, from `start` on.
+        workers: The participant of each lease.
+        worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
+    """
+
+    def __init__(
+        self,
+        model: ModelSection,
+        directory: Path,
+        *,
+        num_verifiers: int = 1,
+        audit: Any = "sample",
+        num_audits: int = 0,
+        rounds: RoundsSection = ROUNDS,
+        corpus: Corpus | None = None,
+        compute_class: ComputeClass | None = None,
+        **settings: Any,
+    ) -> None:
+        self.corpus = corpus or _chats()
+        settings = {"steps": 100, "batch_size": 2, "microbatch_size": 2, "eval_sequences": 0} | settings
+        spec = with_corpus(make_job_spec(replace(model, name="tiny"), **settings), self.corpus)
+        self.spec = spec = replace(
+            spec,
+            rounds=rounds,
+            verification=VerificationSection(audit=audit, num_audits=num_audits),
+            compute_class=compute_class or spec.compute_class,
+        ).checked()
+        self.clock = ManualClock()
+        self.storage = Storage(spec, self.clock)
+        self._directory = directory
+        accounts = sorted((_key(number + 1) for number in range(num_verifiers)), key=lambda key: key.address.lower())
+        terms = Terms(
+            job_file=spec.digest(),
+            stages=spec.parallelism.stages,
+            replicas=spec.parallelism.replicas,
+            steps=spec.training.steps,
+            threshold=num_verifiers // 2 + 1,
+            deadline=10**6,
+            verifiers=tuple(account.address for account in accounts),
+            stake=100 * PRICE,
+            **dict.fromkeys(("verifier_price", "opening_price", "highest_price", "deposit"), PRICE),
+            **dict.fromkeys(("auction_period", "start_fee", "storage_fee"), 0),
+        )
+        self.chain = MemoryChain(terms, self.clock)
+        self.cold_keys = {key.address: key for key in accounts}
+        self.parties = [self.add_participant(account.address) for account in accounts]
+        self.verifiers: list[Verifier] = []
+        self.workers: dict[LeaseId, Participant] = {}
+        self.worker_states: dict[LeaseId, State] = {}
+        self._stages = self.build_stages()
+        self._runs: dict[str, _Run] = {}
+
+    def build_stages(self) -> list[LocalStage]:
+        return [LocalStage(self.spec, stage) for stage in range(self.spec.parallelism.stages)]
+
+    def add_participant(self, account: str | None = None) -> Participant:
+        """Return a participant with a new hot key, and enough stake for a slot."""
+        number = len(self.chain.hot_keys)
+        key, account = _key(100 + number), account or _key(200 + number).address
+        self.chain.hot_keys[account], self.chain.stakes[account] = key.address, self.chain.terms.stake
+        return Participant(
+            chain=self.chain,
+            coordinator=MemoryCoordinator(self.storage, key.address),
+            key=key,
+            account=account,
+            directory=self._directory / account,
+            clock=self.clock,
+        )
+
+    def accept(self) -> None:
+        voters = [IdleJobVoter(party, JOB, self.spec) for party in self.parties]
+        for voter in (*voters, voters[0]):
+            voter.advance()
+
+    def start(self) -> ScriptedJob:
+        """Accept the job, fill its slots, and let the verifiers record the first roster."""
+        self.accept()
+        for slot in range(self.chain.terms.stages * self.chain.terms.replicas):
+            self.claim(slot)
+        self.verifiers = [Verifier(self, party) for party in self.parties]
+        self.settle()
+        return self
+
+    def restart_verifier(self, number: int = 0, **options: Any) -> Verifier:
+        """Replace a verifier's loop by a new one with the same key and disk."""
+        self.verifiers[number] = Verifier(self, self.parties[number], **options)
+        return self.verifiers[number]
+
+    def claim(self, slot: int = 0, worker: Participant | None = None) -> LeaseId:
+        worker = worker or self.add_participant()
+        lease = self.chain.claim_slot(JOB, slot, worker.account)
+        self.workers[lease], self.worker_states[lease] = worker, "working"
+        return lease
+
+    def leave(self, lease: LeaseId = FIRST) -> None:
+        """Let a worker leave its slot, however short its hold was."""
+        self.chain.deployment.min_hold_period = 0
+        self.chain.leave_slot(JOB, lease)
+        self.settle()
+
+    def settle(self) -> None:
+        """Run the verifiers until they have nothing left to do. No time passes."""
+        quiet_polls = 0
+        while quiet_polls < 2:
+            before = len(self.storage.feed), len(self.records)
+            self._poll(0.0)
+            quiet_polls = quiet_polls + 1 if (len(self.storage.feed), len(self.records)) == before else 0
+
+    def wait(self, seconds: int) -> None:
+        """Let time pass, with a poll of each verifier in each second."""
+        for _ in range(seconds):
+            self.clock.advance(1)
+            self._poll(1.0)
+        self.settle()
+
+    def wait_for_record(self, limit: int = 600) -> int | None:
+        """Return the seconds until the next record, or None if there is none within the limit."""
+        num_records = len(self.records)
+        for seconds in range(1, limit + 1):
+            self.clock.advance(1)
+            self._poll(1.0)
+            if len(self.records) > num_records:
+                self.settle()
+                return seconds
+        return None
+
+    def _poll(self, seconds: float) -> None:
+        for lease, state in self.worker_states.items():
+            send_status(self.workers[lease], JOB, "worker", state)
+        for verifier in self.verifiers:
+            if verifier.is_active:
+                verifier.poll(seconds)
+
+    def train(
+        self,
+        steps: int = 1,
+        *,
+        replica: int = 0,
+        lies: Mapping[int, Lie] | None = None,
+        change: Callable[[Any], Message | None] = lambda message: message,
+        settle: bool = True,
+    ) -> list[Checkpoint]:
+        """Let a replica's workers publish their next steps, and return the state that they have reached.
+
+        Args:
+            lies: The lie of each stage that cheats in these steps.
+            change: Returns the message to sign in place of each honest one, or None to withhold it.
+            settle: Whether the verifiers then check the steps.
+        """
+        plan = self.snapshot.plan
+        (own,) = (other for other in plan.replicas if other.replica == replica)
+        if own.run not in self._runs:
+            self._runs[own.run] = _Run(self.rebuild(), own.cursor, list(own.previous))
+        run = self._runs[own.run]
+        for stage in self._stages:
+            stage.lie = (lies or {}).get(stage.stage)
+        for _ in range(steps):
+            _ScriptedStep(self, own, run, change).publish(self._stages, plan.position(own, run.cursor))
+            run.cursor += 1
+        if settle:
+            self.settle()
+        return list(run.states)
+
+    def post(self, sender: Participant, message: M) -> Signed[M]:
+        signed = sign_message(sender.key, message)
+        sender.coordinator.post_message(JOB, signed.envelope)
+        return signed
+
+    def rebuild(self) -> list[Checkpoint]:
+        """Return the newest record's state, as a new worker gets it from the coordinator."""
+        source = CheckpointSource(MemoryCoordinator(self.storage, ""), JOB, self.spec)
+        return [source.rebuild(stage, self.chain.iter_records(self.chain.get_job())) for stage in self._stages]
+
+    def messages(self, kind: type[M]) -> list[M]:
+        return [signed.message for signed in self.storage.feed if isinstance(signed.message, kind)]
+
+    @property
+    def snapshot(self) -> JobSnapshot:
+        return poll_job(self.chain, JOB, self.spec, previous=None)
+
+    @property
+    def records(self) -> list[RoundRecord]:
+        return self.chain.records
+
+    @property
+    def findings(self) -> list[FindingMessage]:
+        return self.messages(FindingMessage)
+
+    @property
+    def reported(self) -> list[LeaseId]:
+        return [message.report.accused for message in self.messages(ReportMessage)]
+
+    @property
+    def last_vote(self) -> VoteMessage:
+        """The first vote for the newest record."""
+        return next(vote for vote in self.messages(VoteMessage) if vote.record == self.records[-1])
+
+    @property
+    def dropped(self) -> set[LeaseId]:
+        return {lease for record in self.records for lease in record.dropped}
+
+    @property
+    def uploaded_steps(self) -> set[int]:
+        """The steps of the trained checkpoints whose tensors the coordinator holds."""
+        blobs = self.storage.blobs
+        return {
+            sum(record.cursors)
+            for record in self.records
+            if any(record.cursors)
+            and record.checkpoint in blobs
+            and blobs.keys() >= set(CheckpointManifest.from_bytes(blobs[record.checkpoint]).stages)
+        }
+
+    def paid_steps(self, lease: LeaseId = FIRST) -> int:
+        return sum(work.steps for record in self.records for work in record.work if work.worker == lease)
+
+
+def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
+    """Return the digest by which a record names this state."""
+    return digest_blob(CheckpointManifest(stages=tuple(digest_blob(state.to_bytes()) for state in states)).to_bytes())
+
+
+@dataclass
+class _ScriptedStep:
+    """One step of all stages of a replica, with the messages that `worker.loop` and `worker.link` send."""
+
+    job: ScriptedJob
+    replica: ReplicaPlan
+    run: _Run
+    change: Callable[[Any], Message | None]
+
+    def publish(self, stages: Sequence[LocalStage], position: int) -> None:
+        spec, states = self.job.spec, self.run.states
+        config = training_config(spec)
+        batches = [job_batch(spec, self.job.corpus, self.replica.replica, self.run.cursor)]
+        outputs: Sequence[MicrobatchOutput] = ()
+        try:
+            for model in stages[:-1]:
+                outputs = run_passes(model, states[model.stage].weights, batches[-1], config=config)
+                self._send_tensors(model, "forward", batches[-1], outputs)
+                batches.append(with_activations(batches[0], [output.activation for output in outputs]))
+            for model in reversed(stages):
+                batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
+                state, update = train_step(model, states[model.stage], batch, config=config, position=position)
+                outputs = update.outputs
+                if not model.is_first:
+                    self._send_tensors(model, "backward", batch, outputs)
+                loss = to_micronats(step_loss(update)) if model.is_last else None
+                fields = self._describe(model, batch, update, encode_update(update))
+                previous = self.run.previous[model.stage]
+                self.run.previous[model.stage] = self._send(
+                    UpdateMessage(**fields, previous=previous, loss=loss, compute_ms=1)
+                )
+                states[model.stage] = state
+        except NonFiniteError:
+            self._send(DivergedMessage(**self._fields(model)))
+
+    def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:
+        for index, (microbatch, output) in enumerate(zip(batch.microbatches, outputs, strict=True)):
+            blob = save_output(output if direction == "forward" else replace(output, activation=None))
+            fields = self._describe(model, replace(batch, microbatches=(microbatch,)), Update((output,), None), blob)
+            self._send(TensorMessage(**fields, direction=direction, microbatch=index))
+
+    def _describe(self, model: Stage, batch: Batch, update: Update, blob: bytes) -> dict[str, Any]:
+        spec = self.job.spec
+        claim = StepClaim(self.run.states[model.stage].weights, batch, update)
+        digests = digest_claim(model, claim, training_config(spec), class_id=spec.compute_class.id)
+        self.job.storage.blobs[digest_blob(blob)] = blob
+        return self._fields(model) | {"claim": digests, "blob": digest_blob(blob)}
+
+    def _fields(self, model: Stage) -> dict[str, Any]:
+        replica, worker = self.replica, self.replica.members[model.stage]
+        return {"job": JOB, "worker": worker, "run": replica.run, "replica": replica.replica, "cursor": self.run.cursor}
+
+    def _send(self, message: Any) -> str:
+        worker = self.job.workers[message.worker]
+        changed = self.change(message)
+        return (sign_message(worker.key, message) if changed is None else self.job.post(worker, changed)).digest

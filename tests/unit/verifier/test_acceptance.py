@@ -1,0 +1,85 @@
+"""The terms and the capacity with which a verifier accepts a job, and the order of its queue."""
+
+from __future__ import annotations
+
+import math
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.protocol.support import make_spec
+from tests.unit.worker.support import (
+    CONTACT_SECONDS,
+    VERIFIERS,
+    accepted_job,
+    verifier_status,
+)
+from verifier.acceptance import require_fair_terms, require_room
+from verifier.capacity import Candidate, Resources, choose_jobs, has_threshold, queue_position
+
+
+def candidate(number: int, size: int, *, is_training: bool = False) -> Candidate:
+    demand = Resources(host_bytes=size)
+    return Candidate(job_id=str(number), demand=demand, position=(number, number), is_training=is_training)
+
+
+def test_capacity_is_no_count_of_jobs_and_small_jobs_do_not_overtake_a_large_one() -> None:
+    capacity = Resources(host_bytes=20)
+    assert len(choose_jobs([candidate(number, 1) for number in range(30)], capacity)) == 20
+    assert choose_jobs([candidate(3, 1), candidate(2, 15), candidate(1, 10)], capacity) == ["1"]
+    assert choose_jobs([candidate(1, 15), candidate(2, 10, is_training=True)], capacity) == ["2"]
+
+
+def test_a_job_is_refused_if_it_never_fits_or_the_queue_outlasts_it() -> None:
+    small, large = Resources(gpu_bytes=1), Resources(gpu_bytes=2)
+    require_room(small, small, backlog_seconds=10, seconds_left=10)
+    with pytest.raises(ConfigError, match="GPU memory"):
+        require_room(large, small, backlog_seconds=0, seconds_left=10)
+    with pytest.raises(ConfigError, match="deadline"):
+        require_room(small, small, backlog_seconds=11, seconds_left=10)
+
+
+@pytest.mark.parametrize("short", [None, "verifier_price", "start_fee", "deposit", "timeout_seconds"])
+def test_a_job_is_refused_if_it_pays_too_little_or_is_too_cheap_to_stall(short: str | None) -> None:
+    spec, costs = make_spec(stages=2), {"gas_price": 10**9, "hourly_price": 10**9}
+    price = fees.min_verifier_price(spec, 1, **costs, busy_seconds=10)
+    bounds = {"highest_price": 10**9, "stake": 10**12}
+    spec = replace(
+        spec, rounds=replace(spec.rounds, timeout_seconds=STALL_TIMEOUT_SECONDS + (short == "timeout_seconds"))
+    )
+    least = {
+        "verifier_price": price,
+        "start_fee": fees.min_start_fee(spec, 1, **costs),
+        "deposit": fees.claim_deposit(spec, 1, verifier_price=price, min_deposit=1, **bounds),
+    }
+    terms = replace(accepted_job(stages=2).terms, **bounds, **{name: least[name] - (name == short) for name in least})
+    subject = {"verifier_price": "price of a step", "start_fee": "start fee"}.get(short, short)
+
+    with pytest.raises(ConfigError, match=subject) if short else nullcontext():
+        require_fair_terms(spec, terms, **costs, paid_seconds=10, min_deposit=1)
+
+
+def test_only_verifiers_in_contact_and_in_the_right_state_count_for_the_threshold() -> None:
+    def can_sign(*statuses: Any) -> bool:
+        job = accepted_job(verifiers=3)
+        return has_threshold(job, statuses, ["working"], account=VERIFIERS[0], contact_seconds=CONTACT_SECONDS)
+
+    assert can_sign(verifier_status("working", 1, age=CONTACT_SECONDS))
+    assert not can_sign(verifier_status("working", 1, age=CONTACT_SECONDS + 1))
+    assert not can_sign(verifier_status("working", 0), verifier_status("queued", 1))
+
+
+def test_jobs_are_queued_by_the_time_at_which_their_first_replica_was_complete() -> None:
+    job = accepted_job([0, 1, 2], stages=2, replicas=2)
+    held = [replace(slot, newest=replace(slot.newest, claimed_at=10 + n)) for n, slot in enumerate(job.slots[:3])]
+    job = replace(job, slots=(*held, job.slots[3]))
+
+    assert queue_position(job, has_verifiers=True) == (11, 1)
+    assert queue_position(job, has_verifiers=False) == (math.inf, 1)
+    assert queue_position(accepted_job([0], stages=2), has_verifiers=True) == (math.inf, 1)
+    assert queue_position(replace(job, closes_at=0), has_verifiers=True) == (math.inf, 1)

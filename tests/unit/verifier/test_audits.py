@@ -1,0 +1,534 @@
+"""The causes of an audit, the blame in a pipeline, and the steps that a fault voids."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from sentinel_market.protocol.market import GAP, LeaseId
+from sentinel_market.protocol.messages import DIVERGED_REASON, FindingMessage, TensorMessage, UpdateMessage
+from sentinel_market.train.engine.checkpoint import merge_replicas
+from sentinel_market.train.engine.inputs import job_batch
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import DeviceError, ProcessFailedError
+from sentinel_market.verification.draw import is_drawn
+from sentinel_market.verification.screen import ScreenFlag, TensorStream
+from tests.support.in_memory import JOB
+from tests.support.models import cpu_class
+from tests.support.scripted_job import (
+    FIRST,
+    ROUNDS,
+    SMALL_LIE,
+    ScriptedJob,
+    StartJob,
+    digest_checkpoint,
+    overflow,
+    scale,
+)
+from verifier import checker
+from verifier.checker import StepChecker
+from verifier.collector import SECOND_COPY, SignedStep, StepCollector
+from verifier.loop import MAX_PROCESS_FAILURES
+
+LONG_ROUNDS = replace(ROUNDS, steps=20)
+SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
+
+
+def causes(job: ScriptedJob) -> list[tuple[LeaseId, int, str]]:
+    return [(finding.accused, finding.cursor, finding.cause) for finding in job.findings]
+
+
+def spoil(**changes: Any) -> Any:
+    return lambda message: message.model_copy(update=changes)
+
+
+def accuse(job: ScriptedJob, sender: Any, worker: LeaseId = FIRST) -> None:
+    fields = {"replica": 0, "cursor": 0, "cause": "rule", "details": "", "reason": "", "evidence": None}
+    job.post(sender, FindingMessage(job=JOB, accused=worker, **fields))
+    job.settle()
+
+
+def choose_round_audit(monkeypatch: pytest.MonkeyPatch, number: int) -> Mock:
+    """Let the audit before a record take the n-th unaudited step, counted from 1."""
+    randbelow = Mock(side_effect=lambda count: 0 if count in (1, number) else 1)
+    monkeypatch.setattr("verifier.replica.secrets", SimpleNamespace(randbelow=randbelow))
+    return randbelow
+
+
+def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
+    """Let the workers publish their first step, and return it as the verifier's checker gets it."""
+    job.train(settle=False, **options)
+    verifier, snapshot = job.verifiers[0], job.snapshot
+    (replica,) = snapshot.plan.replicas
+    verifier.session.sync()
+    collector = StepCollector(
+        verifier.session,
+        verifier.stages,
+        replica,
+        members=[snapshot.leases[member] for member in replica.members],
+        cursor=0,
+        batch=job_batch(job.spec, job.corpus, 0, 0),
+        states=job.rebuild(),
+        previous=replica.previous,
+    )
+    collector.collect()
+    return collector.complete_step()
+
+
+def new_checker(job: ScriptedJob) -> StepChecker:
+    context = job.verifiers[0].context
+    return StepChecker(job.spec, context.stages, context.qualifications)
+
+
+def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> list[bool]:
+    """Return whether the step is drawn, if it is signed for each of 64 cursors."""
+    (update,) = step.updates
+    draws = []
+    for cursor in range(64):
+        signed = replace(update.signed, message=update.signed.message.model_copy(update={"cursor": cursor} | changes))
+        result = step_checker.check_step(replace(step, updates=[replace(update, signed=signed)]), suspects=())
+        draws.append(result.drawn == {0})
+    return draws
+
+
+@pytest.mark.parametrize("stages", [1, 3])
+def test_an_honest_round_costs_the_first_audit_and_one_more(start_job: StartJob, stages: int) -> None:
+    job = start_job(stages=stages, batch_size=4)
+    job.train(3)
+    assert (job.verifiers[0].num_runs, job.paid_steps()) == ([1] * stages, 0)
+
+    states = job.train()
+
+    assert job.verifiers[0].num_runs == [2] * stages
+    assert [job.paid_steps(lease) for lease in job.workers] == [4] * stages
+    assert job.records[-1].checkpoint == digest_checkpoint(states)
+    assert job.last_vote.audited in [((0, 0), (0, cursor)) for cursor in (1, 2, 3)]
+    assert {point[0] for history in job.last_vote.screen for point in history.points} == {1, 2, 3}
+    assert not job.findings
+
+
+def test_a_false_first_step_is_a_drop_and_no_violation(start_job: StartJob, caplog: pytest.LogCaptureFixture) -> None:
+    job = start_job(stages=2)
+    job.train(lies={0: ("activation", lambda tensor: torch.nextafter(tensor, 2 * tensor))})
+
+    assert causes(job) == [(FIRST, 0, "first step")]
+    assert (job.dropped, job.reported, job.findings[0].evidence) == ({FIRST}, [], None)
+    assert job.records[-1].roster == (GAP, SECOND)
+    assert "Compare the machines." in caplog.messages
+
+
+def test_each_new_lease_has_a_first_step(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(4)
+    job.train(change=spoil(loss=1))
+    lease = job.claim(worker=job.workers[FIRST])
+    job.settle()
+    job.train(lies=SMALL_LIE)
+
+    assert causes(job)[1:] == [(lease, 4, "first step")]
+
+
+def test_a_restart_of_the_verifier_gives_no_second_first_step(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train(4)
+    job.restart_verifier()
+    job.train(lies=SMALL_LIE)
+
+    assert (causes(job), job.reported) == ([(FIRST, 4, "random audit")], [FIRST])
+
+
+def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(6)
+    job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
+
+    assert (causes(job), job.reported, job.dropped) == ([(FIRST, 6, "rule")], [FIRST], {FIRST})
+    assert "norm" in job.findings[0].details
+    assert (job.paid_steps(), job.records[-1].checkpoint) == (4, job.records[-2].checkpoint)
+    assert job.last_vote.reasons == (job.findings[0].reason,)
+
+
+@pytest.mark.parametrize(
+    ("stage", "lie", "bits"), [(0, ("activation", scale(30)), 4), (2, ("input_gradient", scale(100)), None)]
+)
+def test_a_flag_leads_to_the_stage_that_has_lied(start_job: StartJob, stage: int, lie: Any, bits: int | None) -> None:
+    job = start_job(stages=3, batch_size=4, activation_bits=bits, rounds=LONG_ROUNDS)
+    job.train(6)
+    job.train(lies={stage: lie})
+
+    (finding,) = job.findings
+    assert (finding.accused, finding.cursor, finding.cause) == (LeaseId(stage, 1), 6, "screen")
+    assert f"{lie[0]} of stage {stage}" in finding.details
+    assert (finding.screen.stage, finding.screen.tensor, finding.screen.points[-1][0]) == (stage, lie[0], 6)
+    assert (job.dropped, job.reported, job.records[-1].work) == ({finding.accused}, [finding.accused], ())
+
+
+def test_a_flag_audits_all_stages_and_costs_honest_workers_nothing(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, screen_step = start_job(stages=2), checker.screen_step
+    job.train()
+    flag = ScreenFlag(stream=TensorStream(1, "gradient"), microbatch=None, metric="l1", value=2, lower=0, upper=1)
+    monkeypatch.setattr(checker, "screen_step", lambda *args, **kw: replace(screen_step(*args, **kw), flags=(flag,)))
+    job.train(3)
+
+    assert job.last_vote.audited == ((0, 0), (0, 1), (0, 2), (0, 3))
+    assert (job.paid_steps(), job.findings) == (4, [])
+
+
+def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, learn = start_job(), Mock(wraps=checker.update_baselines)
+    monkeypatch.setattr(checker, "update_baselines", learn)
+    job.train(2)
+    accuse(job, job.parties[0])  # The round is checked again.
+    job.train(lies=SMALL_LIE)
+
+    assert [len(call.args[0]) for call in learn.call_args_list] == [0, 2]
+
+
+def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train(4)
+    assert (job.last_vote.audited, job.verifiers[0].num_runs) == (((0, 0), (0, 1), (0, 2), (0, 3)), [4])
+
+    job.train(lies=SMALL_LIE)
+
+    assert (causes(job), job.reported) == ([(FIRST, 4, "random audit")], [FIRST])
+
+
+def test_each_verifier_draws_by_a_secret_of_its_own(start_job: StartJob) -> None:
+    job = start_job(num_audits=25)
+    step, own = collect_first_step(job), new_checker(job)
+    draws = list_draws(own, step)
+
+    assert draws == list_draws(own, step, compute_ms=7, blob="0" * 64)  # Signing again gives no second draw.
+    # Two independent series are equal with a probability of 1e-13.
+    assert draws != list_draws(new_checker(job), step)
+    assert draws != list_draws(own, step, run="0" * 64)
+    assert draws != list_draws(own, step, worker=LeaseId(0, 2))
+
+
+def test_the_secret_comes_from_the_system_and_draws_at_the_rate_of_the_job(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(num_audits=20)
+    step = collect_first_step(job)
+    monkeypatch.setattr(checker.secrets, "token_bytes", lambda size: bytes(range(size)))
+    run = step.updates[0].signed.message.run
+
+    expected = [is_drawn(bytes(range(32)), str(FIRST), f"{run}/{cursor}", rate=0.2) for cursor in range(64)]
+
+    assert list_draws(new_checker(job), step) == expected
+    assert any(expected)
+
+
+def test_each_verifier_screens_rows_of_its_own(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, screen_step = start_job(), Mock(wraps=checker.screen_step)
+    step, own = collect_first_step(job), new_checker(job)
+    monkeypatch.setattr(checker, "screen_step", screen_step)
+    for step_checker in (own, own, new_checker(job)):
+        step_checker.check_step(step, suspects=())
+
+    first, again, other = (call.kwargs["offset"] for call in screen_step.call_args_list)
+    assert first == again != other
+
+
+def test_a_draw_replaces_the_audit_of_the_round_only_in_its_own_stage(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checker, "is_drawn", lambda _, worker, step, rate: worker == str(FIRST) and step.endswith("/1"))
+    choose_round_audit(monkeypatch, 3)
+    job = start_job(stages=2)
+    job.train(3)
+    assert job.verifiers[0].num_runs == [2, 1]
+
+    job.train()
+    assert (job.verifiers[0].num_runs, job.last_vote.audited) == ([2, 2], ((0, 0),))
+
+
+@pytest.mark.parametrize("chosen", [1, 2, 3])
+def test_the_audit_before_a_record_takes_each_step_with_equal_chance(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, chosen: int
+) -> None:
+    job, randbelow = start_job(), choose_round_audit(monkeypatch, chosen)
+    job.train(4)
+
+    assert [call.args for call in randbelow.call_args_list] == [(1,), (2,), (3,)]
+    assert job.last_vote.audited == ((0, 0), (0, chosen))
+
+
+def test_small_lies_are_found_before_the_record_without_any_draw(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(4)
+    job.train(3, lies=SMALL_LIE)
+    assert not job.findings
+
+    job.train(lies=SMALL_LIE)
+
+    assert [finding.cause for finding in job.findings] == ["random audit"]
+    assert (job.paid_steps(), job.dropped, job.reported) == (4, {FIRST}, [FIRST])
+
+
+def test_a_step_that_comes_after_a_vote_gets_an_audit_of_its_own(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checker, "is_drawn", lambda _, worker, step, rate: step.endswith("/1"))
+    choose_round_audit(monkeypatch, 1)
+    job = start_job(num_verifiers=2, rounds=replace(ROUNDS, steps=10, seconds=5))
+    job.verifiers[1].is_active = False
+    job.train(3)
+    job.wait(6)  # The verifier votes for three steps, but the record lacks a signature.
+
+    job.train(lies=SMALL_LIE)
+
+    assert causes(job) == [(FIRST, 3, "random audit")]
+
+
+def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_job: StartJob) -> None:
+    job = start_job(rounds=LONG_ROUNDS)
+    job.train()
+    job.train(lies=SMALL_LIE)
+    job.train()
+    job.train(change=spoil(loss=1))
+
+    assert causes(job) == [(FIRST, 3, "rule"), (FIRST, 1, "suspect")]
+    assert ([bool(finding.evidence) for finding in job.findings], job.paid_steps()) == ([False, True], 0)
+
+
+def test_only_a_verifier_can_make_a_suspect_and_an_honest_one_is_paid(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=3, stages=2)
+    job.train(2)
+    accuse(job, job.workers[SECOND])
+    assert job.verifiers[0].num_runs == [1, 1]
+
+    accuse(job, job.parties[2])
+    assert job.verifiers[0].num_runs == [2, 1]
+    job.train(2)
+    assert (job.verifiers[0].num_runs[0], job.paid_steps(), job.dropped) == (4, 4, set())
+
+
+@pytest.mark.parametrize(
+    "second_lie", [None, ("gradient", scale(1.01)), ("activation", overflow)], ids=["honest", "false", "overflows"]
+)
+def test_a_stage_that_got_a_false_input_is_never_blamed(start_job: StartJob, second_lie: Any) -> None:
+    job = start_job(stages=3, audit="all")
+    job.train()
+    job.train(lies={0: ("activation", scale(1.01)), 1: second_lie})
+
+    assert ([finding.accused for finding in job.findings], job.reported, job.dropped) == ([FIRST], [FIRST], {FIRST})
+
+
+def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checker, "is_drawn", lambda _, worker, step, rate: worker == str(FIRST))
+    job = start_job(stages=3)
+    job.train()
+    job.train(lies={0: SMALL_LIE[0], 1: ("input_gradient", scale(1.01)), 2: ("input_gradient", scale(1.01))})
+
+    assert (causes(job), job.dropped) == ([(THIRD, 1, "suspect")], {THIRD})
+
+
+def test_a_cheat_among_replicas_loses_only_its_own_steps(start_job: StartJob) -> None:
+    job = start_job(replicas=2, audit="all")
+    honest = job.train(2, replica=1)
+    job.train(2)
+    job.train(lies=SMALL_LIE)
+
+    assert (job.dropped, job.paid_steps(), job.paid_steps(SECOND)) == ({FIRST}, 0, 2)
+    assert (job.records[-1].checkpoint, job.last_vote.audited) == (digest_checkpoint(honest), ((1, 0), (1, 1)))
+
+
+def test_a_round_waits_for_all_replicas_and_merges_them(start_job: StartJob) -> None:
+    job = start_job(replicas=3, num_verifiers=3, rounds=replace(ROUNDS, steps=2))
+    (start,) = job.rebuild()
+    ends = [job.train(2, replica=replica)[0] for replica in range(2)]
+    assert not job.paid_steps()
+
+    ends += job.train(2, replica=2)
+
+    assert job.records[-1].cursors == (2, 2, 2)
+    assert job.records[-1].checkpoint == digest_checkpoint([merge_replicas(start, ends)])
+    assert job.uploaded_steps == {6}
+
+
+@pytest.mark.parametrize("field", ["previous", "replica", "blob", "loss", "weights", "batch", "compute_class"])
+def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, field: str) -> None:
+    job = start_job()
+    job.train(2)
+    job.storage.blobs[digest_blob(b"junk")] = b"junk"
+    value = {"replica": 1, "blob": digest_blob(b"junk"), "loss": 1}.get(field, "ab" * 32)
+
+    def change(message: UpdateMessage) -> UpdateMessage:
+        is_digest = hasattr(message.claim, field)
+        return spoil(**{"claim": replace(message.claim, **{field: value})} if is_digest else {field: value})(message)
+
+    job.train(change=change, lies=SMALL_LIE)
+
+    assert (causes(job), job.dropped, job.reported, job.paid_steps()) == ([(FIRST, 2, "rule")], {FIRST}, [], 2)
+
+
+@pytest.mark.parametrize(("direction", "sender"), [("forward", FIRST), ("backward", SECOND)])
+@pytest.mark.parametrize("field", ["blob", "claim"])
+def test_a_malformed_tensor_drops_its_sender(start_job: StartJob, direction: str, sender: LeaseId, field: str) -> None:
+    job = start_job(stages=2)
+    job.storage.blobs[digest_blob(b"junk")] = b"junk"
+
+    def change(message: Any) -> Any:
+        if not isinstance(message, TensorMessage) or message.direction != direction:
+            return message
+        values = {"blob": digest_blob(b"junk"), "claim": replace(message.claim, sent="0" * 64)}
+        return spoil(**{field: values[field]})(message)
+
+    job.train(change=change)
+
+    assert (job.dropped, job.reported) == ({sender}, [])
+
+
+def test_a_second_copy_of_a_key_is_named_as_the_reason(start_job: StartJob) -> None:
+    job = start_job()
+
+    def sign_twice(message: UpdateMessage) -> UpdateMessage:
+        job.post(job.workers[FIRST], spoil(compute_ms=2)(message))
+        return message
+
+    job.train(change=sign_twice)
+    job.train()
+
+    assert (job.last_vote.reasons, job.paid_steps(), job.reported) == ((SECOND_COPY,), 1, [])
+
+
+def test_a_gradient_that_the_optimizer_cannot_apply_is_refused(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job()
+    job.train()
+    monkeypatch.setattr("verifier.replica.apply_gradient", lambda *_, **__: overflow(torch.zeros(1)))
+    job.train()
+
+    assert (job.dropped, job.reported, job.findings[0].cursor) == ({FIRST}, [], 1)
+
+
+def test_a_false_report_of_divergence_drops_the_worker_and_does_not_end_the_job(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(2)
+    job.train(lies={0: ("gradient", overflow)})
+
+    assert (job.dropped, job.paid_steps(), job.records[-1].last, job.reported) == ({FIRST}, 2, False, [])
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: StartJob, stages: int) -> None:
+    job = start_job(stages=stages)
+    states = job.train(3)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("verifier.replica.train_pipeline_step", lambda *_, **__: overflow(torch.zeros(1)))
+        job.train(lies={stages - 1: ("gradient", overflow)})
+
+    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 3, set())
+    assert (job.last_vote.reasons, job.records[-1].checkpoint) == ((DIVERGED_REASON,), digest_checkpoint(states))
+    assert len(job.last_vote.audited) == 3  # A false step could have led there.
+
+
+def test_a_step_that_is_not_deterministic_ends_the_job_and_blames_nobody(start_job: StartJob) -> None:
+    job, factors = start_job(audit="all"), itertools.count(2)
+    job.train()
+    job.verifiers[0].stages[0].lie = ("gradient", lambda gradient: gradient / next(factors))
+    job.train()
+
+    assert (job.records[-1].last, job.paid_steps(), job.dropped, job.findings) == (True, 1, set(), [])
+    assert "cannot replay" in job.last_vote.reasons[-1]
+
+
+@pytest.mark.parametrize("failures", [MAX_PROCESS_FAILURES - 1, MAX_PROCESS_FAILURES])
+def test_a_verifier_ends_the_job_only_after_three_failures_of_its_process(start_job: StartJob, failures: int) -> None:
+    job, attempts = start_job(audit="all"), itertools.count()
+    job.train()
+
+    def crash(gradient: torch.Tensor) -> torch.Tensor:
+        if next(attempts) < failures:
+            raise ProcessFailedError("its process has crashed")
+        return gradient
+
+    job.verifiers[0].stages[0].lie = ("gradient", crash)
+    job.train(3)
+
+    assert (job.records[-1].last, job.paid_steps()) == {2: (False, 4), 3: (True, 1)}[failures]
+    assert not job.dropped
+
+
+def test_the_steps_of_a_suspect_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(2)
+    job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
+    accuse(job, job.parties[0])
+
+    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 1, set())
+
+
+def test_a_broken_device_is_not_blamed_on_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job()
+    job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
+    monkeypatch.setattr("verifier.loop.require_working_devices", Mock(side_effect=DeviceError("it is broken")))
+
+    with pytest.raises(DeviceError):
+        job.train()
+
+
+def test_a_replay_that_overflows_is_a_drop_and_no_violation(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train()
+    job.verifiers[0].stages[0].lie = ("gradient", overflow)
+    job.train()
+
+    assert (job.dropped, job.reported) == ({FIRST}, [])
+
+
+@pytest.mark.parametrize("slashes", [False, True])
+def test_in_a_gpu_class_a_cheat_is_reported_only_if_the_network_slashes_there(
+    start_job: StartJob, slashes: bool
+) -> None:
+    job = start_job(audit="all", compute_class=replace(cpu_class(), kind="cuda"))
+    job.chain.network = replace(job.chain.network, slashing_classes=(cpu_class().id,) * slashes)
+    job.train()
+    job.train(lies=SMALL_LIE)
+
+    assert (job.dropped, job.reported) == ({FIRST}, [FIRST] * slashes)
+
+
+@pytest.mark.parametrize("damage", ["*.json", "*.safetensors"])
+def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: StartJob, damage: str) -> None:
+    job = start_job(audit="all")
+    job.train()
+    (path,) = (job.parties[0].directory / JOB / "qualifications").glob(damage)
+    path.write_bytes(b"damaged")
+    job.train(lies=SMALL_LIE)
+
+    assert (job.dropped, job.reported) == ({FIRST}, [])
+
+
+def test_a_step_that_cannot_qualify_is_followed_by_another_first_step(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job()
+    monkeypatch.setattr("verifier.qualification.can_qualify", lambda _: False)
+    job.train()
+    job.train(lies=SMALL_LIE)
+
+    assert (causes(job), job.reported) == ([(FIRST, 1, "first step")], [])
+
+
+def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_checked(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=2)
+    job.verifiers[1].is_active = False
+    job.train()
+    job.train(lies=SMALL_LIE)
+    job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
+
+    assert (causes(job), job.reported) == ([(FIRST, 2, "rule")], [FIRST])

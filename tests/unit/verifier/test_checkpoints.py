@@ -1,0 +1,128 @@
+"""Checkpoints are uploaded only when they are needed, and each recorded one can be rebuilt all the same."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
+from sentinel_market.protocol.messages import HeldOutLossMessage, UpdateMessage
+from sentinel_market.train.engine.step import Metrics
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import MalformedError
+from tests.support.in_memory import CONTACT_SECONDS, JOB
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, StartJob, digest_checkpoint
+
+SHORT_ROUNDS = replace(ROUNDS, steps=2)
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_replacement_catches_up_from_the_updates(start_job: StartJob, stages: int) -> None:
+    job = start_job(stages=stages, audit="all", rounds=SHORT_ROUNDS)
+    states = job.train(4)
+    job.train(lies=SMALL_LIE)
+    replacement = job.claim(0)
+    job.settle()
+    assert (job.uploaded_steps, digest_checkpoint(job.rebuild())) == (set(), digest_checkpoint(states))
+
+    job.train(2)
+    assert (job.paid_steps(replacement), job.dropped) == (2, {FIRST})
+
+
+def test_checkpoints_are_uploaded_at_their_interval_and_at_the_end(start_job: StartJob) -> None:
+    job = start_job(steps=10, rounds=replace(ROUNDS, steps=2, checkpoint_steps=4))
+    for _ in range(5):
+        job.train(2)
+
+    assert job.uploaded_steps == {4, 8, 10}
+
+
+def test_a_rebuild_switches_to_a_checkpoint_that_replaces_its_updates(start_job: StartJob) -> None:
+    job = start_job(rounds=SHORT_ROUNDS)
+    (state,) = job.train(2)
+    source = CheckpointSource(job.parties[0].coordinator, JOB, job.spec)
+
+    def prune() -> None:
+        job.storage.blobs[digest_blob(state.to_bytes())] = state.to_bytes()
+        del job.storage.blobs[job.messages(UpdateMessage)[1].blob]
+
+    rebuilt = source.rebuild(job.build_stages()[0], reversed(job.records), after_step=prune)
+    assert rebuilt.digest() == state.digest()
+
+
+def test_a_checkpoint_that_does_not_follow_from_its_updates_is_refused(start_job: StartJob) -> None:
+    job = start_job(rounds=SHORT_ROUNDS)
+    job.train(2)
+    job.records[-1] = replace(job.records[-1], checkpoint=job.records[-2].checkpoint)
+
+    with pytest.raises(MalformedError, match="does not follow"):
+        job.rebuild()
+
+
+def test_the_verifier_restores_what_the_coordinator_has_lost(start_job: StartJob) -> None:
+    job = start_job(rounds=SHORT_ROUNDS)
+    states = job.train(2)
+    job.storage.lose()
+    with pytest.raises(BlobMissingError):
+        job.rebuild()
+
+    job.settle()
+    assert digest_checkpoint(job.rebuild()) == digest_checkpoint(states)
+
+
+def test_a_verifier_that_has_lost_its_disk_catches_up(start_job: StartJob) -> None:
+    job = start_job(rounds=SHORT_ROUNDS)
+    job.train(2)
+    shutil.rmtree(job.parties[0].directory)
+    job.restart_verifier()
+    states = job.train(2)
+
+    assert job.records[-1].checkpoint == digest_checkpoint(states)
+
+
+def test_the_job_waits_with_a_reason_while_checkpoints_are_refused(start_job: StartJob) -> None:
+    job = start_job(rounds=replace(ROUNDS, steps=2, checkpoint_steps=1))
+    job.train(2, settle=False)
+    job.storage.max_blob_bytes = limit = max(map(len, job.storage.blobs.values()))  # Only updates fit.
+    job.settle()
+    job.train(2)
+    while job.storage.statuses[job.parties[0].key.address][0].reason != f"the limit is {limit:,}":
+        time.sleep(0.01)  # The upload runs in a thread.
+        job.settle()
+
+    assert job.paid_steps() == 2
+    job.storage.max_blob_bytes = None
+    job.settle()
+    assert job.paid_steps() == 4
+
+
+def test_a_verifier_uploads_the_newest_checkpoint_and_leaves_a_job_without_workers(start_job: StartJob) -> None:
+    job = start_job(audit="all", rounds=SHORT_ROUNDS)
+    job.train(2)
+    job.train(lies=SMALL_LIE)
+    job.wait(CONTACT_SECONDS // 2)
+    assert (job.verifiers[0].is_active, job.uploaded_steps) == (True, set())
+
+    job.wait(2)
+    assert (job.verifiers[0].is_active, job.uploaded_steps) == (False, {2})
+
+
+def test_one_verifier_evaluates_each_interval_and_the_best_checkpoint_is_uploaded(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    losses = iter([0.5, 2.0, 3.0])
+
+    def evaluate(*_: Any, **__: Any) -> Metrics:
+        return Metrics(loss=next(losses), accuracy=None)
+
+    monkeypatch.setattr("verifier.evaluation.evaluate", evaluate)
+    job = start_job(num_verifiers=2, steps=5, eval_sequences=2, eval_steps=3)
+    for _ in range(5):
+        job.train()
+
+    found = [(message.steps, message.loss) for message in job.messages(HeldOutLossMessage)]
+    assert (found, job.uploaded_steps) == ([(0, 500_000), (3, 2_000_000), (5, 3_000_000)], {3, 5})

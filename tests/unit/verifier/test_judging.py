@@ -1,0 +1,331 @@
+"""Rulings on reports, countersignatures, slashes, and attempts to frame a worker or to jam a judge."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.limits import REPLAY_SHARE
+from sentinel_market.protocol.listing import ANY_SUBMITTER
+from sentinel_market.protocol.market import LeaseId, Report
+from sentinel_market.protocol.messages import EvidenceIndex, ReportMessage, RulingMessage, open_envelope, sign_message
+from sentinel_market.utils.errors import DeviceError, ProcessFailedError
+from sentinel_market.verification.cases import Case
+from sentinel_market.verification.judge import Ruling, judge_evidence
+from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
+from tests.support.models import cpu_class
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, LocalStage, ScriptedJob, StartJob, scale
+from tests.unit.worker.support import worker_address
+from verifier.judging import MAX_REPLAYS, TURN_PERIODS, Judge, count_turns
+
+TURN_SECONDS = TURN_PERIODS * CONTACT_SECONDS + ROUNDS.step_seconds
+SEND_SECONDS = 11
+
+
+@pytest.fixture(autouse=True)
+def _replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    def judge_folder(folder: Path, *_: Any, **__: Any) -> Ruling:
+        return judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage)))
+
+    monkeypatch.setattr("verifier.judging.judge_folder", judge_folder)
+    monkeypatch.setattr("verifier.judging.require_working_devices", lambda *_: None)
+
+
+class Bench(Executor):
+    """A `Judge` whose replays run at once, or never while `hangs` is set.
+
+    Attributes:
+        started: The argument of each replay that was submitted.
+    """
+
+    def __init__(self, job: ScriptedJob, participant: Participant | None = None, *, hangs: bool = False) -> None:
+        self.participant = participant or admit(job)
+        self.hangs = hangs
+        self.started: list[Any] = []
+        self._judge = Judge(self.participant, JobPolicy(private_submitters=(ANY_SUBMITTER,)))
+
+    def submit(self, function: Callable[..., Any], item: Any) -> Future[Any]:
+        self.started.append(item)
+        future: Future[Any] = Future()
+        if not self.hangs:
+            try:
+                future.set_result(function(item))
+            except Exception as error:  # noqa: BLE001 (the judge reads it)
+                future.set_exception(error)
+        return future
+
+    def advance(self, passes: int = 3) -> Bench:
+        """A case takes three passes: for the replay, the ruling and the slash."""
+        for _ in range(passes):
+            self._judge.advance(self)
+        return self
+
+
+def admit(job: ScriptedJob) -> Participant:
+    participant = job.add_participant()
+    job.chain.admitted.append(participant.account)
+    return participant
+
+
+def catch_cheat(start_job: StartJob, **options: Any) -> ScriptedJob:
+    job = start_job(audit="all", **options)
+    job.train()
+    job.train(lies=SMALL_LIE)
+    return job
+
+
+def post_report(job: ScriptedJob, sender: Participant, blob: bytes = b"junk", **changes: Any) -> str:
+    fields = {"accused": FIRST, "key": job.workers[FIRST].key.address, "reporter": sender.account, "violation": JOB}
+    report = Report(job=JOB, evidence=sender.coordinator.put_blob(JOB, blob), **fields | changes)
+    case = job.chain.domain.report_digest(report)
+    job.post(sender, ReportMessage(job=JOB, report=report, signature=sender.key.sign(bytes.fromhex(case)).hex()))
+    return case
+
+
+def post_ruling(job: ScriptedJob, sender: Participant, outcome: Any, *, verifier: str = "") -> None:
+    case = job.chain.domain.report_digest(job.messages(ReportMessage)[0].report)
+    fields = {"verifier": verifier or sender.account, "signature": sender.key.sign(bytes.fromhex(case)).hex()}
+    job.post(sender, RulingMessage(job=JOB, case=case, outcome=outcome, reason="", **fields))
+
+
+def outcomes(job: ScriptedJob) -> list[str]:
+    return [ruling.outcome for ruling in job.messages(RulingMessage)]
+
+
+def find_turns(*rulings: Any, with_class: tuple[str, ...] = (), countersignatures: int = 1) -> list[int | None]:
+    """Return the turns of five verifiers in a case that the first has reported, and on which the next have ruled."""
+    verifiers = [worker_address(number) for number in range(5)]
+    report = Report(job=JOB, accused=FIRST, key=verifiers[0], reporter=verifiers[0], violation=JOB, evidence=JOB)
+    messages = tuple(
+        RulingMessage(job=JOB, case=JOB, verifier=verifier, outcome=outcome, reason="")
+        for verifier, outcome in zip(verifiers[1:], rulings, strict=False)
+    )
+    options = {"admitted": verifiers, "with_class": with_class, "countersignatures": countersignatures}
+    return [count_turns(Case(JOB, report, "", messages, None), account, **options) for account in verifiers]
+
+
+def test_judges_take_turns_until_a_report_is_upheld_or_two_have_refused_it() -> None:
+    assert sorted(find_turns()[1:]) == [0, 1, 2, 3]
+    for number in range(1, 5):
+        assert find_turns(with_class=(worker_address(number),))[number] == 0
+    after_refusal = find_turns("refused")
+    assert (after_refusal[:2], set(after_refusal[2:])) == ([None, None], {0, 1, 2})
+    assert find_turns("upheld") == find_turns("refused", "undecided") == [None] * 5
+    assert sorted(find_turns(countersignatures=2)[1:]) == [0, 0, 1, 2]
+    assert sorted(find_turns("upheld", "refused", countersignatures=2)[3:]) == [0, 1]
+
+
+@pytest.mark.parametrize(("stages", "lies"), [(1, SMALL_LIE), (2, {1: ("input_gradient", scale(1.01))})])
+def test_a_true_report_is_countersigned_and_slashed(start_job: StartJob, stages: int, lies: Any) -> None:
+    job = start_job(audit="all", stages=stages)
+    job.train()
+    job.train(lies=lies)
+    bench = Bench(job).advance(6)
+
+    (slash,) = job.chain.slashes
+    assert (slash.report.accused, slash.countersigners) == (LeaseId(stages - 1, 1), (bench.participant.account,))
+    assert (outcomes(job), len(bench.started)) == (["upheld"], 1)
+
+
+def test_the_reporter_never_judges_its_own_case_and_sends_the_slash_only_after_the_judge(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    reporter = Bench(job, job.parties[0]).advance()
+    Bench(job).advance(2)
+    bystander = Bench(job)
+    for seconds in (0, SEND_SECONDS - 1, 1):
+        assert not job.chain.slashes
+        job.clock.advance(seconds)
+        bystander.advance()
+        reporter.advance()
+
+    assert (len(job.chain.slashes), reporter.started, bystander.started) == (1, [], [])
+
+
+def test_a_slash_waits_for_all_countersignatures(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    job.chain.deployment.countersignatures = 2
+    first, second = Bench(job), Bench(job)
+    job.chain.slash = lambda report, signature, countersignatures: job.chain.slashes.append(set(countersignatures))
+    first.advance()
+    assert not job.chain.slashes
+
+    second.advance(2)
+    first.advance(1)
+    assert job.chain.slashes == [{first.participant.account, second.participant.account}]
+
+
+def test_the_second_judge_replays_only_after_a_turn(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    benches = [Bench(job, hangs=True), Bench(job, hangs=True)]
+    for seconds, expected in ((0, 1), (TURN_SECONDS - 1, 1), (1, 2)):
+        job.clock.advance(seconds)
+        assert sum(len(bench.advance().started) for bench in benches) == expected
+
+
+@pytest.mark.parametrize(("seconds", "is_slashed"), [(SLASHABLE_SECONDS - 1, True), (SLASHABLE_SECONDS, False)])
+def test_a_cheat_that_has_gone_is_judged_while_it_is_slashable(
+    start_job: StartJob, seconds: int, is_slashed: bool
+) -> None:
+    job = catch_cheat(start_job)
+    job.clock.advance(seconds)
+
+    assert len(Bench(job).advance().started) == len(job.chain.slashes) == is_slashed
+
+
+def test_a_report_of_an_honest_step_is_refused_without_a_countersignature(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train()
+    job.verifiers[0].stages[0].lie = SMALL_LIE[0]
+    job.train()
+    Bench(job).advance()
+
+    (ruling,) = job.messages(RulingMessage)
+    assert (ruling.outcome, ruling.signature, job.chain.slashes) == ("refused", None, [])
+    assert "equals the replay" in ruling.reason
+
+
+def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    reporter, worker, genuine = job.parties[0], job.workers[FIRST].key, job.messages(ReportMessage)[0].report
+    index = EvidenceIndex.from_bytes(job.storage.blobs[genuine.evidence])
+    first, false = index.qualifying_step, index.false_step
+    message = open_envelope(false.message).message
+
+    def signed_by(key: Any, **changes: Any) -> Any:
+        return false.model_copy(update={"message": sign_message(key, message.model_copy(update=changes)).envelope})
+
+    def with_tensors(digest: str) -> Any:
+        return false.model_copy(update={"tensors": digest})
+
+    attempts = [
+        ({"result": JOB}, "undecided", "neither"),
+        ({"qualifying_step": signed_by(worker, cursor=0)}, "undecided", "qualifying step differs"),
+        ({"qualifying_step": false, "false_step": first}, "refused", "does not come before"),
+        ({"false_step": signed_by(worker, claim=replace(message.claim, compute_class="ab" * 32))}, "refused", "abab"),
+        ({"false_step": signed_by(reporter.key)}, "refused", "has not signed"),
+        ({"false_step": with_tensors(first.tensors)}, "refused", "does not match"),
+        ({"false_step": with_tensors(reporter.coordinator.put_blob(JOB, b'"' * (1 << 20)))}, "refused", "header"),
+    ]
+    judge = admit(job)
+    for changes, outcome, reason in attempts:
+        job.storage.feed.clear()
+        doctored = index.model_copy(update=changes)
+        post_report(job, reporter, doctored.to_bytes(), violation=open_envelope(doctored.false_step.message).digest)
+        Bench(job, judge).advance()
+        (ruling,) = job.messages(RulingMessage)
+        assert (ruling.outcome, reason in ruling.reason, ruling.signature) == (outcome, True, None), ruling
+
+
+def test_a_judge_does_not_countersign_in_a_class_in_which_its_network_does_not_slash(start_job: StartJob) -> None:
+    job = start_job(audit="all", compute_class=replace(cpu_class(), kind="cuda"))
+    network = job.chain.network
+    job.chain.network = replace(network, slashing_classes=(cpu_class().id,))
+    job.train()
+    job.train(lies=SMALL_LIE)
+    job.chain.network = network
+    Bench(job).advance()
+
+    assert (outcomes(job), job.chain.slashes) == (["undecided"], [])
+
+
+def test_reports_of_strangers_and_about_nobody_are_ignored(start_job: StartJob) -> None:
+    job = start_job()
+    outsider, bench = admit(job), Bench(job)
+    post_report(job, outsider)
+    post_report(job, outsider, reporter=job.parties[0].account)
+    post_report(job, job.parties[0], accused=LeaseId(0, 2))
+    post_report(job, job.parties[0], key=outsider.key.address)
+    bench.advance()
+    job.clock.advance(10 * TURN_SECONDS)
+
+    assert not bench.advance().started
+
+
+def test_rulings_in_the_name_of_others_do_not_close_a_case(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    bench, stranger = Bench(job), job.add_participant()
+    post_ruling(job, stranger, "upheld")
+    post_ruling(job, job.parties[0], "refused", verifier=bench.participant.account)
+    bench.advance()
+
+    assert [slash.countersigners for slash in job.chain.slashes] == [(bench.participant.account,)]
+
+
+def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=3)
+    for party in job.parties:
+        post_report(job, party, b"first")
+        post_report(job, party, b"second")
+    bench = Bench(job, hangs=True).advance()
+    job.clock.advance(10 * TURN_SECONDS)
+    bench.advance()
+    reporters = [item.case.report.reporter for item in bench.started]
+    assert len(set(reporters)) == len(reporters) == MAX_REPLAYS
+    assert not any(item.progress.stopping.is_set() for item in bench.started)
+
+    job.clock.advance(REPLAY_SHARE * SLASHABLE_SECONDS + 1)
+    assert all(item.progress.stopping.is_set() for item in bench.advance().started)
+
+
+def test_later_cases_against_a_lease_wait_a_turn_and_end_with_its_slash(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=2, audit="all")
+    job.train()
+    job.train(lies=SMALL_LIE)
+    job.chain.deployment.countersignatures = 2  # So no judge waits for another.
+    bench = Bench(job, hangs=True).advance()
+    assert len(bench.started) == 1
+    job.clock.advance(TURN_SECONDS)
+    assert len(bench.advance().started) == 2
+
+    job.chain.deployment.countersignatures = 1
+    other = Bench(job, job.parties[1]).advance()
+    job.clock.advance(TURN_SECONDS)
+    other.advance()
+    assert len(job.chain.slashes) == 1
+    assert all(item.progress.stopping.is_set() for item in bench.advance().started)
+
+
+def test_junk_and_missing_evidence_do_not_hold_up_a_true_report(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    missing = post_report(job, job.parties[0], b"missing")
+    del job.storage.blobs[job.messages(ReportMessage)[0].report.evidence]
+    junk = post_report(job, job.parties[0], b'"' * 10_000)
+    job.train()
+    job.train(lies=SMALL_LIE)
+    bench = Bench(job).advance()
+    job.clock.advance(TURN_SECONDS)
+    bench.advance(6)
+
+    rulings = {ruling.case: ruling.outcome for ruling in job.messages(RulingMessage)}
+    assert (rulings, bench.started[0].case.id) == ({junk: "refused", job.chain.slashes[0].case: "upheld"}, missing)
+
+
+@pytest.mark.parametrize("error", [ProcessFailedError, DeviceError])
+def test_a_failed_replay_is_no_ruling_and_is_tried_again_after_a_pause(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise error("it has crashed")
+
+    job = catch_cheat(start_job)
+    bench = Bench(job)
+    with monkeypatch.context() as patch:
+        patch.setattr("verifier.judging.judge_folder", fail)
+        if error is DeviceError:
+            with pytest.raises(DeviceError):
+                bench.advance()
+            return
+        bench.advance()
+    assert (len(bench.advance().started), outcomes(job)) == (1, [])
+
+    job.clock.advance(2 * bench.participant.idle_seconds)
+    bench.advance()
+    assert len(job.chain.slashes) == 1

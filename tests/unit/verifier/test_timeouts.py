@@ -1,0 +1,351 @@
+"""Drops for silence, slowness and departure, and the waits for which nobody is blamed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sentinel_market.node.clock import Clock
+from sentinel_market.protocol.market import GAP, LeaseId
+from sentinel_market.protocol.messages import DIVERGED_REASON, UpdateMessage, VoteMessage
+from sentinel_market.protocol.status import Awaited
+from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
+from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
+from tests.unit.worker.support import accepted_job, worker_status
+from verifier.timeouts import LEFT, LOST_CONTACT, TOO_SLOW, Deadline, WorkerClocks, find_deadline, find_liable
+
+SECOND = LeaseId(1, 1)
+SLOW_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
+
+
+def after(seconds: int) -> Any:
+    """A verifier acts in the poll that follows a deadline, and a second signature takes another."""
+    return pytest.approx(seconds + 1.5, abs=0.5)
+
+
+def withhold(worker: LeaseId) -> Any:
+    return lambda message: None if message.worker == worker else message
+
+
+def has_voted_to_drop(job: ScriptedJob) -> bool:
+    return any(vote.record.dropped for vote in job.messages(VoteMessage))
+
+
+@pytest.mark.parametrize(
+    ("state", "age", "waited", "has_left", "expected"),
+    [
+        ("working", 5, 100, False, Deadline(120, TOO_SLOW)),
+        ("working", 30, 30, False, Deadline(190, TOO_SLOW)),
+        ("working", 31, 31, False, Deadline(29, LOST_CONTACT)),
+        ("working", 70, 70, False, Deadline(-10, LOST_CONTACT)),
+        ("working", 40, 210, False, Deadline(10, TOO_SLOW)),
+        ("working", 70, 300, False, Deadline(-10, LOST_CONTACT)),
+        ("working", 500, 10, False, Deadline(50, LOST_CONTACT)),  # The time before the wait does not count.
+        ("working", 5, 100, True, Deadline(60, LEFT)),
+        ("working", 50, 50, True, Deadline(10, LEFT)),
+        ("skipping", 5, 10, True, Deadline(0, LEFT)),
+    ],
+)
+def test_silence_ends_a_wait_long_before_slowness(
+    state: str, age: int, waited: int, has_left: bool, expected: Deadline
+) -> None:
+    status = worker_status(state, age=age)
+    assert expected == find_deadline(
+        ROUNDS, status, waited=waited, delay=waited, has_left=has_left, contact_seconds=CONTACT_SECONDS
+    )
+
+
+def test_no_job_sets_a_timeout_below_a_contact_period_and_leaving_ends_no_delay() -> None:
+    rounds, status = replace(ROUNDS, timeout_seconds=1), worker_status("working")
+    for has_left in (False, True):
+        deadline = find_deadline(rounds, status, waited=0, delay=50, has_left=has_left, contact_seconds=60)
+        assert deadline.seconds_left == 110
+
+
+def test_only_the_status_of_its_own_key_keeps_a_worker_in_contact_and_each_message_restarts_the_wait() -> None:
+    lease, clocks = accepted_job([0]).holders[FIRST], WorkerClocks(ROUNDS, CONTACT_SECONDS, Clock())
+    own = worker_status("working")
+    as_verifier = own.model_copy(update={"status": own.status.model_copy(update={"role": "verifier"})})
+    clocks.add_wait(FIRST, "first", 50)
+
+    others = [worker_status("working", 1), as_verifier]
+    assert clocks.deadline(lease, "first", others, has_left=False) == Deadline(10, LOST_CONTACT)
+    assert clocks.deadline(lease, "second", others, has_left=False) == Deadline(60, LOST_CONTACT)
+    assert clocks.deadline(lease, "second", [own], has_left=False) == Deadline(SLOW_SECONDS - 50, TOO_SLOW)
+
+
+def test_only_the_first_to_leave_a_replica_is_liable_and_nobody_in_a_closed_job() -> None:
+    staffed = accepted_job([0, 1, 2], stages=3)
+    first, second, third = staffed.holders.values()
+    members = [replace(first, ends_at=995), replace(second, ends_at=996), third]
+    everybody, deserted = set(staffed.holders), accepted_job([2], stages=3)
+
+    assert find_liable([first, second, third], staffed, everybody) == everybody
+    assert find_liable(members, deserted, everybody) == {first.id}
+    assert find_liable(members, deserted, {first.id, third.id}) == set()
+    assert find_liable([first, second, third], replace(staffed, closes_at=999), everybody) == set()
+
+
+def test_a_worker_out_of_contact_is_dropped_after_a_period_and_paid_for_its_steps(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=3, audit="all")
+    job.train(2)
+    del job.worker_states[FIRST]
+
+    assert job.wait_for_record() == after(CONTACT_SECONDS)
+    assert (job.dropped, job.paid_steps(), job.last_vote.reasons) == ({FIRST}, 2, (LOST_CONTACT,))
+    assert (job.verifiers[0].num_runs, job.findings) == ([2], [])
+
+
+def test_a_worker_in_contact_is_dropped_only_after_the_verifier_has_computed_its_step(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train(2)  # Fast steps save up no time.
+
+    assert job.wait_for_record() == after(SLOW_SECONDS)
+    assert (job.dropped, job.last_vote.reasons, job.verifiers[0].num_runs) == ({FIRST}, (TOO_SLOW,), [3])
+
+
+def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) -> None:
+    job = start_job()
+    job.wait(20)
+
+    status, _ = job.storage.statuses[job.parties[0].key.address]
+    assert (status.state, status.awaited) == ("working", (Awaited(worker=FIRST, seconds=20, seconds_left=200),))
+
+
+@pytest.mark.parametrize(("seconds", "paid_steps"), [(ROUNDS.step_seconds, 4), (170, 1)])
+def test_delays_beyond_the_time_of_a_step_add_up(start_job: StartJob, seconds: int, paid_steps: int) -> None:
+    job = start_job()
+    for _ in range(4):
+        if job.wait_for_record(seconds) is None:
+            job.train()
+        if job.dropped:
+            break
+
+    assert (job.paid_steps(), bool(job.dropped)) == (paid_steps, paid_steps < 4)
+
+
+@pytest.mark.parametrize(
+    ("replay_seconds", "audit_seconds", "is_dropped"),
+    [(100, 0, True), (101, 0, False), (120, 60, True), (121, 60, False)],
+)
+def test_a_step_that_is_too_slow_at_the_verifier_too_ends_the_job_without_a_drop(
+    start_job: StartJob, replay_seconds: int, audit_seconds: int, is_dropped: bool
+) -> None:
+    job = start_job()
+    job.restart_verifier(audit_seconds=audit_seconds).stages[0].seconds_per_run = replay_seconds
+    job.train()
+    job.wait_for_record()
+
+    assert (bool(job.dropped), job.records[-1].last, job.paid_steps()) == (is_dropped, not is_dropped, 1)
+
+
+def test_a_worker_that_has_given_up_is_not_blamed_for_a_step_that_overflows_everywhere(start_job: StartJob) -> None:
+    job = start_job()
+    job.verifiers[0].stages[0].lie = ("gradient", overflow)
+    job.worker_states[FIRST] = "skipping"
+    job.settle()
+    del job.worker_states[FIRST]
+    job.wait_for_record()
+
+    assert (job.dropped, job.last_vote.reasons) == (set(), (DIVERGED_REASON,))
+
+
+def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job: StartJob) -> None:
+    job = start_job(stages=3)
+    job.train()
+    job.train(change=lambda message: message if message.worker == FIRST and message.kind == "tensor" else None)
+    job.worker_states.clear()
+    job.wait_for_record()
+
+    assert (job.dropped, job.paid_steps(), job.paid_steps(SECOND)) == ({SECOND}, 1, 1)
+
+
+@pytest.mark.parametrize("is_in_contact", [False, True])
+def test_a_stage_that_is_silent_after_a_false_input_is_not_blamed(start_job: StartJob, is_in_contact: bool) -> None:
+    job = start_job(stages=2)
+    job.train()
+    job.train(lies={0: ("activation", scale(2))}, change=withhold(SECOND))
+    if not is_in_contact:
+        del job.worker_states[SECOND]
+    job.wait_for_record()
+    assert (job.dropped, job.reported, job.paid_steps()) == ({FIRST}, [FIRST], 0)
+
+    job.worker_states[SECOND] = "working"
+    job.claim(0)
+    job.settle()
+    job.train(change=withhold(SECOND))
+    assert job.wait_for_record() == after(SLOW_SECONDS)  # Its wait for the cheat is forgiven.
+
+
+def test_an_outage_of_the_coordinator_does_not_count(start_job: StartJob) -> None:
+    job = start_job()
+    del job.worker_states[FIRST]
+    job.wait(50)
+    job.storage.is_down = True
+    job.wait(300)
+    job.storage.is_down = False
+
+    assert job.wait_for_record() == after(CONTACT_SECONDS)
+
+
+@pytest.mark.parametrize("lost", ["feed", "status"])
+def test_no_time_counts_while_a_verifier_cannot_read(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    job = start_job()
+    verifier = job.verifiers[0]
+    if lost == "feed":
+        monkeypatch.setattr(type(verifier.session), "is_connected", False)
+    else:
+        monkeypatch.setattr(verifier.presence, "renew", lambda: None)
+
+    assert job.wait_for_record(2 * SLOW_SECONDS) is None
+
+
+def test_a_verifier_that_was_suspended_gives_a_new_contact_period(start_job: StartJob) -> None:
+    job = start_job()
+    del job.worker_states[FIRST]
+    job.wait(50)
+    job.clock.suspend(2 * CONTACT_SECONDS)
+
+    assert job.wait_for_record() == after(CONTACT_SECONDS)
+
+
+def test_no_time_counts_while_too_few_verifiers_work(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=3)
+    job.verifiers[1].is_active = job.verifiers[2].is_active = False
+    job.verifiers[2].presence.set("queued")
+    for _ in range(SLOW_SECONDS // 10 + 2):
+        job.verifiers[2].presence.renew()
+        job.wait(10)
+
+    assert not has_voted_to_drop(job)
+
+
+def test_no_time_counts_while_a_record_is_due(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=2, rounds=replace(ROUNDS, seconds=1))
+    job.parties[1].coordinator.hides = lambda message: isinstance(message, UpdateMessage)
+    job.train()
+    job.wait(SLOW_SECONDS + 10)
+
+    own_votes = [signed.message for signed in job.storage.feed if signed.signer == job.parties[0].key.address]
+    assert [(vote.record.cursors, vote.record.dropped) for vote in own_votes[2:]] == [((1,), ())]
+
+
+def test_a_verifier_whose_uploads_are_refused_says_so_and_blames_nobody(start_job: StartJob) -> None:
+    job = start_job(rounds=replace(ROUNDS, seconds=1))
+    job.train()
+    job.storage.max_blob_bytes = 10
+    job.wait(SLOW_SECONDS + 10)
+    status, _ = job.storage.statuses[job.parties[0].key.address]
+    assert (status.state, status.reason) == ("queued", "the limit is 10")
+
+    job.storage.max_blob_bytes = None
+    job.settle()
+    assert (job.paid_steps(), job.wait_for_record()) == (1, after(SLOW_SECONDS))
+
+
+def test_a_worker_is_not_blamed_for_a_checkpoint_that_it_could_not_rebuild(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(4)
+    job.train(4)
+    del job.storage.blobs[job.messages(UpdateMessage)[1].blob]
+
+    assert job.wait_for_record(SLOW_SECONDS + 100) is None
+    assert job.uploaded_steps == {8}
+
+
+def test_a_round_ends_by_time_with_the_steps_that_have_arrived(start_job: StartJob) -> None:
+    job = start_job(rounds=replace(ROUNDS, seconds=30))
+    job.train(2)
+
+    assert (job.wait_for_record(), job.paid_steps(), job.dropped) == (after(30), 2, set())
+
+
+def test_a_worker_that_leaves_and_finishes_its_round_is_paid_in_full(start_job: StartJob) -> None:
+    job = start_job()
+    job.train()
+    job.leave()
+    job.wait(100)
+    job.train(5)  # It has run ahead.
+    job.wait(300)
+
+    assert (job.paid_steps(), job.dropped, job.records[-1].roster) == (6, set(), (GAP,))
+
+
+@pytest.mark.parametrize(("state", "seconds"), [("working", ROUNDS.step_seconds + CONTACT_SECONDS), ("skipping", 10)])
+def test_a_worker_that_leaves_in_a_round_is_dropped_and_cannot_outwait_it(
+    start_job: StartJob, state: Any, seconds: int
+) -> None:
+    job = start_job(rounds=replace(ROUNDS, seconds=5))
+    job.train()
+    job.worker_states[FIRST] = state
+    job.leave()
+
+    assert job.wait_for_record() == after(seconds)
+    assert (job.dropped, job.last_vote.reasons, job.paid_steps()) == ({FIRST}, (LEFT,), 1)
+
+
+def test_a_step_of_a_worker_that_has_left_can_end_the_round_by_time(start_job: StartJob) -> None:
+    job = start_job(rounds=replace(ROUNDS, seconds=5))
+    job.leave()
+    job.wait(10)
+    job.train()
+
+    assert (job.paid_steps(), job.dropped) == (1, set())
+
+
+def test_a_stage_is_not_blamed_for_silence_after_its_neighbour_has_left(start_job: StartJob) -> None:
+    job = start_job(stages=2)
+    job.train()
+    job.leave(SECOND)
+
+    assert job.wait_for_record() == after(ROUNDS.step_seconds + CONTACT_SECONDS)
+    assert (job.dropped, job.paid_steps(SECOND)) == (set(), 1)
+
+
+def test_a_verifier_that_has_not_seen_a_worker_leave_blames_nobody_and_the_others_give_in(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=2)
+    job.train()
+    job.leave()
+    job.restart_verifier(1)
+
+    assert job.wait_for_record() == pytest.approx(ROUNDS.step_seconds + 3 * CONTACT_SECONDS + 4, abs=4)
+    assert (has_voted_to_drop(job), job.dropped, job.paid_steps()) == (True, set(), 1)
+
+
+def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob) -> None:
+    job = start_job()
+    job.train()
+    job.chain.close_job(JOB)
+    job.wait(10)
+    job.train()
+    job.wait_for_record()
+
+    assert (job.records[-1].last, job.paid_steps(), job.dropped, job.uploaded_steps) == (True, 2, set(), {2})
+    assert not job.verifiers[0].is_active
+
+
+@pytest.mark.parametrize(("seconds", "paid_steps"), [(SLASHABLE_SECONDS // 2 - 1, 4), (SLASHABLE_SECONDS // 2, 0)])
+def test_steps_are_paid_only_while_there_is_time_to_slash_them(
+    start_job: StartJob, seconds: int, paid_steps: int
+) -> None:
+    job = start_job(stages=2)
+    job.leave(SECOND)
+    job.train(4, settle=False)
+    job.clock.advance(seconds)
+    job.settle()
+
+    assert (job.paid_steps(), job.dropped) == (paid_steps, set())
+
+
+def test_verifiers_that_disagree_about_a_step_drop_its_worker_without_pay(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=2, audit="all")
+    job.train()
+    job.verifiers[0].stages[0].lie = ("gradient", scale(1.01))
+    job.train(3)
+
+    assert job.wait_for_record() == pytest.approx(CONTACT_SECONDS + ROUNDS.timeout_seconds + 4, abs=4)
+    assert (job.dropped, job.paid_steps()) == ({FIRST}, 0)
