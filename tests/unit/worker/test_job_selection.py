@@ -1,4 +1,4 @@
-"""Which slot a worker takes, and when it leaves."""
+"""The choice of a slot, and the switch to another job."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from worker.job_selection import (
     describe_opening,
     find_standstill,
     require_worthwhile,
+    seconds_until_price,
     should_switch,
 )
-from worker.pay_tracker import is_underpaid
 
 NO_PLAN = plan_round(JOB, make_spec(), None, JOB)
 MAX_WAIT_SECONDS = 100
@@ -112,18 +112,18 @@ def test_workers_that_all_move_at_once_start_a_job_if_they_are_enough_and_else_c
             assert has_started or (num_workers < min(stages) and places == before), (stages, start)
 
 
-@pytest.mark.parametrize(
-    ("steps", "seconds", "min_hourly_pay", "expected"),
-    [
-        (360, 3600, 360, False),
-        (120, 3600, 360, False),
-        (36, 3600, 360, True),
-        (36, 3600, 30, False),
-        (0, 500, 360, False),
-    ],
-)
-def test_a_job_is_left_when_it_is_far_slower_than_promised_and_below_the_minimum(
-    steps: int, seconds: int, min_hourly_pay: int, expected: bool
-) -> None:
-    found = is_underpaid(price=1, steps=steps, seconds=seconds, promised_seconds=10, min_hourly_pay=min_hourly_pay)
-    assert found is expected
+def test_a_worker_takes_the_emptiest_stage_and_there_the_highest_price() -> None:
+    job = accepted_job([0], stages=2, replicas=2)
+    job = replace(
+        job, slots=tuple(replace(slot, price=price) for slot, price in zip(job.slots, (9, 1, 9, 2), strict=True))
+    )
+
+    assert [choose_slot(job, only_slot) for only_slot in (None, 2, 0)] == [3, 2, None]
+
+
+@pytest.mark.parametrize(("price", "seconds"), [(0, 0), (1, 0), (2, 34), (4, 100)])
+def test_the_wait_for_a_price_is_rounded_up(price: int, seconds: int) -> None:
+    job = accepted_job()
+    job = replace(job, terms=replace(job.terms, highest_price=4, auction_period=100))
+
+    assert seconds_until_price(job, 0, price) == seconds

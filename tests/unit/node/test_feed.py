@@ -1,0 +1,91 @@
+"""A participant's view of a job: the index of its feed, the snapshot of the chain, and its presence."""
+
+from __future__ import annotations
+
+import pytest
+
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.presence import Presence
+from sentinel_market.node.snapshot import poll_job
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.utils.errors import MalformedError
+from tests.support.in_memory import CONTACT_SECONDS, JOB
+from tests.support.scripted_job import FIRST, StartJob
+from tests.unit.worker.holder import append_record
+
+
+def test_the_first_message_of_the_workers_own_key_counts_until_a_record_passes_it(start_job: StartJob) -> None:
+    job, updates = start_job(), []
+    job.train(change=updates.append, settle=False)
+    (update,), lease = updates, job.chain.get_lease(JOB, FIRST)
+    feed = Feed(job.parties[0].coordinator, JOB)
+
+    def find_compute_ms() -> int | None:
+        feed.poll()
+        signed = feed.find_step_message(UpdateMessage, lease, update.run, cursor=0)
+        return signed and signed.message.compute_ms
+
+    job.post(job.add_participant(), update)
+    assert find_compute_ms() is None
+    for compute_ms in (2, 3):
+        job.post(job.workers[FIRST], update.model_copy(update={"compute_ms": compute_ms}))
+        assert (find_compute_ms(), feed.has_signed_twice(lease)) == (2, compute_ms == 3)
+
+    feed.forget_recorded([1])
+    assert find_compute_ms() is None
+    feed.forget_recorded([0])  # The chain has undone the record.
+    assert find_compute_ms() == 2
+    job.storage.lose()
+    assert find_compute_ms() is None
+
+
+def test_paid_steps_add_up_and_are_counted_again_after_a_reorganization(start_job: StartJob) -> None:
+    job = start_job()
+    start = job.snapshot
+    append_record(job, 2, paid=2)
+    append_record(job, 5, paid=3)
+    paid = poll_job(job.chain, JOB, job.spec, previous=start)
+    assert paid.paid_steps == {FIRST: 5}
+
+    del job.records[-2:]
+    job.chain.append(job.records.pop())
+    append_record(job, 1, paid=1)
+    assert poll_job(job.chain, JOB, job.spec, previous=paid).paid_steps == {FIRST: 1}
+
+
+def test_a_roster_that_names_nobody_is_refused(start_job: StartJob) -> None:
+    job = start_job()
+    append_record(job, 0, roster=(LeaseId(0, 99),))
+
+    with pytest.raises(MalformedError, match="lease 99"):
+        poll_job(job.chain, JOB, job.spec, previous=None)
+
+
+def test_a_new_hot_key_counts_after_a_minute_and_a_removal_at_once(post_job: StartJob) -> None:
+    job = post_job()
+    snapshot, (old,) = job.snapshot, job.parties
+    new = job.add_participant(old.account)
+    job.clock.advance(60)
+    snapshot = poll_job(job.chain, JOB, job.spec, previous=snapshot)
+    assert [snapshot.is_verifier(key) for key in (old.key.address, new.key.address, old.account)] == [False, True, True]
+
+    job.chain.admitted.clear()
+    assert not poll_job(job.chain, JOB, job.spec, previous=snapshot).is_verifier(new.key.address)
+
+
+def test_a_presence_is_current_for_half_a_contact_period_and_not_after_a_failure(post_job: StartJob) -> None:
+    job = post_job()
+    presence = Presence(job.parties[0], JOB, "verifier")
+    presence.set("working")
+    assert not presence.is_current
+    presence.renew()
+    job.clock.advance(CONTACT_SECONDS / 2 - 1)
+    assert presence.is_current
+    job.clock.advance(1)
+    assert not presence.is_current
+
+    presence.renew()
+    job.storage.is_down = True
+    presence.renew()
+    assert not presence.is_current

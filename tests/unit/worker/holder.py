@@ -1,0 +1,89 @@
+"""A worker that holds the first slot of a `ScriptedJob`, without threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import Mock
+
+from sentinel_market.node.availability import Availability
+from sentinel_market.node.discovery import ListingHeartbeat
+from sentinel_market.node.hours import WorkingHours
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import Presence, send_status
+from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
+from tests.support.in_memory import JOB
+from tests.support.scripted_job import FIRST, ScriptedJob, SteppedSession
+from worker.lease import LeaseKeeper
+from worker.loop import TrainingRun
+from worker.pay_tracker import PayTracker
+
+
+def make_availability(participant: Participant) -> Availability:
+    return Availability(participant, ListingHeartbeat(participant, "worker", JobPolicy()), WorkingHours())
+
+
+def append_record(job: ScriptedJob, cursor: int, *, paid: int = 0, roster: tuple[LeaseId, ...] = (FIRST,)) -> None:
+    """Put a record on the chain that moves the cursor, and pays the first worker for these steps."""
+    work = (Work(slot=0, lease=1, steps=paid, newest_update=JOB),) if paid else ()
+    fields = {"checkpoint": NO_CHECKPOINT, "roster": roster, "cursors": (cursor,), "dropped": (), "last": False}
+    job.chain.append(RoundRecord(job=JOB, parent=job.chain.get_job().newest_record, work=work, **fields))
+
+
+class Holder:
+    """Further arguments are those of `PayTracker`.
+
+    Attributes:
+        verifier_state: The status that the first verifier renews in each `update`, or None if it is away.
+    """
+
+    def __init__(self, job: ScriptedJob, **pay: Any) -> None:
+        self.job = job
+        self.participant = participant = job.workers[FIRST]
+        self.session = SteppedSession(participant, JOB, job.spec)
+        self.presence = Presence(participant, JOB, "worker")
+        self.presence.set("working")
+        self.availability = make_availability(participant)
+        self.abandoning = threading.Event()
+        self.find_other_work = Mock(return_value=None)
+        self.verifier_state: Any = "working"
+        lease = job.chain.get_lease(JOB, FIRST)
+        self.pay = PayTracker(job.spec, lease, job.clock, **{"promised_seconds": None, "min_hourly_pay": 0} | pay)
+        self.keeper = LeaseKeeper(
+            participant,
+            job.chain.get_job(),
+            lease,
+            presence=self.presence,
+            availability=self.availability,
+            abandoning=self.abandoning,
+            find_other_work=self.find_other_work,
+        )
+        self.stage = job.build_stages()[0]
+
+    @property
+    def holds_slot(self) -> bool:
+        return FIRST in self.job.chain.get_job().holders
+
+    def update(self, seconds: float = 0, *, has_delivered: bool = True) -> bool:
+        """Let time pass, and return whether the keeper sees anything left to do."""
+        self.job.clock.advance(seconds)
+        if self.verifier_state is not None:
+            send_status(self.job.parties[0], JOB, "verifier", self.verifier_state)
+        self.presence.renew()
+        self.session.sync()
+        return self.keeper.update(self.session.snapshot, self.job.spec, self.pay, has_delivered=has_delivered)
+
+    def train(self, on_wait: Callable[[], object]) -> None:
+        """Run the real training loop until its run ends. It calls `on_wait` whenever it has to wait."""
+
+        def wait() -> float:
+            on_wait()
+            return 0.0
+
+        self.session.on_wait = wait
+        self.session.sync()
+        parts = {"keeper": self.keeper, "trainer": self.stage, "corpus": self.job.corpus, "pay_tracker": self.pay}
+        TrainingRun(self.session, self.session.snapshot, **parts).train()
+        self.session.sync()

@@ -1,0 +1,156 @@
+"""A worker leaves its slot without losing its deposit."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE
+from sentinel_market.utils.errors import ChainUnavailableError, StoppedError
+from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
+from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
+from tests.unit.worker.holder import Holder, append_record
+from worker.lease import JobIdleError
+from worker.pay_tracker import JobNotWorthwhileError
+
+DROP_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
+
+
+def hold_one_of_two_stages(post_job: StartJob) -> Holder:
+    job = post_job(stages=2)
+    job.accept()
+    job.claim(0)
+    return Holder(job)
+
+
+@pytest.mark.parametrize("cause", ["stop", "pause"])
+def test_a_worker_that_is_stopped_waits_for_the_hold_and_owes_its_round(start_job: StartJob, cause: str) -> None:
+    holder = Holder(job := start_job())
+    job.chain.leave_slot = Mock(wraps=job.chain.leave_slot)
+    append_record(job, 8, paid=8)
+    assert holder.update() and holder.keeper.reason is None
+    if cause == "stop":
+        holder.participant.stopping.set()
+    else:
+        holder.availability.reason = "its owner has paused it"
+
+    assert holder.update(MIN_HOLD_SECONDS - 1) and isinstance(holder.keeper.reason, StoppedError)
+    assert not job.chain.leave_slot.called
+    assert holder.update(1) and not holder.holds_slot
+    assert holder.update() and holder.keeper.last_cursor == 8 + ROUNDS.steps
+
+    append_record(job, 12, paid=4)
+    assert not holder.update()
+
+
+def test_a_worker_that_is_stopped_stays_until_its_first_step_has_arrived_or_would_be_too_late(
+    start_job: StartJob,
+) -> None:
+    holder = Holder(start_job())
+    holder.participant.stopping.set()
+    holder.update(DROP_SECONDS - 1, has_delivered=False)
+    assert holder.holds_slot
+
+    holder.update(1, has_delivered=False)
+    assert not holder.holds_slot
+
+
+def test_a_worker_that_has_left_does_not_wait_for_ever_for_its_neighbours(start_job: StartJob) -> None:
+    holder = Holder(start_job(stages=2))
+    holder.keeper.leave(JobNotWorthwhileError("first"))
+    holder.keeper.leave(StoppedError("second"))
+    holder.update(MIN_HOLD_SECONDS, has_delivered=False)
+
+    assert holder.update() and holder.update(2 * DROP_SECONDS - 1)
+    assert not holder.update(1)
+    assert str(holder.keeper.reason) == "first"
+
+
+@pytest.mark.parametrize("end", ["closed", "dropped", "abandoned", "another key"])
+def test_nothing_is_left_to_do_in_a_slot_that_has_ended(start_job: StartJob, end: str) -> None:
+    holder = Holder(job := start_job())
+    if end == "closed":
+        job.chain.close_job(JOB)
+    elif end == "dropped":
+        job.chain.append(replace(job.records[-1], parent=job.snapshot.plan.parent, dropped=(FIRST,)))
+    elif end == "abandoned":
+        holder.abandoning.set()
+    else:
+        holder.keeper.lease = replace(holder.keeper.lease, key=job.parties[0].key.address)
+
+    assert not holder.update()
+
+
+def test_the_slot_of_a_closed_job_is_released_at_once(start_job: StartJob) -> None:
+    holder = Holder(job := start_job())
+    holder.abandoning.set()
+    holder.keeper.release()
+    assert holder.holds_slot
+
+    job.chain.close_job(JOB)
+    holder.keeper.release()
+    assert not holder.holds_slot
+
+
+def test_leaving_is_tried_again_after_an_outage_of_the_chain(start_job: StartJob) -> None:
+    holder = Holder(job := start_job())
+    holder.update(MIN_HOLD_SECONDS)
+    job.chain.leave_slot = Mock(side_effect=[ChainUnavailableError("no answer"), None])
+
+    assert [holder.keeper.try_to_leave() for _ in range(3)] == [False, True, True]
+
+
+def test_a_worker_leaves_a_job_that_stands_still(start_job: StartJob) -> None:
+    holder = Holder(job := start_job())
+    holder.update(max_stall_seconds(job.spec) + 1)
+
+    assert isinstance(holder.keeper.reason, JobNotWorthwhileError) and not holder.holds_slot
+
+
+def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job: StartJob) -> None:
+    holder, patience = Holder(start_job()), (CONTACT_PERIODS_TO_LEAVE - 1) * CONTACT_SECONDS
+    for returns in (True, False):
+        holder.verifier_state = None
+        assert holder.update(CONTACT_SECONDS) and holder.update(1) and holder.update(patience)
+        holder.verifier_state = "working" if returns else None
+        assert holder.update(1) == holder.holds_slot == returns
+
+    assert isinstance(holder.keeper.reason, JobIdleError)
+
+
+def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers_nor_the_pay(
+    start_job: StartJob,
+) -> None:
+    holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)
+    job.storage.is_down = True
+    for _ in range(3):
+        holder.update(1000)
+    assert holder.keeper.reason is None
+
+    job.storage.is_down = False
+    holder.update(1000)
+    assert isinstance(holder.keeper.reason, JobNotWorthwhileError)
+
+
+def test_a_queued_job_is_no_stall(start_job: StartJob) -> None:
+    holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)
+    holder.verifier_state = "queued"
+
+    assert holder.update(2 * max_stall_seconds(job.spec)) and holder.keeper.reason is None
+
+
+def test_a_worker_that_cannot_start_looks_for_other_work_after_the_hold(post_job: StartJob) -> None:
+    holder = hold_one_of_two_stages(post_job)
+    searches = []
+    for seconds in (MIN_HOLD_SECONDS - 1, 1, holder.participant.idle_seconds - 1, 1):
+        assert holder.update(seconds)
+        searches.append(holder.find_other_work.call_count)
+    assert searches == [0, 1, 1, 2]
+
+    holder.find_other_work.return_value = 7
+    holder.update(holder.participant.idle_seconds)
+    assert "job 7" in str(holder.keeper.reason)
+    assert not (holder.holds_slot or holder.update())

@@ -1,0 +1,116 @@
+"""The worker's training loop against a verifier's, both without a chain."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sentinel_market.protocol.messages import DIVERGED_REASON, TensorMessage, UpdateMessage
+from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.payloads import load_output
+from sentinel_market.train.engine.step import compute_update, with_output_gradients
+from sentinel_market.verification.claims import StepClaim, digest_claim
+from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
+from tests.support.scripted_job import FIRST, ROUNDS, StartJob, digest_checkpoint, scale
+from tests.unit.worker.holder import Holder
+
+
+def train_until(holder: Holder, condition: Callable[[], object]) -> None:
+    """Train a stage of a pipeline, whose tensors come and go through threads."""
+    holder.train(lambda: holder.abandoning.set() if condition() else time.sleep(0.01))
+
+
+def test_a_worker_runs_ahead_of_the_records_up_to_a_fifth_of_the_job(start_job: StartJob) -> None:
+    holder, published = Holder(job := start_job(steps=10, rounds=replace(ROUNDS, steps=1))), []
+
+    def verify() -> None:
+        published.append(len(job.messages(UpdateMessage)))
+        job.settle()
+
+    holder.train(verify)
+
+    assert published == [2, 4, 6, 8, 10]
+    assert (job.records[-1].last, job.paid_steps(), job.findings) == (True, 10, [])
+    assert {step.cursor for step in holder.session.outbox.labels()} == {8, 9}  # Paid uploads are deleted.
+
+
+def test_one_of_several_replicas_stops_at_the_end_of_its_round(start_job: StartJob) -> None:
+    holder = Holder(job := start_job(replicas=2))
+    holder.train(holder.abandoning.set)
+
+    assert len(job.messages(UpdateMessage)) == ROUNDS.steps
+
+
+def test_a_worker_that_restarts_replays_its_updates_and_signs_no_step_twice(start_job: StartJob) -> None:
+    job = start_job(steps=15)
+    job.train(2, settle=False)
+    holder = Holder(job)
+    holder.train(holder.abandoning.set)
+    job.settle()
+
+    assert (holder.stage.num_runs, len(job.messages(UpdateMessage)), job.paid_steps()) == (1, 3, 3)
+
+
+def test_a_worker_that_has_left_finishes_its_round_and_no_more(start_job: StartJob) -> None:
+    holder = Holder(job := start_job())
+    holder.participant.stopping.set()
+    holder.update(MIN_HOLD_SECONDS)
+    holder.train(pytest.fail)
+    job.settle()
+
+    assert (len(job.messages(UpdateMessage)), job.paid_steps(), job.dropped) == (ROUNDS.steps, ROUNDS.steps, set())
+    assert not holder.update()
+
+
+def test_a_worker_stops_when_the_job_is_closed_and_is_paid_for_all_its_updates(start_job: StartJob) -> None:
+    holder = Holder(job := start_job(steps=25, rounds=replace(ROUNDS, steps=2)))
+    holder.train(lambda: job.chain.close_job(JOB))
+    job.wait(200)
+
+    assert (job.records[-1].last, job.paid_steps(), len(job.messages(UpdateMessage))) == (True, 5, 5)
+
+
+def test_a_job_that_really_diverges_ends_with_its_finite_steps(start_job: StartJob) -> None:
+    job = start_job(steps=200, learning_rate=10.0, weight_decay=10.0, rounds=replace(ROUNDS, steps=20))
+    Holder(job).train(job.settle)
+
+    assert (job.last_vote.reasons, job.dropped) == ((DIVERGED_REASON,), set())
+    assert 0 < job.paid_steps() == len(job.messages(UpdateMessage)) < 200
+    assert digest_checkpoint(job.rebuild()) == job.records[-1].checkpoint
+
+
+def test_a_malformed_tensor_counts_as_one_that_never_arrives(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start_job(stages=2)
+    junk = job.parties[0].coordinator.put_blob(JOB, b"junk")
+
+    def change(message: Any) -> Any:
+        is_backward = isinstance(message, TensorMessage) and message.worker != FIRST
+        return message.model_copy(update={"blob": junk}) if is_backward else None
+
+    job.train(change=change, settle=False)
+    train_until(Holder(job), lambda: "malformed tensor" in caplog.text)
+
+    assert not job.messages(UpdateMessage)
+
+
+def test_a_tensor_from_before_a_restart_is_never_signed_with_other_weights(start_job: StartJob) -> None:
+    """Otherwise a hostile verifier could change the checkpoint, and get a false step from an honest worker."""
+    job = start_job(stages=2)
+    only_tensors = lambda message: message if isinstance(message, TensorMessage) else None  # noqa: E731
+    job.train(lies={0: ("activation", scale(2))}, change=only_tensors, settle=False)
+    _, backward = job.messages(TensorMessage)
+    holder = Holder(job)
+    train_until(holder, lambda: job.messages(UpdateMessage))
+
+    config, batch, weights = training_config(job.spec), job_batch(job.spec, job.corpus, 0, 0), job.rebuild()[0].weights
+    received = load_output(job.storage.blobs[backward.blob], holder.stage, batch.microbatches[0], config)
+    batch = with_output_gradients(batch, [received])
+    claim = StepClaim(weights, batch, compute_update(holder.stage, weights, batch, config=config))
+    (update,) = job.messages(UpdateMessage)
+    assert update.claim == digest_claim(holder.stage, claim, config, class_id=job.spec.compute_class.id)

@@ -1,0 +1,157 @@
+"""The jobs that a worker takes, the reasons that it gives for skipping one, and its reaction to a drop."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from lab.harness.machines import MACHINES
+from sentinel_market.node.estimates import worker_seconds
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.costs.rates import hourly_price, step_price
+from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.utils.errors import ConfigError
+from tests.support.in_memory import CONTACT_SECONDS, JOB
+from tests.support.models import cpu_class
+from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob
+from tests.unit.worker.holder import make_availability
+from verifier.timeouts import LOST_CONTACT
+from worker.job_selection import MAX_LOST_DEPOSITS
+from worker.service import Worker, WorkerOptions
+from worker.trainer import StageTrainer
+
+CPU = MACHINES["cpu"].model_copy(update={"classes": (cpu_class(),)})
+
+
+def make_worker(participant: Participant, **policy: Any) -> Worker:
+    parts = {"heartbeat": Mock(), "availability": make_availability(participant), "open_jobs": Mock()}
+    options = WorkerOptions(policy=JobPolicy(**{"machine": CPU} | policy))
+    return Worker(participant, options, StageTrainer, **parts, abandoning=threading.Event())
+
+
+def offer(job: ScriptedJob, **terms: Any) -> None:
+    job.chain.terms = replace(job.chain.terms, **{"deposit": 1} | terms)
+    if not job.records:
+        job.accept()
+    send_status(job.parties[0], JOB, "verifier", "accepted")
+
+
+def read_reason(job: ScriptedJob, participant: Participant) -> str | None:
+    entry = job.storage.statuses.get(participant.key.address)
+    return entry and entry[0].reason
+
+
+@pytest.mark.parametrize(
+    ("terms", "policy", "reason"),
+    [
+        ({}, {"hourly_price": 10**18}, "below --min-pay"),
+        ({}, {"max_stake": 100 * PRICE - 1}, "above --max-stake"),
+        ({}, {"machine": CPU.model_copy(update={"uplink": 10})}, "to compute and upload a step"),
+        ({}, {"machine": CPU.model_copy(update={"classes": (replace(cpu_class(), id=JOB),)})}, "compute class"),
+        ({"deposit": 100 * PRICE}, {}, "deposit"),
+        ({"stake": 100 * PRICE + 1}, {}, "this worker lacks"),
+        ({"allowed_workers": ("0x" + "9" * 40,)}, {}, None),
+    ],
+)
+def test_a_worker_tells_the_submitter_why_it_skips_a_job(
+    post_job: StartJob, terms: Any, policy: Any, reason: Any
+) -> None:
+    job = post_job()
+    participant = job.add_participant()
+    offer(job, **terms)
+
+    assert make_worker(participant, **policy).find_candidates([JOB]) == []
+    assert reason in read_reason(job, participant) if reason else read_reason(job, participant) is None
+
+
+def test_a_worker_takes_only_an_accepted_open_job_whose_verifiers_are_in_contact(post_job: StartJob) -> None:
+    job = post_job()
+    participant = job.add_participant()
+    worker = make_worker(participant, max_stake=job.chain.terms.stake)
+    assert not worker.find_candidates([JOB])
+
+    offer(job, allowed_workers=(participant.account,))
+    job.clock.advance(CONTACT_SECONDS)
+    (candidate,) = worker.find_candidates([JOB])
+    assert candidate.opening.hourly_pay == hourly_price(PRICE, worker_seconds(job.spec, CPU))
+    job.clock.advance(1)
+    assert not worker.find_candidates([JOB]) and "verifiers" in read_reason(job, participant)
+
+    job.clock.advance(CONTACT_SECONDS)
+    offer(job)
+    job.chain.close_job(JOB)
+    assert not worker.find_candidates([JOB])
+
+
+def test_the_stake_of_the_slot_that_a_worker_would_leave_counts(post_job: StartJob) -> None:
+    job = post_job()
+    offer(job, stake=job.chain.terms.stake + 5)
+    participant = job.add_participant()
+    job.chain.stakes[participant.account] -= 5
+
+    assert [bool(make_worker(participant).find_candidates([JOB], freed_stake=freed)) for freed in (4, 5)] == [
+        False,
+        True,
+    ]
+
+
+def test_a_worker_claims_when_the_auction_reaches_its_price(post_job: StartJob) -> None:
+    job = post_job()
+    price, participant = step_price(10**12, worker_seconds(job.spec, CPU)), job.add_participant()
+    worker = make_worker(participant, hourly_price=10**12)
+    offer(job, opening_price=price - 1, highest_price=price, auction_period=10)
+    assert not worker.find_candidates([JOB]) and "not yet risen" in read_reason(job, participant)
+
+    offer(job, opening_price=price)
+    job.clock.advance(9)
+    assert not worker.find_candidates([JOB])  # It does not read the chain again until then.
+    job.clock.advance(1)
+    assert worker.find_candidates([JOB])
+
+
+@pytest.mark.parametrize("honest_steps", [0, 1])
+def test_a_worker_never_returns_after_a_refused_step(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture, honest_steps: int
+) -> None:
+    job = start_job(audit="all")
+    job.train(honest_steps)
+    job.train(lies=SMALL_LIE)
+
+    with pytest.raises(ConfigError, match=f"step {honest_steps + 1} was refused"):
+        make_worker(job.workers[FIRST]).explain_end(job.snapshot.job, job.chain.get_lease(JOB, FIRST), "Run doctor.")
+    assert ("Run doctor." in caplog.messages) == (honest_steps == 0)
+
+
+def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start_job()
+    participant, lease = job.workers[FIRST], FIRST
+    worker = make_worker(participant)
+    worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
+    fields = {"replica": 0, "cursor": 0, "cause": "rule", "details": "", "reason": "", "evidence": None}
+    job.post(
+        job.add_participant(), FindingMessage(job=JOB, accused=FIRST, **fields)
+    )  # A stranger's counts for nothing.
+
+    def drop_and_explain(steps: int) -> None:
+        nonlocal lease
+        job.train(steps)
+        job.worker_states.clear()
+        job.wait_for_record()
+        worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")
+        lease = job.claim(0, participant)
+        job.settle()
+
+    drop_and_explain(1)  # One step makes up for the deposit.
+    assert LOST_CONTACT in caplog.text
+    for _ in range(MAX_LOST_DEPOSITS - 1):
+        drop_and_explain(0)
+    with pytest.raises(ConfigError, match=f"{MAX_LOST_DEPOSITS} times"):
+        drop_and_explain(0)
