@@ -7,7 +7,6 @@ report to a file.
 from __future__ import annotations
 
 import json
-import math
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -42,8 +41,6 @@ def doctor(context: CommandContext, name: str | None, *, number: int | None, dev
     """Diagnose this machine, the network and optionally the identity NAME. Exits with code 2 on a problem."""
     from sentinel_market.cli.membership.diagnostics import run_checks
 
-    if math.isnan(minutes):
-        raise UserError("--burn-in nan is no time; give a number of minutes")
     if device is not None:
         if name is not None or number is not None:
             raise UserError("--device checks only the device; run doctor again for NAME or --job")

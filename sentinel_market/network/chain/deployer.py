@@ -5,7 +5,6 @@ This takes one transaction, because the Court creates the other contracts, plus 
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -133,9 +132,7 @@ def deploy_contracts(
         ).contract_address
         assert token is not None
     config = _build_config(parameters, token)
-    # The journal recognizes a repeated call by its intent, so other parameters must give another intent.
-    fingerprint = hashlib.sha256(repr(config).encode()).hexdigest()[:8]
-    receipt = transactor.deploy("Court", config, intent=f"deploy the contracts (parameters {fingerprint})")
+    receipt = transactor.deploy("Court", config, intent="deploy the contracts")
     assert receipt.contract_address is not None
 
     court = load_contract(provider.w3, "Court", receipt.contract_address).functions

@@ -153,10 +153,10 @@ class Journal:
         """Return the hashes under which a transaction may be mined."""
         return [original, *(row[0] for row in self._query("SELECT hash FROM replacement WHERE original = ?", original))]
 
-    def find_unacknowledged(self, target: str, intent: str) -> JournalEntry | None:
-        """Return the unacknowledged transaction with this target and intent, unless it has failed."""
-        condition = "hash IN unacknowledged AND state IN ('prepared', 'mined') AND target = ? AND intent = ?"
-        return next(iter(self._select(condition, target, intent)), None)
+    def find_unacknowledged(self, target: str, data: bytes) -> JournalEntry | None:
+        """Return the unacknowledged transaction with this target and calldata, unless it has failed."""
+        condition = "hash IN unacknowledged AND state IN ('prepared', 'mined') AND target = ? AND data = ?"
+        return next(iter(self._select(condition, target, data)), None)
 
     def list_unfinished(self) -> list[JournalEntry]:
         """Return the pending transactions."""
@@ -183,11 +183,11 @@ class Journal:
         except sqlite3.Error as error:
             raise sqlite_os_error(error, self.path) or error from None
 
-    def _select(self, condition: str, *values: str | int) -> list[JournalEntry]:
+    def _select(self, condition: str, *values: str | int | bytes) -> list[JournalEntry]:
         return [
             JournalEntry(*row) for row in self._query(f"SELECT * FROM tx WHERE {condition} ORDER BY nonce", *values)
         ]
 
-    def _query(self, statement: str, *values: str | int) -> list[Any]:
+    def _query(self, statement: str, *values: str | int | bytes) -> list[Any]:
         with self._thread_lock:
             return self._db.execute(statement, values).fetchall()

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
+from eth_utils.abi import function_abi_to_4byte_selector
+
 from sentinel_market.network.chain.abis import require_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.reader import ChainReader
@@ -16,8 +18,6 @@ from sentinel_market.network.chain.structs import decode_job, decode_lease, deco
 from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
 from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
-
-_POST_INTENT = "post the job"
 
 
 class Market(ContractClient):
@@ -94,7 +94,9 @@ class Market(ContractClient):
 
     def is_posting_job(self) -> bool:
         """Return whether this key has sent a job that is not in a block yet."""
-        return any(entry.intent.startswith(_POST_INTENT) for entry in self._transactor.journal.list_unfinished())
+        selector = function_abi_to_4byte_selector(self.functions.postJob.abi)
+        pending = self._transactor.journal.list_unfinished()
+        return any(entry.target == self.address and entry.data[:4] == selector for entry in pending)
 
     def post_job(self, terms: Terms, salt: bytes) -> str:
         """Approve the budget, post the job, and return its id.
@@ -106,10 +108,10 @@ class Market(ContractClient):
         struct = encode_terms(terms)
         require_in_range(self.functions.postJob.abi, struct, salt)
         job_id: str = self._reader.call(self.functions.jobIdOf(struct, self._transactor.address, salt)).hex()
-        intent = f"{_POST_INTENT} {job_id[:16]}"
+        call, intent = self.functions.postJob(struct, salt), f"post the job {job_id[:16]}"
         token = Token(self._reader, self._transactor)
-        token.approve_payment(self.compute_budget(terms), contract=self.address, intent=intent)
-        self._transactor.send(self.functions.postJob(struct, salt), intent=intent, once=True)
+        token.approve_payment(self.compute_budget(terms), call=call, intent=intent)
+        self._transactor.send(call, intent=intent, once=True)
         return job_id
 
     def close_job(self, job_id: str) -> TransactionReceipt:

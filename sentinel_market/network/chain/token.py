@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from web3.contract.contract import ContractFunction
+
 from sentinel_market.network.chain.abis import require_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.reverts import build_rejection
@@ -24,14 +26,14 @@ class Token(ContractClient):
         intent = f"send {exact_amount(amount)} to {recipient}"
         return self._transactor.send(self.functions.transfer(recipient, amount), intent=intent, once=once)
 
-    def approve_payment(self, amount: int, *, contract: str, intent: str) -> bool:
+    def approve_payment(self, amount: int, *, call: ContractFunction, intent: str) -> bool:
         """Approve the amount that the StakeVault contract takes in a later call, such as a deposit.
 
         Nothing is sent if the allowance is enough, or if an interrupted command has sent the later call already.
 
         Args:
-            contract: The address that the later call goes to.
-            intent: The description of the later call, exactly as `Transactor.send` will get it.
+            call: The later call, with its arguments.
+            intent: Its description, for errors.
 
         Returns:
             Whether the later call was sent before.
@@ -39,7 +41,7 @@ class Token(ContractClient):
         Raises:
             TransactionRejectedError: The sender has less than the amount. Nothing was sent.
         """
-        if self._transactor.was_sent(contract, intent):
+        if self._transactor.was_sent(call):
             return True
         sender = self._transactor.address
         vault = self._reader.addresses["StakeVault"]

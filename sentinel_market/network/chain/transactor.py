@@ -66,7 +66,6 @@ class TransactionReceipt:
 
     hash: str = ""
     block: int = 0
-    gas_used: int = 0
     events: tuple[ChainEvent, ...] = ()
     contract_address: str | None = None
 
@@ -135,7 +134,7 @@ class Transactor:
             function: A function with bound arguments, such as `market.functions.claimSlot(job, 3, worker)`.
             intent: Its description, such as "claim slot 3", for errors.
             once: Set it for a call that would take effect twice. For example, a command is killed after its deposit
-                was mined, and the user runs it again. The second call has the same contract and intent, so it returns
+                was mined, and the user runs it again. The second call has the same target and calldata, so it returns
                 the first one's receipt and deposits nothing. That lasts until the user has seen the result: until
                 this method returns or, with a plan, until the plan is acknowledged.
 
@@ -165,11 +164,11 @@ class Transactor:
         call = _Call(contract="", function="", target=recipient, data=b"", intent=f"send gas to {recipient}", value=wei)
         return self._transact(call, once=False)
 
-    def was_sent(self, target: str, intent: str) -> bool:
-        """Return whether `send` with `once` would wait for an earlier transaction to the contract at this address."""
+    def was_sent(self, function: ContractFunction) -> bool:
+        """Return whether `send` with `once` would wait for an earlier transaction with this call."""
         with self.journal.exclusive():
             self._update_journal()
-            return self.journal.find_unacknowledged(target, intent) is not None
+            return self.journal.find_unacknowledged(function.address, bytes(encode_call(function))) is not None
 
     def gas_price(self) -> int:
         """Return the maximum fee per gas that a new transaction would offer, in wei."""
@@ -206,7 +205,7 @@ class Transactor:
         """Return the journal's earlier transaction for the same call, if there is one."""
         attempts = self._update_journal()
         if once:
-            return self.journal.find_unacknowledged(call.target, call.intent)
+            return self.journal.find_unacknowledged(call.target, call.data)
         for entry in attempts:
             if entry.target == call.target and entry.data == call.data:
                 return entry
@@ -432,7 +431,6 @@ class Transactor:
         return TransactionReceipt(
             hash=receipt["transactionHash"].to_0x_hex(),
             block=receipt["blockNumber"],
-            gas_used=receipt["gasUsed"],
             events=tuple(self._reader.logs.decode(receipt["logs"])),
             contract_address=receipt["contractAddress"],
         )

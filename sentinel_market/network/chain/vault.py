@@ -91,7 +91,10 @@ class StakeVault(ContractClient):
             Whether an earlier, interrupted command has already sent the deposit itself.
         """
         token = Token(self._reader, self._transactor)
-        return token.approve_payment(amount, contract=self.address, intent=f"deposit {exact_amount(amount)}")
+        require_in_range(self.functions.deposit.abi, amount)
+        return token.approve_payment(
+            amount, call=self.functions.deposit(amount), intent=f"deposit {exact_amount(amount)}"
+        )
 
     def send_deposit(self, amount: int) -> TransactionReceipt:
         """Send the deposit that `approve_deposit` has allowed."""

@@ -28,7 +28,6 @@ Kind = Literal["hot", "cold"]
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 SCRYPT_N: Final = 262_144
 SCRYPT_N_LIGHT: Final = 4_096
-_MAX_FILE_BYTES: Final = 64 * 1024
 
 
 class ColdKey(SigningKey):
@@ -176,8 +175,6 @@ class Keystore:
     def read_encrypted(self, file: Path, name: str) -> dict[str, Any]:
         """Return the content of a key file of the identity with this name."""
         try:
-            if file.stat().st_size > _MAX_FILE_BYTES:
-                raise KeystoreError(f"{file} is too large for a keystore; restore it from a backup")
             content = json.loads(file.read_text(encoding="utf-8"))
         except FileNotFoundError:
             known = ", ".join(sorted(key.name.removesuffix(".hot.json") for key in self.directory.glob("*.hot.json")))

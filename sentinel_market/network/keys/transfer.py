@@ -6,7 +6,6 @@ and the cost of its key derivation are validated first, and all keys must decryp
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
@@ -21,12 +20,9 @@ from sentinel_market.network.keys.keystore import Identity, Keystore, Kind, decr
 from sentinel_market.utils.errors import KeystoreError
 from sentinel_market.utils.files import write_atomically
 
-MANIFEST_FILE: Final = "_manifest.json"
-"""The list of a backup's files. No identity can have this name."""
 FORMAT: Final = "sentinel identity"
 VERSION: Final = 1
 MAX_FILE_BYTES: Final = 1 << 20
-MAX_RETIRED: Final = 64
 MAX_SCRYPT_BYTES: Final = 1 << 29
 """The memory limit of scrypt, which needs 128 x n x r bytes."""
 MAX_ROUNDS: Final = 10_000_000
@@ -50,8 +46,8 @@ def export_identity(keystore: Keystore, name: str) -> dict[str, Any]:
     }
 
 
-def write_private(file: Path, data: Mapping[str, Any]) -> bytes:
-    """Write JSON atomically with mode 0600, and return the bytes. An existing file is never overwritten."""
+def write_private(file: Path, data: Mapping[str, Any]) -> None:
+    """Write JSON atomically with mode 0600. An existing file is never overwritten."""
     body = (json.dumps(data, indent=1) + "\n").encode()
     if os.path.lexists(file):
         raise KeystoreError(f"{file} already exists; name another file")
@@ -62,7 +58,6 @@ def write_private(file: Path, data: Mapping[str, Any]) -> bytes:
             partial.rename(file)
     except OSError as error:
         raise KeystoreError(f"cannot write {file}: {error.strerror}; name another place") from None
-    return body
 
 
 def read_transfer(file: Path) -> dict[str, Any]:
@@ -99,8 +94,8 @@ def import_identity(
     if not isinstance(chosen, str):
         raise KeystoreError(f"{file} names no identity; give --name")
     retired = data.get("retired", [])
-    if not isinstance(retired, list) or len(retired) > MAX_RETIRED:
-        raise KeystoreError(f"{file}: 'retired' must be a list of at most {MAX_RETIRED} keystores")
+    if not isinstance(retired, list):
+        raise KeystoreError(f"{file}: 'retired' must be a list of keystores")
     keystore.add_identity(
         chosen,
         cold=parse_keyfile(data.get("cold"), f"{file}: 'cold'"),
@@ -183,7 +178,7 @@ def _require_field(source: Any, key: str, kind: type, *, where: str) -> Any:
 
 
 def back_up(keystore: Keystore, directory: Path, password: str) -> list[Identity]:
-    """Export all identities and a manifest into a new folder, and check that each key opens from there."""
+    """Export all identities into a new folder, and check that each key opens from there."""
     identities = keystore.identities()
     complete = {keystore.path(identity.name, "cold") for identity in identities}
     if left_out := sorted(set(keystore.directory.glob("*.cold.json")) - complete):
@@ -202,23 +197,13 @@ def back_up(keystore: Keystore, directory: Path, password: str) -> list[Identity
     except OSError as error:
         raise KeystoreError(f"cannot make {directory}: {error.strerror}") from None
     try:
-        entries = [_back_up_identity(keystore, identity, directory, password=password) for identity in identities]
-        write_private(directory / MANIFEST_FILE, {"format": FORMAT, "version": VERSION, "identities": entries})
+        for identity in identities:
+            file = directory / f"{identity.name}.json"
+            write_private(file, export_identity(keystore, identity.name))
+            written = read_transfer(file)
+            for content in (written["cold"], written["hot"], *written["retired"]):
+                decrypt_key(content, keystore.path(identity.name, "cold"), password)
     except BaseException:
         shutil.rmtree(directory)  # Half a backup would look like a whole one.
         raise
     return identities
-
-
-def _back_up_identity(keystore: Keystore, identity: Identity, directory: Path, *, password: str) -> dict[str, str]:
-    file = directory / f"{identity.name}.json"
-    body = write_private(file, export_identity(keystore, identity.name))
-    written = read_transfer(file)
-    for content in (written["cold"], written["hot"], *written["retired"]):
-        decrypt_key(content, keystore.path(identity.name, "cold"), password)
-    return {
-        "name": identity.name,
-        "account": identity.account,
-        "hot": identity.hot,
-        "sha256": hashlib.sha256(body).hexdigest(),
-    }

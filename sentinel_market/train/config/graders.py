@@ -139,8 +139,6 @@ class Grader:
         return self.text or self._find_answer(reference) or reference.strip(string.whitespace)
 
 
-Graders = Annotated[tuple[Grader, ...], Field(max_length=MAX_GRADERS)]
-"""The graders of a run."""
 _GRADER = TypeAdapter(Grader)
 _NEEDS_QUOTES = r"""[\s'"]"""
 

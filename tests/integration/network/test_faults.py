@@ -271,6 +271,21 @@ def test_a_call_that_was_mined_late_is_not_paid_twice(scenario: FaultScenario, p
     assert (scenario.count_payments(), scenario.count_transactions()) == (1, 1)
 
 
+def test_a_pending_job_is_told_from_other_pending_transactions(scenario: FaultScenario, job_id: str) -> None:
+    client = scenario.connect()
+    terms = client.market.get_job(job_id).terms
+    client.vault.approve_deposit(client.market.compute_budget(terms))
+    scenario.rpc("evm_setAutomine", False)
+    scenario.pay_and_time_out(client)
+    assert not client.market.is_posting_job()
+    client.transactor.receipt_timeout = 0.0
+    with pytest.raises(ChainUnavailableError, match="will not be sent twice"):
+        client.market.post_job(terms, bytes(32))
+    assert client.market.is_posting_job()
+    scenario.mine(1)
+    assert not scenario.connect().market.is_posting_job()
+
+
 def test_a_receipt_that_is_hidden_for_long_repeats_nothing(scenario: FaultScenario) -> None:
     scenario.node.fault = always(result(None), "eth_getTransactionReceipt")
     for _ in range(2):

@@ -21,14 +21,17 @@ from sentinel_market.utils.amounts import show_amount
 _MAX_AUDIT_STEPS: Final = 200
 _MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
-_EVENT_TEXTS: Final = {
+_ACCOUNT_EVENT_TEXTS: Final = {
     "posted": "submitted the job with {amount} in escrow.",
-    "accepted": "The verifiers accepted the job.",
     "claimed": "claimed slot {slot} at {amount} per step.",
     "left": "left slot {slot}.",
-    "round": "The round up to step {steps:,} was verified, and paid {amount}.",
     "dropped": "was dropped from slot {slot}, which burnt {amount}.",
     "slashed": "was slashed by {amount}, and banned.",
+}
+"""The page puts the event's account before these."""
+_EVENT_TEXTS: Final = _ACCOUNT_EVENT_TEXTS | {
+    "accepted": "The verifiers accepted the job.",
+    "round": "The round up to step {steps:,} was verified, and paid {amount}.",
     "closed": "The job was closed.",
     "refunded": "{amount} was refunded to the submitter.",
 }
@@ -143,6 +146,6 @@ def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> li
         worker = LeaseId(event.slot or 0, event.lease or 0)
         if event.kind == "dropped" and worker in reasons:
             text += f" Reason: {reasons[worker].rstrip('.')}."
-        account = event.account if text[0].islower() else None
+        account = event.account if event.kind in _ACCOUNT_EVENT_TEXTS else None
         views.append(EventView(time=event.time, kind=event.kind, account=account, text=text, case_id=event.case))
     return views

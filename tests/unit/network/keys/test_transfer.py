@@ -120,11 +120,10 @@ def test_both_keys_of_an_identity_have_one_password(keys: Keystore, tmp_path: Pa
 
 
 def test_a_backup_is_opened_from_what_was_written(keys: Keystore, tmp_path: Path) -> None:
-    keys.create("manifest", "pw", light=True)
+    keys.create("bob", "pw", light=True)
     target = tmp_path / "safe" / "today"
-    assert [identity.name for identity in back_up(keys, target, "pw")] == ["alice", "manifest"]
-    manifest = json.loads((target / "_manifest.json").read_text())
-    assert [identity["name"] for identity in manifest["identities"]] == ["alice", "manifest"]
+    assert [identity.name for identity in back_up(keys, target, "pw")] == ["alice", "bob"]
+    assert sorted(path.name for path in target.iterdir()) == ["alice.json", "bob.json"]
     assert all(path.stat().st_mode & 0o077 == 0 for path in target.iterdir())
     with pytest.raises(KeystoreError, match="exists"):
         back_up(keys, target, "pw")
