@@ -23,6 +23,7 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 from tests.integration.programs.checks import build_stages, train_honestly
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
@@ -68,6 +69,10 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
 
         def wait_until(condition: Callable[[], object]) -> None:
             while not condition():
+                # A program that loses the coordinator while it starts exits, and its service manager restarts it.
+                for name in network.identities.keys() & network.pids().keys():
+                    if network.exit_code(name) == CoordinatorUnavailableError.exit_code:
+                        network.restart(name)
                 network.require_alive(except_for=["cheat"])
                 time.sleep(0.1)
 
@@ -82,7 +87,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
         for slot, name in enumerate(workers):
             network.start_worker(name, options=["--slot", str(slot)])
 
-        everybody = [*workers, *network.verifier_names, COORDINATOR]
+        everybody = [COORDINATOR, *workers, *network.verifier_names]
         groups = [[name] for name in everybody] + [everybody]
         chance.shuffle(groups)
         for index, group in enumerate(groups):
@@ -109,3 +114,4 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
             account = network.reader.vault.get_account(network.identities[name].account)
             assert account.stake == network.funds
         assert_exact(network, spec, job)
+    assert not [log.name for log in tmp_path.rglob("*.log") if "Traceback" in log.read_text()]
