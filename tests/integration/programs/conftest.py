@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from sentinel_market.train.config.spec import ModelSection
 from tests.support.localnet import LocalNet
 from tests.support.market import Market, run_market
 from tests.support.models import load_test_model, write_model
+from worker.loop import TrainingRun
 
 
 @pytest.fixture(scope="session")
@@ -41,3 +43,13 @@ def _short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
 def frequent_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
     """An idle program collects its money every 2 seconds instead of every two minutes."""
     monkeypatch.setattr("sentinel_market.node.participant._BLOCKS_PER_MAINTENANCE", 8)
+
+
+@pytest.fixture(autouse=True)
+def _only_live_tests_train(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """So `pytest --collect-only -m live` counts the live jobs that CI runs here."""
+    runs = Mock(wraps=TrainingRun)
+    if not any(map(request.node.get_closest_marker, ("live", "soak"))):
+        monkeypatch.setattr("worker.service.TrainingRun", runs)
+    yield
+    assert not runs.called, "a worker has trained: test the decision directly, or mark the test as `live`"

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
 from sentinel_market.node import job_process, rank
-from sentinel_market.protocol.job import RoundsSection
-from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.models.store import add_base_model, store_folder
 from sentinel_market.utils.errors import DeviceError
-from tests.integration.programs.checks import assert_complete, assert_exact, dropped_accounts
-from tests.integration.programs.misbehavior import lying_trainer, run_with_faulty_worker
+from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.support import hostile_code
+from tests.support.jobs_on_chain import accept_job
 from tests.support.market import STAKE, Market, make_spec, worker_options
-from tests.support.models import load_test_model, write_model
+from tests.support.models import cpu_class, load_test_model, write_model
 from worker import service as worker_service
-from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
 
@@ -31,7 +30,7 @@ HANG = 104
 FAULTS = pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, id=fault.__name__, marks=() if seed == CRASH else pytest.mark.soak)
+        pytest.param(seed, id=fault.__name__, marks=pytest.mark.live if seed == CRASH else pytest.mark.soak)
         for seed, fault in hostile_code.FAULTS.items()
     ],
 )
@@ -43,15 +42,8 @@ def _hostile_code(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_process, "max_pass_seconds", lambda spec: 4 if spec.seed == HANG else 600)
 
 
-class UnharmedTrainer(StageTrainer):
-    """The job harms only the verifier, as when that has less memory."""
-
-    def run_microbatches(self, *args: Any) -> Any:
-        return self.process.call(hostile_code.run_normally, self.stage, *args)[0]
-
-
 def assert_next_job_runs(market: Market, model: ModelSection, verifier: Any) -> None:
-    spec = make_spec(model, steps=2)
+    spec = make_spec(model, steps=1)
     assert_complete(market, spec, market.wait_for_end(market.post(spec, [verifier])))
 
 
@@ -68,44 +60,6 @@ def test_a_worker_leaves_the_job_and_keeps_its_deposit(quick_market: Market, mod
     assert market.chain.vault.get_account(worker.account).stake == 5 * STAKE
 
 
-@FAULTS
-def test_a_verifier_tries_again_then_records_the_checked_steps_and_ends_the_job(
-    market: Market, model: ModelSection, seed: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    verifier = market.start_verifier().party
-    spec = replace(make_spec(model, audit="all", rounds=RoundsSection(steps=2)), seed=seed)
-    job_id = market.post(spec, [verifier])
-    market.start_worker(trainer=UnharmedTrainer)
-    records = market.wait_for_end(job_id)
-
-    assert (records[-1].cursors, dropped_accounts(market, records)) == ((1,), set())
-    assert_exact(market, spec, records)
-    assert caplog.text.count("It is started again") >= 2
-    assert "cannot replay" in market.messages(job_id, VoteMessage)[-1].message.reasons[-1]
-    assert_next_job_runs(market, model, verifier)
-
-
-@FAULTS
-def test_a_verifier_that_cannot_replay_a_case_rules_on_the_next(
-    market: Market, model: ModelSection, seed: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    spec, trainer = make_spec(model, steps=2, audit="all"), lying_trainer("gradient", torch.neg, steps=range(1, 2))
-    with monkeypatch.context() as patch:
-        patch.setattr(rank, "run_microbatches", hostile_code.run_normally)
-        patch.setattr(job_process, "max_pass_seconds", lambda _: 600)
-        first_cheat, records = run_with_faulty_worker(market, replace(spec, seed=seed), trainer=trainer)
-        market.wait_until(lambda: market.cases(records[0].job))
-        for program in market.programs:
-            program.stop()
-    market.start_verifier()
-    market.wait_until(lambda: "cannot be judged here now: its process" in caplog.text)
-
-    market.post(spec, [market.start_verifier(market.programs[0].party).party])
-    second_cheat = market.start_worker(trainer=trainer).party
-    market.wait_until(lambda: market.chain.vault.get_account(second_cheat.account).banned)
-    assert not market.chain.vault.get_account(first_cheat.account).banned
-
-
 def test_a_setting_that_overflows_is_skipped_before_any_claim(
     market: Market, model: ModelSection, tmp_path_factory: pytest.TempPathFactory, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -116,7 +70,8 @@ def test_a_setting_that_overflows_is_skipped_before_any_claim(
     market.start_worker()
     market.wait_until(lambda: "Job 1 is skipped" in caplog.text or "Job 1 is refused" in caplog.text)
 
-    assert_next_job_runs(market, model, verifier)
+    next_job = market.post(make_spec(model, stages=2), [verifier])
+    market.wait_until(lambda: market.job(next_job).claimed)
     assert not market.job(hostile).claimed
 
 
@@ -128,3 +83,39 @@ def test_a_worker_whose_device_is_broken_exits(market: Market, model: ModelSecti
     market.start(market.party(), serve)
     with pytest.raises(DeviceError, match="cuda:7"):
         market.wait_until(lambda: False)
+
+
+def test_a_worker_with_a_damaged_base_claims_no_slot_until_it_is_added_again(
+    market: Market, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = write_model(tmp_path / "model", "qwen3")
+    section = load_test_model(folder)
+    for path in (store_folder() / section.digest).glob("*down_proj*.safetensors"):
+        with path.open("r+b") as file:
+            file.seek(-4, os.SEEK_END)
+            file.write(bytes(4))
+    job_id = market.post(make_spec(section, stages=2), [market.start_verifier().party])
+
+    first = market.start_worker()
+    market.wait_until(lambda: "damaged" in caplog.text)
+    assert not market.job(job_id).claimed
+
+    add_base_model(folder)
+    first.stop()
+    market.start_worker(first.party)
+    market.wait_until(lambda: market.job(job_id).claimed)
+
+
+def test_a_worker_that_restarts_in_another_class_leaves_its_slot(
+    market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verifier, worker = market.verifier(), market.party()
+    job_id = market.post(make_spec(model), [verifier])
+    accept_job(job_id, [verifier])
+    worker.chain.market.claim_slot(job_id, 0, worker.account)
+    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")
+
+    market.start_worker(worker)
+
+    market.wait_until(lambda: not market.job(job_id).holders)
+    market.wait_until(lambda: f"it needs the compute class {cpu_class()}" in caplog.text)

@@ -39,7 +39,10 @@ def run_with_cheat(market: Market, spec: JobSpec, attack: str) -> tuple[Party, l
 
 @pytest.mark.parametrize(
     "attack",
-    [pytest.param(name, marks=[] if name == "false-reward" else [pytest.mark.soak]) for name in SAMPLING_ATTACKS],
+    [
+        pytest.param(name, marks=pytest.mark.live if name == "false-reward" else pytest.mark.soak)
+        for name in SAMPLING_ATTACKS
+    ],
 )
 def test_a_cheat_in_sampling_is_slashed(market: Market, model: ModelSection, attack: str) -> None:
     is_false_reward = attack == "false-reward"  # Verifiers grade every step, so that needs no draw.

@@ -17,10 +17,7 @@ from lab.harness.machines import MACHINES
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.storage import max_worker_blob_bytes
-from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -28,15 +25,12 @@ from sentinel_market.utils.amounts import exact_amount
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError
 from sentinel_market.utils.settings import PasswordSource, Settings
 from sentinel_market.utils.text import short_address
-from tests.integration.programs.checks import assert_complete, dropped_accounts, paid_steps, read_wait
-from tests.integration.programs.misbehavior import hanging_trainer
+from tests.integration.programs.checks import assert_complete, dropped_accounts, read_wait
 from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import DEPOSIT, STAKE, Market, Program, make_spec, run_market, worker_options
+from tests.support.market import DEPOSIT, STAKE, Market, Program, make_spec, run_market
 from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows
-from verifier.collector import SECOND_COPY
 from verifier.timeouts import LOST_CONTACT
-from worker.service import serve
 from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
@@ -84,6 +78,7 @@ def assert_all_finish(market: Market, job_ids: Sequence[str], *, timeout: float 
         assert not dropped_accounts(market, market.records(job_id))
 
 
+@pytest.mark.live
 def test_two_workers_that_wait_in_different_jobs_finish_both(market: Market, model: ModelSection) -> None:
     verifier = market.start_verifier().party
     job_ids = [market.post(make_spec(model, steps=1, stages=2), [verifier]) for _ in range(2)]
@@ -142,26 +137,7 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
     assert_all_finish(market, [*job_ids, job.id], timeout=1000)
 
 
-@pytest.mark.soak
-def test_a_worker_that_is_suspended_for_good_is_replaced(market: Market, model: ModelSection) -> None:
-    """It has the default limits. With `-s`, it prints how long the job has stood still."""
-    spec, wake = make_spec(model), threading.Event()
-    job_id = market.post(spec, [market.start_verifier().party])
-    sleeper = start_sleeper(market, market.party(), cursor=2, wake=wake)
-    try:
-        market.wait_until(lambda: len(market.messages(job_id, UpdateMessage)) == 2)
-        suspended_at = time.monotonic()
-        market.start_worker()
-        market.wait_until(lambda: len(market.messages(job_id, UpdateMessage)) > 2)
-        print(f"Training went on after {time.monotonic() - suspended_at:.0f} s.")  # noqa: T201
-        records = market.wait_for_end(job_id)
-    finally:
-        wake.set()
-
-    assert_complete(market, spec, records)
-    assert dropped_accounts(market, records) == {sleeper.party.account}
-
-
+@pytest.mark.live
 def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     impatient_market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -186,90 +162,6 @@ def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     party.cold_chain.vault.deposit(DEPOSIT)
 
     assert_complete(market, spec, market.wait_for_end(job_id))
-
-
-def test_a_worker_is_told_that_a_second_copy_of_its_key_runs(
-    market: Market, model: ModelSection, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Both copies sign the first step. The copy that was second then continues from its own version."""
-    job_id = market.post(make_spec(model), [market.start_verifier().party])
-    party, has_begun, is_overtaken, wake = market.party(), threading.Event(), threading.Event(), threading.Event()
-
-    class Overtaken(StageTrainer):
-        def load_weights(self, weights: Tensor) -> None:
-            if self.cursor == 0:
-                has_begun.set()
-                is_overtaken.wait()
-            super().load_weights(weights)
-
-    try:
-        market.start_worker(party, trainer=Overtaken)
-        market.wait_until(has_begun.is_set)
-        market.start(
-            party,
-            lambda copy: serve(replace(copy, directory=tmp_path / "copy"), worker_options(), hanging_trainer(1, wake)),
-        )
-        market.wait_until(lambda: market.messages(job_id, UpdateMessage))
-        is_overtaken.set()
-
-        market.wait_until(
-            lambda: any(SECOND_COPY in line.getMessage() for line in caplog.records if line.name.startswith("worker"))
-        )
-    finally:
-        is_overtaken.set()
-        wake.set()
-    assert not market.chain.vault.get_account(party.account).banned
-
-
-def test_a_worker_that_is_stopped_finishes_its_round_and_keeps_its_deposit(market: Market, model: ModelSection) -> None:
-    spec = make_spec(model, steps=20, rounds=RoundsSection(steps=4))
-    job_id = market.post(spec, [market.start_verifier().party])
-    party = market.party()
-
-    class StoppedEarly(StageTrainer):
-        def load_weights(self, weights: Tensor) -> None:
-            if self.cursor == 0:
-                market.wait_until(lambda: any(seen.status.awaited for seen in market.client.get_statuses(job_id)))
-                leaver.participant.stopping.set()
-            if self.cursor in (1, 2):
-                time.sleep(1)  # The first step is uploaded meanwhile. Then the worker sees that it has left.
-            super().load_weights(weights)
-
-    leaver = market.start_worker(party, trainer=StoppedEarly, stop_seconds=None)
-    market.wait_until(lambda: not leaver.thread.is_alive())
-    assert not market.job(job_id).holders
-    assert not (leaver.participant.directory / job_id).exists()
-    market.start_worker()
-
-    assert_all_finish(market, [job_id])
-    assert paid_steps(market.records(job_id)) == 4
-    assert market.chain.vault.get_account(party.account).free_stake == 5 * STAKE
-
-
-def test_a_verifier_whose_uploads_are_refused_says_so(market: Market, model: ModelSection) -> None:
-    verifier = market.start_verifier().party
-    spec = make_spec(model, rounds=RoundsSection(steps=2, checkpoint_steps=1))
-    job_id = market.post(spec, [verifier])
-    market.wait_for_acceptance(job_id)
-    market.coordinator.stop()
-    limit = max_worker_blob_bytes(spec)  # Updates fit, and checkpoints do not.
-    market.coordinator.settings = replace(market.coordinator.settings, max_blob_bytes=limit)
-    market.coordinator.start()
-    market.start_worker()
-    market.wait_until(lambda: f"the limit is {limit:,}" in read_wait(market, job_id))
-
-
-def test_a_worker_leaves_when_the_verifier_is_gone(localnet: LocalNet, model: ModelSection, tmp_path: Path) -> None:
-    with run_market(localnet, tmp_path, contact_seconds=5) as market:
-        verifier, worker = market.start_verifier(), market.start_worker()
-        job_id = market.post(make_spec(model, stages=2), [verifier.party])
-        market.wait_until(lambda: market.job(job_id).holders)
-
-        verifier.stop()
-
-        market.wait_until(lambda: not market.job(job_id).holders)
-        assert short_address(verifier.party.account) in read_wait(market, job_id)
-        assert market.chain.vault.get_account(worker.party.account).free_stake == 5 * STAKE
 
 
 def test_a_worker_whose_device_fails_withdraws_its_listing_and_exits(

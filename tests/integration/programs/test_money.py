@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,9 +16,8 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import TransactionRejectedError
 from tests.integration.programs.checks import read_wait
-from tests.integration.programs.misbehavior import hanging_trainer
 from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import DEPOSIT, PRICE, STAKE, VERIFIER_PRICE, Market, make_spec, run_market
+from tests.support.market import DEPOSIT, STAKE, VERIFIER_PRICE, Market, make_spec, run_market
 from tests.support.models import load_test_model
 
 pytestmark = pytest.mark.chain
@@ -64,21 +62,6 @@ def leave_and_claim(market: Market, job_id: str, attacker: Party) -> None:
     wait_for_drop(market, job_id, second)
 
 
-def do_one_step_and_stall(market: Market, job_id: str, attacker: Party) -> None:
-    """Stay in contact until the drop. Then claim again, and stay silent."""
-    wake = threading.Event()
-    program = market.start_worker(attacker, trainer=hanging_trainer(1, wake))
-    try:
-        market.wait_until(lambda: market.job(job_id).claimed)
-        wait_for_drop(market, job_id, LeaseId(0, 1))
-    finally:
-        program.participant.stopping.set()
-        wake.set()
-    program.stop()
-    assert market.job(job_id).recorded_steps == 1
-    stay_silent(market, job_id, attacker)
-
-
 def gas_cost(market: Market, party: Party, *, after_block: int) -> int:
     """Return the worth of the gas that a party's hot key has spent on the market contract."""
 
@@ -93,28 +76,21 @@ def gas_cost(market: Market, party: Party, *, after_block: int) -> int:
 
 
 @pytest.mark.parametrize(
-    ("attack", "price", "burnt_deposits"),
-    [
-        pytest.param(stay_silent, PRICE, 1, marks=pytest.mark.soak),
-        pytest.param(leave_and_claim, PRICE, 2, marks=pytest.mark.soak),
-        (do_one_step_and_stall, PRICE, 2),
-    ],
+    ("attack", "burnt_deposits"), [(stay_silent, 1), pytest.param(leave_and_claim, 2, marks=pytest.mark.soak)]
 )
-@pytest.mark.slow
 def test_stalling_costs_the_attacker_at_least_a_tenth_of_the_loss(
     localnet: LocalNet,
     model: ModelSection,
     tmp_path: Path,
     *,
     attack: Callable[[Market, str, Party], None],
-    price: int,
     burnt_deposits: int,
 ) -> None:
     """The verifier loses the gas of the records, and a round's pay for each stall. With `-s`, it prints both sides."""
     with run_market(localnet, tmp_path, contact_seconds=10) as market:
         verifier, attacker = market.start_verifier().party, market.party()
         spec = make_spec(model, rounds=RoundsSection(steps=2, step_seconds=8, timeout_seconds=1))
-        job_id = market.post(spec, [verifier], opening_price=price, highest_price=price)
+        job_id = market.post(spec, [verifier])
         market.wait_for_acceptance(job_id)
         start = market.job(job_id).block
 
@@ -135,7 +111,7 @@ def test_a_private_model_serves_only_the_submitters_that_its_owner_names(market:
     policy = JobPolicy(private_submitters=(friend.account,))
     verifier = market.start_verifier(policy=policy).party
     worker = market.start_worker(policy=policy).party
-    spec = make_spec(load_test_model(model.name, method="full"), steps=1)
+    spec = make_spec(load_test_model(model.name, method="full"), stages=2)
 
     at_verifier = market.post(spec, [verifier])
     at_worker = market.post(spec, [market.start_verifier().party])
@@ -151,6 +127,6 @@ def test_a_private_model_serves_only_the_submitters_that_its_owner_names(market:
         open_to_all = market.post(spec, [verifier])  # The thief could claim its slot.
         market.wait_until(lambda: "--allow-workers" in read_wait(market, open_to_all))
         job_id = market.post(spec, [verifier], allowed_workers=(worker.account,))
-        assert market.wait_for_end(job_id)[-1].cursors == (1,)
+        market.wait_until(lambda: market.job(job_id).claimed)
     assert not market.job(at_verifier).is_accepted
     assert [record.checkpoint for record in market.records(at_worker)] == [NO_CHECKPOINT]

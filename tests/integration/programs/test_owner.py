@@ -31,7 +31,9 @@ from worker.trainer import StageTrainer
 pytestmark = pytest.mark.chain
 
 
-@pytest.mark.parametrize("resumes", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "resumes", [pytest.param(False, marks=pytest.mark.live), pytest.param(True, marks=pytest.mark.soak)]
+)
 def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
     localnet: LocalNet, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumes: bool
 ) -> None:
@@ -77,7 +79,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
         job_id = market.post(spec, [market.start_verifier().party])
         worker = start_worker()
         market.wait_until(is_uploading.is_set)
-        (listing,) = market.client.get_listings()
+        (listing,) = market.wait_until(lambda: [entry for entry in market.client.get_listings() if entry.is_busy])
         assert (listing.name, listing.machine.uplink, listing.machine.max_downlink) == ("attic", 4 * 10**6, 4 * 10**6)
 
         # It stays beyond the minimum hold while its first step is on its way.

@@ -1,4 +1,4 @@
-"""A live job in bf16."""
+"""A live job in bf16, on a pipeline with a middle stage."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ def flip_one_bit(activation: torch.Tensor) -> torch.Tensor:
     return flipped.float()
 
 
+@pytest.mark.live
 def test_one_flipped_bit_is_slashed_and_honest_workers_finish_the_job(
     localnet: LocalNet, model: ModelSection, tmp_path: Path
 ) -> None:
-    spec = make_spec(model, steps=6, stages=2, audit="all", precision="bf16")
+    spec = make_spec(model, steps=4, stages=3, bits=4, audit="all", precision="bf16")
     with run_market(localnet, tmp_path) as market:
         market.start_verifier()  # It countersigns.
         cheat, records = run_with_faulty_worker(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +22,7 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.settings import PasswordSource, Settings
 from tests.support.localnet import UNIT, LocalNet
-from tests.support.market import PRICE, STAKE, Market, make_spec, run_market
+from tests.support.market import STAKE, Market, make_spec, run_market
 from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows
 
@@ -36,14 +35,15 @@ def make_policy(hourly_price: int, **changes: Any) -> JobPolicy:
     return JobPolicy(**{"machine": machine, "hourly_price": hourly_price} | changes)
 
 
+@pytest.mark.live
 def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns(
     market: Market, tmp_path: Path
 ) -> None:
     cheap = market.start_worker(policy=make_policy(UNIT))
-    for policy in (make_policy(3 * UNIT), make_policy(2 * UNIT), make_policy(UNIT // 2, max_stake=1)):
+    for policy in (make_policy(2 * UNIT), make_policy(UNIT // 2, max_stake=1)):
         market.start_worker(policy=policy)
     market.start_verifier(policy=make_policy(UNIT, private_submitters=(ANY_SUBMITTER,)))
-    market.wait_until(lambda: len(market.client.get_listings()) == 5)
+    market.wait_until(lambda: len(market.client.get_listings()) == 4)
     settings = Settings(home=tmp_path, network_file=tmp_path / "network.json", password=PasswordSource(value="x"))
     network = replace(market.net.network, coordinator=market.coordinator.url)
     network.save(settings.network_file)
@@ -69,48 +69,6 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
     market.wait_until(
         lambda: cheap.party.account not in [listing.account for listing in market.client.get_listings()], timeout=60
     )
-
-
-def test_a_worker_claims_when_the_auction_reaches_its_price(market: Market, model: ModelSection) -> None:
-    spec = make_spec(model, steps=2)
-    hourly = rates.hourly_price(PRICE, estimates.worker_seconds(spec, CPU))
-    job_id = market.post(spec, [market.start_verifier().party], opening_price=0, auction_period=10_000)
-    market.wait_for_acceptance(job_id)
-    market.start_worker(policy=make_policy(hourly))
-    cheap = market.start_worker(policy=make_policy(hourly // 2))
-    market.net.advance_time(5_000)
-
-    (holder,) = market.wait_until(lambda: market.job(job_id).holders.values())
-
-    assert holder.worker == cheap.party.account
-    assert PRICE // 2 <= holder.price < PRICE * 6 // 10
-
-
-def test_a_worker_says_why_it_skips_jobs_and_takes_the_one_that_pays_most(
-    market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO)
-    spec, verifiers = make_spec(model, steps=1000), [market.start_verifier().party]
-    unwanted = {
-        "below --min-pay": market.post(spec, verifiers, opening_price=1, highest_price=1),
-        "above --max-stake": market.post(spec, verifiers, stake=STAKE + 1),
-        "open only to other workers": market.post(spec, verifiers, allowed_workers=(verifiers[0].account,)),
-        "to compute and upload a step": market.post(
-            make_spec(model, rounds=RoundsSection(steps=2, step_seconds=1)), verifiers
-        ),
-    }
-    market.post(spec, verifiers)
-    best = market.post(spec, verifiers, opening_price=2 * PRICE, highest_price=2 * PRICE)
-    market.wait_until(lambda: len(market.client.get_open_jobs().jobs) == 6)
-
-    slow_link = CPU.model_copy(update={"uplink": 10_000})
-    market.start_worker(policy=make_policy(PRICE, machine=slow_link, max_stake=STAKE))
-    market.wait_until(lambda: market.job(best).holders)
-
-    for reason, job_id in unwanted.items():
-        (line,) = [line for line in caplog.messages if line.startswith(f"Job {market.job(job_id).number} is skipped")]
-        assert reason in line
-    market.wait_until(lambda: any(listing.is_busy for listing in market.client.get_listings()))
 
 
 def test_a_verifier_refuses_to_work_at_a_loss_or_on_false_data_and_says_why(

@@ -16,7 +16,7 @@ from tests.support.models import CONFIGS, load_test_model
 pytestmark = pytest.mark.chain
 
 
-@pytest.mark.slow
+@pytest.mark.live
 def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, tmp_path: Path) -> None:
     folder = tmp_path / "untrained"
     folder.mkdir()

@@ -1,0 +1,130 @@
+"""The chain and the coordinator in memory, on which decisions are tested, behave like the real ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.market import Report, RoundRecord
+from sentinel_market.protocol.messages import CASES_TOPIC, VERDICTS_TOPIC, ReportMessage, sign_message
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import MalformedError, TransactionRejectedError
+from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
+from tests.support.jobs_on_chain import make_acceptance, make_record
+from tests.support.market import make_spec, run_market
+from tests.support.scripted_job import FIRST, ScriptedJob
+
+pytestmark = pytest.mark.chain
+
+
+@pytest.fixture(params=["real", "in memory"])
+def posted(request: pytest.FixtureRequest, model: ModelSection, tmp_path: Path) -> Iterator[SimpleNamespace]:
+    """A job of two verifiers, and a worker. Each is a `Participant`."""
+    if request.param == "in memory":
+        job = ScriptedJob(model, tmp_path, num_verifiers=2)
+        controls = {"close": job.chain.close_job, "wait": job.clock.advance, "lose_storage": job.storage.lose}
+        yield SimpleNamespace(id=JOB, verifiers=job.parties, worker=job.add_participant(), **controls)
+        return
+    with run_market(request.getfixturevalue("localnet"), tmp_path, min_hold_period=MIN_HOLD_SECONDS) as market:
+        parties = sorted((market.verifier() for _ in range(2)), key=lambda party: party.account.lower())
+        *verifiers, worker = (market.start(party, lambda _: None).participant for party in (*parties, market.party()))
+        yield SimpleNamespace(
+            id=market.post(make_spec(model), parties),
+            verifiers=verifiers,
+            worker=worker,
+            close=market.submitter.chain.market.close_job,
+            wait=market.net.advance_time,
+            lose_storage=market.coordinator.lose_storage,
+        )
+
+
+def find_error(function: Any, *args: Any) -> str | None:
+    try:
+        function(*args)
+    except TransactionRejectedError as error:
+        return error.name
+    return None
+
+
+def send(posted: SimpleNamespace, record: RoundRecord, *, num_signers: int = 2) -> str | None:
+    chain = posted.worker.chain
+    signatures = [party.key.sign(bytes.fromhex(chain.domain.record_digest(record))) for party in posted.verifiers]
+    return find_error(chain.market.close_round, record, signatures[:num_signers] + [b""] * (2 - num_signers))
+
+
+def sign_report(posted: SimpleNamespace, evidence: str) -> tuple[Report, list[bytes]]:
+    parties = {"key": posted.worker.key.address, "reporter": posted.verifiers[0].account}
+    report = Report(job=posted.id, accused=FIRST, violation=JOB, evidence=evidence, **parties)
+    case = bytes.fromhex(posted.worker.chain.domain.report_digest(report))
+    return report, [party.key.sign(case) for party in posted.verifiers]
+
+
+def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
+    chain, job_id = posted.worker.chain, posted.id
+    market, acceptance = chain.market, make_acceptance(chain.market.get_job(job_id))
+    assert send(posted, acceptance, num_signers=1) == "TooFewSignatures"
+    assert [send(posted, acceptance) for _ in range(2)] == [None, "WrongParent"]
+
+    assert market.claim_slot(job_id, 0, posted.worker.account) == FIRST
+    assert find_error(market.leave_slot, job_id, FIRST) == "TooEarlyToLeave"
+    posted.wait(MIN_HOLD_SECONDS)
+    assert [find_error(market.leave_slot, job_id, FIRST) for _ in range(2)] == [None, "LeaseHasEnded"]
+
+    second = market.claim_slot(job_id, 0, posted.worker.account)
+    record = make_record(market.get_job(job_id), FIRST, 3, dropped=(second,))
+    send(posted, record)
+    job, first = market.get_job(job_id), market.get_lease(job_id, FIRST)
+    assert (job.holders, job.slots[0].newest.dropped, job.recorded_steps, job.rounds) == ({}, True, 3, 2)
+    assert (first.earned, first.key, first.dropped) == (3 * first.price, posted.worker.key.address, False)
+    assert (market.list_records(job, after=record.parent), market.newest_record(job)) == ([record], record)
+    assert list(market.iter_records(job)) == [record, acceptance]
+
+    report, (signature, countersignature) = sign_report(posted, JOB)
+    assert find_error(chain.court.slash, report, signature, {}) is not None
+    arguments = report, signature, {posted.verifiers[1].account: countersignature}
+    assert [find_error(chain.court.slash, *arguments) for _ in range(2)] == [None, "AlreadySlashed"]
+    assert [slash.report for slash in chain.court.list_slashes(market.get_job(job_id))] == [report]
+
+    posted.close(job_id)
+    assert (market.get_job(job_id).is_closed, market.get_job(job_id).has_ended) == (True, False)
+    last = replace(record, parent=job.newest_record, work=(), dropped=(), last=True)
+    assert [send(posted, last) for _ in range(2)] == [None, "JobHasEnded"]
+
+
+def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
+    verifier, job_id = posted.verifiers[0], posted.id
+    client, digest = verifier.coordinator, digest_blob(b"blob")
+    send(posted, make_acceptance(verifier.chain.market.get_job(job_id)))
+    posted.worker.chain.market.claim_slot(job_id, 0, posted.worker.account)
+    report, (signature, _) = sign_report(posted, digest)
+    signed = sign_message(verifier.key, ReportMessage(job=job_id, report=report, signature=signature.hex()))
+
+    assert (client.has_blob(job_id, digest), client.get_blob(job_id, digest, max_bytes=4)) == (False, None)
+    with pytest.raises(RequestRefusedError) as refusal:
+        client.post_message(job_id, signed.envelope)
+    assert refusal.value.status == 409
+    assert client.get_blob(job_id, client.put_blob(job_id, b"blob"), max_bytes=4) == b"blob"
+    with pytest.raises(MalformedError):
+        client.get_blob(job_id, digest, max_bytes=3)
+
+    for _ in range(2):
+        client.post_message(job_id, signed.envelope)
+    page = client.read_feed(job_id, topic=CASES_TOPIC)
+    assert (page.messages, client.get_reported_jobs()) == ([signed], (job_id,))
+    assert not client.read_feed(job_id, after=page.position).messages
+    assert not client.read_feed(job_id, topic=VERDICTS_TOPIC).messages
+
+    for state in ("checking", "working"):
+        send_status(verifier, job_id, "verifier", state)
+    assert [(seen.key, seen.status.state) for seen in client.get_statuses(job_id)] == [(signed.signer, "working")]
+
+    posted.lose_storage()
+    assert client.read_feed(job_id).feed_id != page.feed_id and not client.has_blob(job_id, digest)
