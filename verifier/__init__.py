@@ -2,7 +2,7 @@
 
 Start at `loop.JobVerifier.run`, which is the loop for one job. `service.serve` is the program around it.
 
-| what happens | where |
+| event | code |
 |---|---|
 | a job is accepted or refused | `acceptance` |
 | it gets its turn on this machine | `capacity.choose_jobs` |

@@ -1,7 +1,7 @@
-"""Decide whether to accept a job. That needs no weights.
+"""Admission checks for a job, which need no weights.
 
 `inspect_job` builds the model's skeleton and reads the data in a child process with limits on its time and memory,
-because both come from a stranger. `require_fair_terms` and `require_room` then judge what it has found.
+because both come from a stranger. `require_fair_terms` and `require_room` then judge the result.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ _DATA_COPIES: Final = 8
 
 @dataclass(frozen=True, kw_only=True)
 class Inspection:
-    """What a job would take on this machine. Without a measured machine, the times are 0.
+    """A job's estimated memory and time on this machine. Without a measured machine, the times are 0.
 
     Attributes:
-        paid_seconds: The time for which each step should pay. See `estimates.verifier_seconds`.
+        paid_seconds: The billable time of a step. See `estimates.verifier_seconds`.
         compute_seconds: The part of it in which the verifier computes.
         audit_seconds: The time of one audit.
     """
@@ -65,13 +65,13 @@ class Inspection:
     audit_seconds: float = 0.0
 
     def remaining_seconds(self, job: Job) -> float:
-        """Return how long this verifier still has to compute for the job, which ends at its deadline."""
+        """Return this verifier's remaining compute time for the job, up to the job's deadline."""
         seconds_left = max(0, job.terms.deadline - job.time)
         return min((job.terms.steps - job.recorded_steps) * self.compute_seconds, self.demand.time_share * seconds_left)
 
 
 def measure_capacity(machine: Machine | None) -> Resources:
-    """Return what all jobs together may take."""
+    """Return the resources that all jobs share."""
     if machine is None:
         return Resources(host_bytes=PROGRAM_BYTES + free_memory(), time_share=1.0)
     return Resources(host_bytes=machine.host_bytes, gpu_bytes=machine.gpu_bytes, time_share=1.0)
@@ -121,7 +121,7 @@ def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) ->
 def _inspect(
     spec: JobSpec, data: bytes | None, devices: Devices, machine: Machine | None, policy: ModelPolicy
 ) -> Inspection:
-    """In a child process, do all that the job's model or data can influence."""
+    """Run the checks that read the untrusted model and data. Call it in a child process."""
     if machine is not None and machine.classes:  # Otherwise `enter_class` has set the limit that the device allows.
         limit_memory()
     require_valid_architecture(spec.model)

@@ -1,4 +1,4 @@
-"""Decide which jobs a verifier serves now, and which wait in its queue. These are pure functions.
+"""A verifier's job scheduler, as pure functions.
 
 All verifiers order their queues by the same facts on the chain. So two that have room for one job each cannot keep
 waiting for each other in different jobs: the later job gives way.
@@ -17,7 +17,7 @@ from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """What a job takes while it trains, or what a machine has.
+    """The demand of a running job, or the capacity of a machine.
 
     Attributes:
         time_share: The share of the machine's computing time, from 0 to 1.

@@ -32,7 +32,7 @@ from verifier.qualification import Qualifications
 log = logging.getLogger(__name__)
 
 Causes = Mapping[int, tuple[Cause, str]]
-"""For each stage that is audited: why, and the figures behind that."""
+"""The cause of each audited stage's audit, with its details."""
 
 
 @dataclass(frozen=True)
@@ -45,12 +45,12 @@ class FailedAudit:
 
 @dataclass(frozen=True, kw_only=True)
 class StageFault:
-    """The reason why the worker of a stage is dropped.
+    """A refused step, for which the worker of a stage is dropped.
 
     Attributes:
         cursor: The step that is refused.
-        reason: What is wrong with it.
-        cause: Why it was checked.
+        reason: The defect, as a phrase for logs and votes.
+        cause: The trigger of the check.
         details: The screen's figures, or the broken rule.
         audit: The audit that it has failed. It is None for a step that is malformed.
         screen: The history of the metric that the web page plots.
@@ -72,7 +72,7 @@ class CheckResult:
     Attributes:
         audited: The stages that were audited.
         drawn: The stages that the random draw has selected.
-        fault: Why the step is refused, if it is.
+        fault: The fault, if the step is refused.
     """
 
     audited: frozenset[int] = frozenset()
@@ -164,7 +164,7 @@ class StepChecker:
     def _find_cause(
         self, update: SignedStepClaim, screening: Screening, *, is_drawn: bool, suspects: Collection[LeaseId]
     ) -> tuple[Cause, str] | None:
-        """Return why an update must be audited, with the figures, or None."""
+        """Return the cause of an update's audit with its details, or None if it needs no audit."""
         worker = update.signed.message.worker
         if worker not in self._qualifications:
             return "first step", ""

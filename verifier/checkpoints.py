@@ -41,8 +41,8 @@ class _Upload:
     Attributes:
         steps: The steps that are in the newest of them.
         is_needed: Whether the coordinator cannot give the newest state without them.
-        error: Why the last attempt has failed.
-        failures: How many attempts have failed.
+        error: The error of the last attempt.
+        failures: The number of failed attempts.
     """
 
     checkpoints: Sequence[str]
@@ -81,7 +81,7 @@ class CheckpointManager:
 
     @property
     def obstacle(self) -> str | None:
-        """Why an upload fails for which the job waits, or None."""
+        """The error of an upload that blocks the job, or None."""
         return self._upload.error if self._upload is not None and self.is_awaited else None
 
     def close(self) -> None:
@@ -163,7 +163,7 @@ class CheckpointManager:
         threading.Thread(target=self._send, args=(self._upload,), name="checkpoint upload", daemon=True).start()
 
     def _send(self, upload: _Upload) -> None:
-        """Upload what the coordinator lacks, and try again until it has all."""
+        """Upload the missing blobs, and retry until the coordinator has all."""
         job_id = self._session.job_id
         warnings = WarningLog(log)
         while not upload.is_over.is_set():

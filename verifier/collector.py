@@ -1,4 +1,4 @@
-"""Collects the messages of one step of one replica from the feed, in causal order, and downloads their tensors.
+"""Collect the messages of one step of one replica from the feed, in causal order, and download their tensors.
 
 In that order, the first missing or malformed message belongs to a stage that had all its inputs, so the verifier knows
 which worker to blame. `verifier.replica` makes a `StepCollector` for each step, which yields its step claims.
@@ -136,7 +136,7 @@ class StepCollector:
         """Download and decode the messages that have arrived.
 
         Raises:
-            MalformedError: The message of the awaited stage is not what the plan demands.
+            MalformedError: The message of the awaited stage does not match the plan.
             CoordinatorUnavailableError: The coordinator does not answer.
         """
         while self._expected:

@@ -1,4 +1,4 @@
-"""Decides which round records a verifier signs, as pure functions of its accepted steps and the chain's state.
+"""Choose the round records that a verifier signs, as pure functions of its accepted steps and the chain's state.
 
 There is no leader. Each verifier signs the record that it has computed itself, and signs again when that changes.
 Verifiers read the same messages and the same chain, so they converge. Competing records are harmless, as the first
@@ -17,7 +17,7 @@ from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_rost
 
 @dataclass(frozen=True, kw_only=True)
 class RoundState:
-    """What a verifier knows of a round when it has checked all that has arrived.
+    """A verifier's view of a round, after it has checked all available steps.
 
     Attributes:
         results: The accepted steps of each replica that works in this round.
@@ -26,7 +26,7 @@ class RoundState:
         timed_out: The workers that have kept it waiting for too long, each with the reason.
         accused: The workers that any verifier has found at fault.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
-        failure: Why the job cannot go on: training diverges, or its steps fail or are too slow here. Or None.
+        failure: The job's own failure: training diverges, or its steps fail or are too slow here. Or None.
         seconds: The time that the round has lasted.
         unanswered_seconds: The time that it has waited for a record that is due.
     """
@@ -51,7 +51,7 @@ class RoundEnd:
         roster: The workers of the next round.
         dropped: The workers to drop, each with the reason.
         last: Whether the job ends with this record.
-        failure: Why it ends early, if it cannot go on.
+        failure: The reason for an early end, or None.
         has_timeouts: Whether a worker is dropped for a timeout, about which verifiers may disagree.
     """
 
@@ -68,7 +68,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
     ends = []
     if state.timed_out and state.failure is None:
         ends.append(_end_if_due(spec, plan, job, state=state, dropped={**state.timed_out, **state.faulty}))
-    # Clocks differ. So a verifier also signs what it would sign if nobody had timed out.
+    # Clocks differ. So a verifier also signs the record without any timeouts.
     ends.append(_end_if_due(spec, plan, job, state=state, dropped=state.faulty))
 
     # If a step is not deterministic, it can pass at one verifier and fail at another. If no record gets

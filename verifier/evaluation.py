@@ -1,4 +1,4 @@
-"""Measure the held-out loss, which is the loss on examples that are not trained, and publish it.
+"""Measure and publish the held-out loss.
 
 `verifier.loop` calls `schedule` when a round record on the chain names a new checkpoint, and `evaluate_if_due` whenever
 it has no step to check. One result is enough, so the verifiers of a job take turns.
@@ -38,7 +38,7 @@ class _PendingEvaluation:
         checkpoint: Its digest.
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
-        due_at: When this verifier's turn begins.
+        due_at: The start of this verifier's turn.
     """
 
     checkpoint: str
@@ -81,7 +81,7 @@ class HeldOutEvaluator:
 
         Args:
             states: That checkpoint, by stage.
-            turn: How many verifiers come before this one.
+            turn: The number of verifiers before this one.
         """
         if not self._spec.training.eval_sequences:
             return

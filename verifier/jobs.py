@@ -1,6 +1,6 @@
 """The jobs that name a verifier, from their posting to their end.
 
-| status | what happens | takes |
+| status | activity | cost |
 |---|---|---|
 | checking | `acceptance` inspects it, and may refuse it | a child process, briefly |
 | accepted | it waits for the acceptance record, and then for a complete replica | a read of the chain in each poll |
@@ -67,7 +67,7 @@ class _Entry:
     """One job. It has at most one task at a time, which runs in a thread of its own.
 
     Attributes:
-        status: What the `JobTable` publishes, with the reason. While the job is verified, its thread does that.
+        status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
         statuses: Those of the other participants. They are read only while jobs compete for room.
         idle_record: The record after which the job was last found to have nothing to verify.
         stopping: Ends the task.
@@ -338,7 +338,7 @@ class JobTable:
                 outcome.result()
             entry.failures = 0
             self._set_status(entry, "accepted")
-            # The next poll of the chain shows what the task has changed.
+            # The next poll of the chain shows the task's effect.
             pause = 0.0 if task == "inspect" else self._participant.idle_seconds
         except (ProtocolMismatchError, DeviceError):
             raise

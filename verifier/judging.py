@@ -62,7 +62,7 @@ _MAX_DISSENTS: Final = 2
 def count_turns(
     case: Case, account: str, *, admitted: Collection[str], with_class: Collection[str], countersignatures: int
 ) -> int | None:
-    """Return how many turns a verifier waits before it replays a case, or None if it need not.
+    """Return the number of turns before a verifier replays a case, or None if its ruling is not needed.
 
     Args:
         with_class: The verifiers that list the job's compute class. They come first.
@@ -85,7 +85,7 @@ class _Progress:
         expires_at: The chain's time at which the accused can no longer be slashed.
         replay: The running `_replay`. It gives up when `stopping` is set, which happens at `deadline`.
         ruling: Its result, until the feed has it.
-        send_at: When it is this verifier's turn to send the slash.
+        send_at: The start of this verifier's turn to send the slash.
     """
 
     reporter: str

@@ -82,7 +82,7 @@ class _Round:
 
     @property
     def failure(self) -> str | None:
-        """Why the job cannot go on, or None."""
+        """The failure that ends the job early, or None."""
         for tracker in self.trackers:
             if tracker.failure is not None:
                 return tracker.failure
@@ -129,7 +129,7 @@ class JobVerifier:
         self._warnings = WarningLog(log)
         self._idle_record: str | None = None
         self._busy_at = self._clock.now()
-        # This is why the job's process could not be started again in the last pass of the loop.
+        # The error that kept the job's process from restarting in the last pass.
         self._obstacle: str | None = None
         # Every step of these workers is audited.
         self._suspects: set[LeaseId] = set()
@@ -290,7 +290,7 @@ class JobVerifier:
         status = tracker.check_next_step(self._suspects)
         wait = self._find_wait(tracker, snapshot) if status is StepStatus.INCOMPLETE else None
         if wait is not None and wait.is_overdue and wait.is_liable and not tracker.has_tried_awaited_step:
-            # A lost blob, the job, or a false input from another stage may be why the worker is silent.
+            # A lost blob, the job, or a false input from another stage may explain the worker's silence.
             is_lost = not current.has_checked_storage and self._checkpoints.upload_if_lost(snapshot)
             current.has_checked_storage = True
             if is_lost:

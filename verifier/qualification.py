@@ -1,4 +1,4 @@
-"""Keeps the step with which each worker has qualified: the first one that passed an audit.
+"""Store the step with which each worker has qualified: the first one that passed an audit.
 
 Our definition of a compute class may be incomplete, so a machine can differ from its class without any fraud. Such a
 machine fails its first audit, and is only dropped. A later false step is a violation, and the report must include the
@@ -50,7 +50,7 @@ class Qualifications:
             write_atomically(index_file, evidence.to_bytes())
 
     def read(self, worker: LeaseId) -> tuple[StepEvidence, bytes] | None:
-        """Return what `pack_step` gave for a worker's qualifying step, or None if that is absent or damaged."""
+        """Return a worker's qualifying step in the form of `pack_step`, or None if it is absent or damaged."""
         if worker not in self:
             return None
         index_file, tensors_file = self._files(worker)

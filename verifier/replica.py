@@ -1,4 +1,4 @@
-"""Follows one replica through a round: collects each step, checks it, and replays the optimizer.
+"""Follow one replica through a round: collect each step, check it, and replay the optimizer.
 
 `verifier.loop` makes a `ReplicaTracker` for each replica at the start of a round, and calls `check_next_step` on it.
 The tracker applies each accepted gradient itself, so it has the workers' weights bit for bit without downloading them.
@@ -32,7 +32,7 @@ from verifier.qualification import Qualifications
 
 @dataclass(frozen=True, kw_only=True)
 class JobContext:
-    """What a verifier needs for all steps of a job.
+    """A verifier's connections, data and model for one job.
 
     Attributes:
         audit_seconds: The estimated time of an audit on this machine, or 0 if the machine is not measured.
@@ -77,12 +77,12 @@ class ReplicaTracker:
         members: The lease of each pipeline stage, as the round began.
         states: The weights and the optimizer's state of each pipeline stage after the accepted steps.
         steps: The number of accepted steps.
-        audited: The cursors of the steps of which all stages were audited (computed again).
+        audited: The cursors of the steps of which all stages were audited.
         unaudited: The workers of which a step was accepted without an audit.
         compute_ms: The milliseconds that each worker states for its newest accepted step.
-        fault: Why a step is refused, if one is.
-        failure: Why the job itself is at fault: the next step gives NaN or Inf here too, or is too slow here too.
-        accepted_at: When the newest step was accepted.
+        fault: The refused step, or None.
+        failure: The job's own failure: the next step gives NaN or Inf here too, or is too slow here too.
+        accepted_at: The time at which the newest step was accepted.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ class ReplicaTracker:
         return self._tried == self.awaited_message
 
     def result(self) -> ReplicaResult:
-        """Return the accepted steps, in the form from which a round record (the transaction that pays) is built.
+        """Return the accepted steps, as input for the round record.
 
         A false step voids them all. Otherwise skipping the last step of each round would risk only that step's pay.
         """

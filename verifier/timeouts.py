@@ -1,4 +1,4 @@
-"""Decide when a worker has kept a verifier waiting for too long, and whether it is to blame.
+"""Deadlines for silent, slow and departed workers, and their liability.
 
 A drop burns a deposit. So time counts only while the verifier is *watching*: it is connected, and enough verifiers
 are working to sign a record. A worker that leaves must still finish the round, but only if the verifier has seen it in
@@ -79,7 +79,7 @@ def find_liable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseI
 
 
 class WorkerClocks:
-    """How long each worker of a job has kept this verifier waiting.
+    """The accumulated delay of each worker of a job, as this verifier has measured it.
 
     Attributes:
         witnessed: See `find_liable`.
@@ -95,7 +95,7 @@ class WorkerClocks:
         self._observed_at = clock.wall_time()
 
     def observe(self, job: Job, *, is_watching: bool) -> None:
-        """Note who holds a slot. After a time without watching, workers get a new chance to make contact."""
+        """Record the current holders as witnessed. After a time without watching, workers get a new contact period."""
         now = self._clock.wall_time()  # A suspension of the machine must show.
         if not is_watching or now - self._observed_at > 2 * self._contact_seconds:
             self.witnessed.clear()

@@ -1,4 +1,4 @@
-"""Votes for a round record, counts the votes of all verifiers, and submits the record.
+"""Vote for a round record, count the votes of all verifiers, and submit the record.
 
 The Market contract accepts a record once the job's threshold of verifiers has signed it.
 """
@@ -90,7 +90,7 @@ def _sign_vote(
 
 
 def find_turn(job: Job, account: str) -> int:
-    """Return how many verifiers come before this one in the current round. The order rotates with each round."""
+    """Return this verifier's position in the order of the current round. The order rotates with each round."""
     verifiers = job.terms.verifiers
     return (verifiers.index(account) - job.rounds) % len(verifiers)
 

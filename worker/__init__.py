@@ -2,7 +2,7 @@
 
 Start at `loop.TrainingRun.train`, which is the training loop. `service.serve` is the program around it.
 
-- `job_selection` decides which job and slot to take, and `pay_tracker` whether a job is still worth its time.
+- `job_selection` chooses the job and the slot, and `pay_tracker` limits the unpaid work.
 - `lease` holds a slot, and leaves it without losing the deposit.
 - `trainer` is the stage that the loop trains. It computes in the job's child process, on one device or several.
 - `device_check` is `sentinel doctor --device`.

@@ -1,4 +1,4 @@
-"""`sentinel doctor --device`: does a device compute what jobs compute, to the bit, and how fast?
+"""`sentinel doctor --device`: test that a device is bit-exact, and measure its speed.
 
 The portable class must give the known digests. A native class has none, so two processes must agree, and its digests
 can be compared between machines. All models are generated, so nothing is downloaded.
@@ -49,8 +49,8 @@ class Check:
     Attributes:
         name: That of a test vector, or `LARGE_STEP`.
         digest: The result of its first run.
-        num_runs: How often it has run, in all processes.
-        problem: Why it has failed, or None.
+        num_runs: The number of runs in all processes.
+        problem: The failure, or None.
     """
 
     arithmetic: Arithmetic
@@ -62,7 +62,7 @@ class Check:
 
 @dataclass(frozen=True, kw_only=True)
 class DeviceReport:
-    """All that the command has found. It names no person, no path and no key.
+    """The command's report. It names no person, no path and no key.
 
     Attributes:
         fields: The facts that define the native class.

@@ -1,4 +1,4 @@
-"""Decide whether a job is worth a worker's time, which slot to claim, and when to leave a job for another.
+"""A worker's choice of a job and a slot, and its switch to another job.
 
 While a slot is vacant, its price rises from the job's opening price to its highest price. A pipeline trains only when
 each stage has a worker, so workers gather in the job that is closest to starting. These functions do no I/O.
@@ -30,7 +30,7 @@ MAX_LOST_DEPOSITS: Final = 3
 
 @dataclass(frozen=True)
 class PayEstimate:
-    """What a job's steps are worth to a worker.
+    """A worker's reserve price and step time for a job.
 
     Attributes:
         min_price: The lowest price of a step that it accepts, in base units.
@@ -47,7 +47,7 @@ class PayEstimate:
 
 @dataclass(frozen=True, kw_only=True)
 class Opening:
-    """A vacant slot, and how close its replica is to training.
+    """A vacant slot, and the staffing of its replica.
 
     Attributes:
         number: The job's number.
@@ -74,7 +74,7 @@ class Opening:
 
 @dataclass(frozen=True, kw_only=True)
 class Standstill:
-    """Why a worker that holds a slot cannot train.
+    """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
 
     Attributes:
         number: The job's number.
@@ -98,7 +98,7 @@ def require_worthwhile(job: Job, spec: JobSpec, policy: JobPolicy, *, account: s
         max_deposit: The largest deposit that the job's size justifies, in base units.
 
     Raises:
-        ConfigError: This worker will never take the job. The message says why.
+        ConfigError: This worker will never take the job.
     """
     terms, machine = job.terms, policy.machine
     if terms.allowed_workers and account not in terms.allowed_workers:
@@ -138,7 +138,7 @@ def choose_slot(job: Job, only_slot: int | None) -> int | None:
 def describe_opening(
     job: Job, slot: int, statuses: Sequence[SeenStatus], *, hourly_pay: int, full_verifiers: Collection[str] = ()
 ) -> Opening:
-    """Return how close a vacant slot is to training.
+    """Return the `Opening` of a vacant slot.
 
     Args:
         full_verifiers: Verifiers that are known from another job to have no room.
@@ -155,7 +155,7 @@ def describe_opening(
 
 
 def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[SeenStatus]) -> Standstill | None:
-    """Return why a lease cannot train, or None if it trains or is about to."""
+    """Return the `Standstill` of a lease, or None if it trains or is about to."""
     holders = job.holders
     replica = plan.find_replica(own.id)
     if own.id not in holders:
@@ -211,7 +211,7 @@ def _is_queued(job: Job, full_verifiers: Collection[str]) -> bool:
 
 
 def seconds_until_price(job: Job, slot: int, price: int) -> int:
-    """Return how long the auction of a vacant slot takes to reach a price, which must not be above its highest."""
+    """Return the seconds until a vacant slot's auction reaches a price, which must not exceed the highest price."""
     terms = job.terms
     missing = price - job.slots[slot].price
     if missing <= 0:

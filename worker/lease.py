@@ -1,4 +1,4 @@
-"""A worker's time in one slot, from the claim until it has left without losing its deposit.
+"""Hold a lease, and end it without losing the deposit.
 
 Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
 to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
@@ -33,7 +33,7 @@ class JobIdleError(Exception):
 
 
 class LeaseKeeper:
-    """A lease of this worker, and its decision to leave.
+    """Holds one lease of this worker, and decides when to end it.
 
     Args:
         presence: It must stay open for as long as the slot is held.
@@ -42,7 +42,7 @@ class LeaseKeeper:
         find_other_work: Returns the number of a job for which to leave this one, or None.
 
     Attributes:
-        reason: Why the worker leaves, or None while it wants to stay.
+        reason: The reason for leaving, or None while the worker stays.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class LeaseKeeper:
             if self.reason is None:
                 return True
 
-        # By then the verifiers would have dropped whomever this worker is waiting for.
+        # By then the verifiers would have dropped any neighbour that holds this worker up.
         drop_seconds = spec.rounds.step_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if is_held:  # The worker trains on until the chain shows that it has left.
             # Verifiers give a worker that has left no time to catch up, so it stays until its first step has arrived.

@@ -93,7 +93,7 @@ class StepLink(PipelineLink):
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        self._sender.shutdown()  # What has been computed is published, also if the step has diverged since.
+        self._sender.shutdown()  # Finished passes are published, even if the step has diverged since.
 
     def receive(self, direction: Direction, index: int) -> Tensor | None:
         received = self._find_received(direction, index)

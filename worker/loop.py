@@ -51,7 +51,7 @@ class TrainingRun:
 
     Args:
         snapshot: The job on the chain. Its plan must put the worker in a replica. See `protocol.rounds.ReplicaPlan`.
-        keeper: This worker's hold on its slot.
+        keeper: Holds the worker's lease, and ends the run when the worker has left.
         corpus: The job's tokenized data.
     """
 

@@ -153,7 +153,7 @@ class PayTracker:
             self._paid_steps = paid_steps
             self._progress_time = self._clock.now()
 
-        # `limit` is how many steps may be unrecorded at once, by count and by time at the mean speed so far.
+        # `limit` is the most steps that may be unrecorded at once, by count and by time at the mean speed so far.
         limit = max_unrecorded_steps(self._spec)
         if self._settled_seconds > 0:
             limit = min(

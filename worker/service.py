@@ -1,7 +1,7 @@
 """The worker as a long-running program: it finds a job, loads its model, claims a slot, trains, and collects its pay.
 
 `sentinel run worker` calls `serve`. Training (`worker.loop`) begins when a round record puts the worker's lease on
-the roster. Whenever the worker skips or leaves a job, it tells the job's submitter why, in a status.
+the roster. Whenever the worker skips or leaves a job, it publishes the reason in a status.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class WorkerOptions:
         job: The number of the only job to take, or None for any.
         slot: The only slot to take, or None for any.
         policy: The owner's minimum pay, and limits on stake and models.
-        stop_seconds: How long a worker that is stopped may take to leave its slot, before it gives up its deposit.
+        stop_seconds: The time limit of a graceful shutdown, after which the worker gives up its deposit.
             None allows for the network's minimum hold and the longest round.
     """
 
@@ -185,7 +185,11 @@ def _start_stop_timer(participant: Participant, seconds: float | None) -> thread
 
 
 class Worker:
-    """The state of a worker between jobs: the jobs that it skips, and the trainer that it has built."""
+    """The state of a worker between jobs: the jobs that it skips, and the trainer that it has built.
+
+    Args:
+        abandoning: Ends the work in a slot at once when set, even at the cost of the deposit.
+    """
 
     def __init__(
         self,
@@ -419,7 +423,7 @@ class Worker:
         return lease
 
     def _hold_slot(self, job: Job, lease: Lease) -> None:
-        """Work in a claimed slot until that is over. Then leave it, and delete what is left of the job here.
+        """Work in a claimed slot until that is over. Then leave it, and delete the job's files.
 
         Raises:
             RecoverableError: The network has failed. The slot is still held, and can be resumed.
@@ -520,7 +524,7 @@ class Worker:
             session.wait()
 
     def explain_end(self, job: Job, lease: Lease, mismatch: str) -> None:
-        """Log what a lease has earned, and why it was dropped, if it was.
+        """Log a lease's earnings, and the reason for its drop if there was one.
 
         Raises:
             ConfigError: The worker must not claim a slot in this job again.
@@ -543,7 +547,7 @@ class Worker:
 
     @contextmanager
     def _skipping_on_error(self, job: Job) -> Iterator[None]:
-        """Catch whatever a job can cause. Then skip the job, and tell its submitter why. Raises DeviceError."""
+        """Catch any error that a job can cause, skip the job, and publish the reason. Raises DeviceError."""
         try:
             yield
         except _NOT_ABOUT_THE_JOB:
@@ -569,7 +573,7 @@ class Worker:
             require_working_devices(self._participant.devices, self._options.policy.listed_classes)
 
     def _send_reason(self, job: Job, reason: str) -> None:
-        """Tell a job's submitter why this worker does not take it, unless the job is meant for other workers."""
+        """Publish this worker's reason for skipping a job, unless the job is meant for other workers."""
         participant = self._participant
         is_invited = not job.terms.allowed_workers or participant.account in job.terms.allowed_workers
         if not is_invited or self._sent_reasons.get(job.id) == reason:
