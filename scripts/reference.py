@@ -5,8 +5,6 @@ cli.md and openapi.json are generated as a whole. In the other pages, only the p
 
 from __future__ import annotations
 
-import ast
-import inspect
 import itertools
 import json
 from pathlib import Path
@@ -16,7 +14,8 @@ import http_reference
 
 from sentinel_market.cli import reference
 from sentinel_market.coordinator.app import get_openapi_schema
-from sentinel_market.train.config.options import Options
+from sentinel_market.submitter.options import Options
+from sentinel_market.train.config.fields import list_options
 from sentinel_market.train.models.families import FAMILIES
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -25,17 +24,12 @@ END = "<!-- End of the generated part. -->"
 
 
 def render_options() -> str:
-    """Return a table of the fields of `Options`, each with the docstring that follows it."""
-    (definition,) = ast.parse(inspect.getsource(Options)).body
-    assert isinstance(definition, ast.ClassDef)
-    rows = ["| Option | Meaning |", "|---|---|"]
-    for statement, following in itertools.pairwise([*definition.body, None]):
-        match statement, following:
-            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(docstring))):
-                rows.append(f"| `{name}` | {' '.join(docstring.split())} |")
-            case ast.AnnAssign(target=ast.Name(id=name)), _:
-                raise click.ClickException(f"Options.{name} has no description; write a docstring below the field")
-    return "\n".join(rows)
+    """Return a table for each group of options."""
+    lines = []
+    for group, options in itertools.groupby(list_options(Options).values(), key=lambda option: option.group):
+        lines += ["", f"## {group}", "", "| Option | Flag | Values | Meaning |", "|---|---|---|---|"]
+        lines += [f"| `{item.name}` | `{item.flag}` | {item.allowed} | {item.help} |" for item in options]
+    return "\n".join(lines).strip()
 
 
 def render_model_types() -> str:

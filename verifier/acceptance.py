@@ -27,6 +27,7 @@ from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checks import require_trainable_job
 from sentinel_market.train.engine.inputs import read_corpus, require_valid_reference
 from sentinel_market.train.engine.memory import PROGRAM_BYTES
+from sentinel_market.train.engine.placement import choose_memory_plan
 from sentinel_market.train.engine.self_test import require_implementation
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import missing_disk_bytes
@@ -134,14 +135,8 @@ def _inspect(
 
     num_ranks = len(choose_rank_devices(spec, devices))
     capacity = measure_capacity(machine)
-    plan = rank.plan_memory(
-        spec,
-        devices.name,
-        role="verifier",
-        host_bytes=capacity.host_bytes,
-        device_bytes=capacity.gpu_bytes // num_ranks,
-        num_ranks=num_ranks,
-    )
+    plans = rank.list_rank_plans(spec, devices.name, role="verifier", num_ranks=num_ranks)
+    plan = choose_memory_plan(plans, host_bytes=capacity.host_bytes, device_bytes=capacity.gpu_bytes // num_ranks)
     if machine is None:
         return Inspection(spec=spec, demand=Resources(host_bytes=plan.host_bytes))
     workload = workload_on(spec, machine)

@@ -16,7 +16,6 @@ from functools import cache
 from typing import Final, Literal
 
 from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import choose_timed_model, measure_native_flops, measure_portable_flops
 from sentinel_market.train.compute.classes import class_fields, portable_class
 from sentinel_market.train.compute.device import Devices, is_cpu
 from sentinel_market.train.compute.fusion import Implementation
@@ -30,6 +29,7 @@ from sentinel_market.train.engine.self_test import (
     prepare_child,
     run_self_test,
 )
+from sentinel_market.train.planning.speed import choose_timed_model, measure_native_flops, measure_portable_flops
 from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
 from sentinel_market.utils.version import __version__

@@ -26,8 +26,7 @@ from lab.harness.network import LabNetwork
 from lab.harness.workloads import REAL_MODEL
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.client import Client
-from sentinel_market.submitter.quoting.quote import with_base_digest
-from sentinel_market.train.config.options import Options
+from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.spec import Precision
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
@@ -35,6 +34,7 @@ from sentinel_market.train.engine.precision import DTYPES
 from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.train.planning.prepare import with_base_digest
 
 
 @dataclass(frozen=True)

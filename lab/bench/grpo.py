@@ -24,7 +24,6 @@ from lab.harness.network import LabNetwork
 from lab.harness.workloads import REAL_MODEL
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Client, Options
-from sentinel_market.submitter.quoting.quote import with_base_digest
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import PADDING, pad_rows
@@ -32,6 +31,7 @@ from sentinel_market.train.engine.inputs import job_batch, read_corpus, training
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.models.architecture import lora_config
 from sentinel_market.train.models.base_model import require_base_model, resolve_model
+from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.settings import load_settings
 

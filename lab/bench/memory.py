@@ -22,7 +22,7 @@ import psutil
 from lab.bench.programs import process_tree
 from lab.harness.network import SUBMITTER, LabNetwork
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.train.engine.memory import mapped_bytes, verifier_bytes, worker_bytes
+from sentinel_market.train.engine.memory import mapped_bytes, replay_bytes, stage_bytes
 
 _POLL_SECONDS = 0.5
 
@@ -64,7 +64,7 @@ def main() -> None:
             sys.exit(command.returncode)
         spec = read_receipt(result).spec
     base = mapped_bytes(spec)
-    quoted = {"worker": worker_bytes(spec) - base, "verifier": verifier_bytes(spec) - base}
+    quoted = {"worker": stage_bytes(spec) - base, "verifier": replay_bytes(spec) - base}
     print(f"the shared base: {base / 1e9:.2f} GB")
     for name, sizes in sorted(peaks.items()):
         peak = sum(sizes)

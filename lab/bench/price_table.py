@@ -16,14 +16,15 @@ from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.manifest_options import ManifestOptions
 from sentinel_market.protocol.costs.hardware import JobMachines, usual_hourly_price
-from sentinel_market.protocol.costs.workload import Workload, stored_base_bytes
+from sentinel_market.protocol.costs.workload import Workload
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
 from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.bids import OnlineListings
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
-from sentinel_market.submitter.quoting.request import LOCAL_RULES, DataShape, JobPlan, JobRequest, NetworkRules
-from sentinel_market.train.config.options import NATIVE, PORTABLE, Options
+from sentinel_market.submitter.quoting.request import LOCAL_RULES, JobPlan, JobRequest, NetworkRules
+from sentinel_market.train.config.options import NATIVE, PORTABLE
 from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
@@ -34,6 +35,8 @@ from sentinel_market.train.config.spec import (
 )
 from sentinel_market.train.engine import memory
 from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.planning.plan import DataShape
+from sentinel_market.train.planning.workload import stored_base_bytes
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
 NUM_TOKENS: Final = 10_000_000
@@ -131,7 +134,7 @@ def _in_units(amount: int) -> str:
 
 def _fit_machine(workload: Workload, num_sequences: int, seconds: float) -> Machine:
     """Return the workload's worker at the speed for which the quote's formulas give this time."""
-    machine = workload.machines.worker
+    machine = workload.worker
     for _ in range(_FITTING_ROUNDS):
         machines = JobMachines(local=False, worker=machine, verifier=machine)
         factor = replace(workload, machines=machines).compute_seconds(num_sequences) / seconds
@@ -143,7 +146,7 @@ def _fit_machine(workload: Workload, num_sequences: int, seconds: float) -> Mach
 
 
 def _get_group(plan: JobPlan) -> int:
-    streaming = plan.workload.worker_streaming
+    streaming = plan.workload.streaming
     return streaming.group if streaming else memory.RESIDENT
 
 
@@ -151,7 +154,7 @@ def _describe_job(request: JobRequest, plan: JobPlan, count: StepCount) -> list[
     """Return a row of the table."""
     workload, model, group = plan.workload, plan.spec.model, _get_group(plan)
     # The quote's time for Python covers more than the launches, such as the dispatch of the portable class.
-    python = max(1, group) * workload.num_passes * workload.launch_seconds(workload.machines.worker)
+    python = max(1, group) * workload.num_passes * workload.launch_seconds(workload.worker)
     seconds = max(count.seconds, python)
     row = [model.name, model.quantization, str(request.options.compute_class), "yes" if group else "no"]
     row += [str(count.sequences), f"{count.launches:,}", f"{count.sequences * SEQ_LEN / seconds:,.0f}"]

@@ -89,7 +89,7 @@ def measure(folder: Path, make_link: Callable[[], Link], options: Options) -> st
             for _ in client.follow(client.tune(quote), 0.5):
                 network.require_alive()
             seconds = time.monotonic() - start
-    worker, training = quote.workload.machines.worker, quote.spec.training
+    worker, training = quote.workload.worker, quote.spec.training
     return (
         f"listed {worker.fp32_flops / 1e9:.1f} GFLOP/s, {worker.uplink / 1e6:,.0f} Mbit/s "
         f"and {worker.round_trip_ms} ms; {training.bits} bits, "

@@ -12,11 +12,12 @@ from typing import Any, Final
 from lab.bench.price_table import NUM_TOKENS, make_job_request, market_of
 from lab.harness.machines import MACHINES
 from lab.harness.tables import print_table
-from sentinel_market.protocol.costs.workload import count_audits, count_evaluations
+from sentinel_market.protocol.costs.workload import count_audits
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobRequest
+from sentinel_market.train.planning.workload import count_evaluations
 from sentinel_market.utils.amounts import show_amount
 
 MODEL: Final = "Llama-3.1-8B"

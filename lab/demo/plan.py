@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.train.config.options import Options
+from sentinel_market.submitter.options import Options
 
 MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands"

@@ -145,7 +145,12 @@ class CommandContext:
 
 
 def command(
-    name: str, *, example: str, json_flag: bool = True, dry_run_flag: bool = False
+    name: str,
+    *,
+    example: str,
+    json_flag: bool = True,
+    dry_run_flag: bool = False,
+    command_class: type[click.Command] = click.Command,
 ) -> Callable[[_F], click.Command]:
     """Turn a function into a click command, which passes it a `CommandContext` as its first argument.
 
@@ -174,7 +179,7 @@ def command(
             run = click.option("--dry-run", is_flag=True, help=text)(run)
         if json_flag:
             run = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(run)
-        return click.command(name, epilog=_format_examples(example))(run)
+        return click.command(name, command_class, epilog=_format_examples(example))(run)
 
     return decorate
 

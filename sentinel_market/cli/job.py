@@ -99,11 +99,12 @@ def watch(context: CommandContext, *, number: int, key: str, interval: float, on
     Only the job's participants can read its progress. With --json, each update is printed as one line.
     """
     get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
-    from sentinel_market.cli.job_output import ProgressPrinter
-    from sentinel_market.cli.tuning import unlocked_client
+    from sentinel_market.cli.posting import unlocked_client
+    from sentinel_market.cli.tuning import open_terminal
+    from sentinel_market.train.terminal import ProgressPrinter
 
     previous = None
-    with unlocked_client(context, key) as client, ProgressPrinter(context) as printer:
+    with unlocked_client(context, key) as client, ProgressPrinter(open_terminal(context)) as printer:
         for progress in client.follow(number, interval):
             if not context.as_json:
                 printer.show(progress)
@@ -142,15 +143,16 @@ def watch(context: CommandContext, *, number: int, key: str, interval: float, on
 def pull(context: CommandContext, *, number: int, folder: Path, key: str, **options: Any) -> None:
     """Download a job's latest model to a new directory, and verify it against the chain."""
     get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
-    from sentinel_market.cli.job_output import result_json, show_result
-    from sentinel_market.cli.tuning import unlocked_client
+    from sentinel_market.cli.posting import unlocked_client
+    from sentinel_market.cli.tuning import open_terminal, result_json
+    from sentinel_market.train.tune import TuneResult
 
     with unlocked_client(context, key) as client:
-        receipt = client.result(number, folder, **options)
+        record = client.result(number, folder, **options)
     if context.as_json:
-        context.print_result(result_json(folder, receipt), "")
+        context.print_result(result_json(TuneResult(folder=folder, record=record)) | {"job": number}, "")
     else:
-        show_result(context, folder, receipt)
+        open_terminal(context).show_result(folder, record)
 
 
 @subcommand(job_group, "close", example="sentinel job close 1")

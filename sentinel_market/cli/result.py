@@ -1,4 +1,4 @@
-"""`sentinel generate` and `sentinel model`, whose logic is in `sentinel_market/train/output/`."""
+"""`sentinel generate` and `sentinel model`, whose logic is in `train.output` and `submitter.verify`."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def generate(
 )
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 def verify(context: CommandContext, folder: Path, *, chain: bool, replay: bool, audit: int, device: str) -> int:
-    """Verify a fine-tuned model against its receipt and the chain, and report any modified files."""
+    """Verify a fine-tuned model against its run.json and the chain, and report any modified files."""
     from sentinel_market.submitter.verify import verify_result
     from sentinel_market.train.compute.device import require_device
 
@@ -104,9 +104,9 @@ def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path |
     """Merge a LoRA adapter into its base model, and save the result to a new directory."""
     from sentinel_market.train.output.merge import merge_result
 
-    receipt = merge_result(folder, out, base)
+    record = merge_result(folder, out, base)
     context.print_result(
-        {"folder": str(out), "files": list(receipt.files)},
+        {"folder": str(out), "files": list(record.files)},
         f'The merged model is in {out}.\nTry it: sentinel generate {shlex.quote(str(out))} "your prompt"',
     )
 
@@ -150,7 +150,7 @@ def export(
 def push(context: CommandContext, folder: Path, repository: str, *, public: bool) -> None:
     """Upload a fine-tuned model or its GGUF export to the Hugging Face Hub.
 
-    The receipt and the optimizer state are not uploaded, and the only training data included is the system message. Log
+    The run's record and the optimizer state are not uploaded, and the only training data included is the system message. Log
     in first with `hf auth login`, or set HF_TOKEN.
     """
     from sentinel_market.train.output.push import push_model

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.network.transport.tls import client_context
+from sentinel_market.protocol.job import is_slashable
 from sentinel_market.protocol.market import Address
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.train.config.spec import ComputeClass, Digest, describe_errors
@@ -90,7 +91,7 @@ class Manifest:
 
     def slashes_in(self, compute_class: ComputeClass) -> bool:
         """Return whether a false step in this class costs stake."""
-        return compute_class.is_slashable(self.slashing_classes, test_token=self.test_token)
+        return is_slashable(compute_class, self.slashing_classes, test_token=self.test_token)
 
     def manifest_bytes(self) -> bytes:
         """Return the manifest as the coordinator serves it. Of a `Network`, it leaves out the URLs."""

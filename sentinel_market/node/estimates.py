@@ -9,22 +9,21 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from sentinel_market.node.memory import MemoryNeed, streamed_bytes_per_step, verifier_memory, worker_memory
-from sentinel_market.protocol.costs.hardware import JobMachines, downlink
+from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.costs.workload import (
-    Streaming,
-    Workload,
+    JobWorkload,
     checking_seconds,
     round_checking_seconds,
-    stored_base_bytes,
     working_seconds,
 )
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS
-from sentinel_market.protocol.listing import Machine
+from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.train.engine.memory import group_sizes, needs_activation_checkpointing
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
+from sentinel_market.train.planning.fitting import fit_workload
 
 VERIFIER_PRESENCE: Final = 0.25
 """Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
@@ -34,43 +33,27 @@ _MIN_STEP_SECONDS: Final = 0.1
 """However small the model is, each step has to be signed, sent and recorded."""
 
 
-def job_workload(spec: JobSpec, machines: JobMachines) -> Workload:
+def memory_plans(spec: JobSpec, machine: Machine, role: ListedRole) -> tuple[MemoryPlan, ...]:
+    """Return the ways in which a machine can hold a job in a role. The first is resident, and the others stream."""
+    return list_memory_plans(spec, on_gpu=machine.has_gpu, all_stages=role == "verifier")
+
+
+def job_workload(spec: TrainSpec, worker: Machine, verifier: Machine) -> JobWorkload:
     """Return the workload of a job on these machines."""
-    worker_need = worker_memory(spec, machines, resident=True)
-    verifier_need = verifier_memory(spec, machines, resident=True)
-    worker_streaming = _find_streaming(spec, machines.worker, worker_need, stages=spec.parallelism.stages)
-    verifier_streaming = _find_streaming(spec, machines.verifier, verifier_need, stages=1)
-    is_streamed = worker_streaming is not None or verifier_streaming is not None
-    return Workload(
-        model=spec.model,
-        parallelism=spec.parallelism,
-        mean_length=spec.data.mean_length or spec.model.seq_len,
-        machines=machines,
-        precision=spec.training.precision,
-        objective=spec.training.objective,
-        sampling=spec.training.sampling,
-        microbatch_size=spec.training.microbatch_size,
+    workload = fit_workload(spec, worker, all_stages=False)
+    verifier_streaming = fit_workload(spec, verifier, all_stages=True).streaming
+    is_recomputed = workload.activation_checkpointing or verifier_streaming is not None
+    return JobWorkload(
+        **vars(replace(workload, activation_checkpointing=is_recomputed)),
+        verifier=verifier,
         activation_bits=spec.training.activation_bits,
-        activation_checkpointing=is_streamed or needs_activation_checkpointing(spec, stage=0),
-        portable=spec.compute_class.kind == "portable",
-        worker_streaming=worker_streaming,
         verifier_streaming=verifier_streaming,
     )
 
 
-def _find_streaming(spec: JobSpec, machine: Machine, resident: MemoryNeed, *, stages: int) -> Streaming | None:
-    """Return how a machine streams its share of the base model, or None if it holds it or the job cannot stream."""
-    group = max(group_sizes(spec))
-    if not group or (resident.gpu_bytes <= machine.gpu_bytes and resident.host_bytes <= machine.host_bytes):
-        return None
-    # Beside a GPU, the layers may stay in the page cache. Half of the memory that the job leaves is counted for that.
-    is_cached = machine.has_gpu and 2 * stored_base_bytes(spec.model, stages) < machine.host_bytes - resident.host_bytes
-    return Streaming(group=group, disk_seconds=0.0 if is_cached else streamed_bytes_per_step(spec) / machine.disk_speed)
-
-
-def workload_on(spec: JobSpec, machine: Machine) -> Workload:
+def workload_on(spec: JobSpec, machine: Machine) -> JobWorkload:
     """Return a job's workload if all its parties had this machine."""
-    return job_workload(spec, JobMachines(local=False, worker=machine, verifier=machine))
+    return job_workload(spec, machine, machine)
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:

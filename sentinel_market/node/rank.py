@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import torch.distributed as dist
 from torch import Tensor
@@ -32,18 +32,18 @@ from sentinel_market.train.engine.checks import require_trainable_job
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans, make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation
-from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import ParameterSpec
-from sentinel_market.utils.errors import ConfigError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.utils.isolation import limit_memory
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.memory import free_memory, reuse_freed_memory
 
 Role = Literal["worker", "verifier"]
-"""Whose memory estimate applies. A worker trains one stage, and a verifier audits all, one at a time."""
+"""A worker trains one stage, and a verifier audits all, one at a time."""
 
 # The state of this child.
 _device = "cpu"
@@ -98,7 +98,7 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
     require_valid_architecture(spec.model)
     if policy is not None and policy.public_only:
         require_public_model(spec.model)
-    plan = require_memory(spec, _device, role=role, num_ranks=num_ranks)
+    plan = require_free_memory(list_rank_plans(spec, _device, role=role, num_ranks=num_ranks), _device)
     require_trainable_job(spec)
     return plan
 
@@ -115,74 +115,22 @@ def fetch_base_model(spec: JobSpec, stage: int | None, policy: ModelPolicy | Non
     )
 
 
-class MemoryPlan(NamedTuple):
-    """How a machine holds a job's stages.
-
-    Attributes:
-        group: The microbatches with which it streams the layers, or `memory.RESIDENT`.
-        host_bytes: The main memory that this takes.
-        device_bytes: The memory that this takes on each rank's GPU. It is 0 on a CPU.
-    """
-
-    group: int
-    host_bytes: int
-    device_bytes: int
-
-
-def plan_memory(
-    spec: JobSpec, device: str, *, role: Role, host_bytes: int, device_bytes: int, num_ranks: int = 1
-) -> MemoryPlan:
-    """Return the fastest plan that fits this much memory, or else the smallest. Only a single rank streams.
+def list_rank_plans(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1) -> Sequence[MemoryPlan]:
+    """Return a role's memory plans, the fastest first. Only a single rank can stream.
 
     Raises:
         ConfigError: The ranks cannot share the job's model.
     """
-    groups = memory.group_sizes(spec) if num_ranks == 1 else [memory.RESIDENT]
-    plans = [_make_plan(spec, device, role, group=group, num_ranks=num_ranks) for group in groups]
-    fitting = (plan for plan in plans if plan.host_bytes <= host_bytes and plan.device_bytes <= device_bytes)
-    return next(fitting, min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes)))
-
-
-def _make_plan(spec: JobSpec, device: str, role: Role, *, group: int, num_ranks: int) -> MemoryPlan:
     on_cpu = is_cpu(device)
-    if role == "worker":
-        host_bytes = memory.worker_bytes(spec, group) if on_cpu else memory.worker_host_bytes(spec, group)
-        device_bytes = memory.worker_device_bytes(spec, group)
-    else:
-        host_bytes = memory.verifier_bytes(spec, group) if on_cpu else memory.verifier_host_bytes(spec, group)
-        device_bytes = memory.verifier_device_bytes(spec, group)
-    if num_ranks > 1:
-        from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
+    plans = list_memory_plans(spec, on_gpu=not on_cpu, all_stages=role == "verifier")
+    if num_ranks == 1:
+        return plans
+    from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
 
-        require_shardable(spec.model, num_ranks, tensor_parallel=spec.compute_class.tensor_parallel > 1)
-        device_bytes = rank_device_bytes(spec, num_ranks) * (1 if role == "worker" else spec.parallelism.stages)
-        host_bytes += (num_ranks - 1) * (device_bytes if on_cpu else memory.PROGRAM_BYTES)
-    return MemoryPlan(group, host_bytes, 0 if on_cpu else device_bytes)
-
-
-def require_memory(
-    spec: JobSpec, device: str, *, role: Role, num_ranks: int = 1, max_device_bytes: int = sys.maxsize
-) -> MemoryPlan:
-    """Return the plan for a role in a job, within the memory that is free now, and within `max_device_bytes`.
-
-    Raises:
-        JobUnavailableError: Too little is free.
-        ConfigError: The ranks cannot share the job's model.
-    """
-    free, free_on_gpu = free_memory(), free_device_memory(device) or 0
-    # The estimates include the libraries and the CUDA context, which this process has loaded already.
-    host_bytes, device_bytes = (
-        free + memory.PROGRAM_BYTES,
-        min(free_on_gpu + memory.GPU_RUNTIME_BYTES, max_device_bytes),
-    )
-    plan = plan_memory(spec, device, role=role, host_bytes=host_bytes, device_bytes=device_bytes, num_ranks=num_ranks)
-    if (needed := plan.host_bytes - memory.PROGRAM_BYTES) > free:
-        raise JobUnavailableError(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")
-    if plan.device_bytes > device_bytes:
-        raise JobUnavailableError(
-            f"it needs {plan.device_bytes / 1e9:.1f} GB on {device}, and {free_on_gpu / 1e9:.1f} GB are free"
-        )
-    return plan
+    require_shardable(spec.model, num_ranks, tensor_parallel=spec.compute_class.tensor_parallel > 1)
+    rank_bytes = rank_device_bytes(spec, num_ranks) * (1 if role == "worker" else spec.parallelism.stages)
+    host_bytes = plans[0].host_bytes + (num_ranks - 1) * (rank_bytes if on_cpu else memory.PROGRAM_BYTES)
+    return [MemoryPlan(memory.RESIDENT, host_bytes, 0 if on_cpu else rank_bytes)]
 
 
 def join_ranks(rendezvous_file: str, pids: Sequence[int]) -> None:
@@ -213,33 +161,9 @@ def build_stage(
     return _stages[stage].specs
 
 
-def make_stage(spec: JobSpec, stage: int, device: str, *, group: int, max_kept: int = 0) -> StageModel:
-    """Return a stage on one device. `group` is that of the `MemoryPlan`, and `max_kept` that of `StageModel`."""
-    if group != memory.RESIDENT:
-        return StreamedStage(
-            spec.model,
-            stage,
-            spec.parallelism.stages,
-            group_size=group,
-            device=device,
-            precision=spec.training.precision,
-            portable=spec.compute_class.kind == "portable",
-        )
-    return StageModel(
-        spec.model,
-        stage,
-        spec.parallelism.stages,
-        device=device,
-        checkpoint_activations=memory.needs_activation_checkpointing(spec, stage),
-        max_kept=max_kept,
-        precision=spec.training.precision,
-        portable=spec.compute_class.kind == "portable",
-    )
-
-
 def _count_kept_passes(spec: JobSpec, stage: int) -> int:
     """Return how many forward passes may wait for their backward passes, in an eighth of the memory that is spare."""
-    _, host_bytes, device_bytes = _make_plan(spec, _device, "worker", group=memory.RESIDENT, num_ranks=1)
+    _, host_bytes, device_bytes = list_rank_plans(spec, _device, role="worker")[0]
     free_on_gpu = free_device_memory(_device)
     if free_on_gpu is None or memory.needs_activation_checkpointing(spec, stage):
         spare = free_memory() - host_bytes

@@ -9,6 +9,7 @@ The file is public JSON. It holds no examples, no local paths and no money. Pric
 from __future__ import annotations
 
 import operator
+from collections.abc import Collection
 from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, Final, Literal
 
@@ -17,6 +18,8 @@ from pydantic import Field, TypeAdapter, ValidationError, with_config
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS
 from sentinel_market.train.config.spec import (
     STRICT,
+    ComputeClass,
+    Steps,
     TrainSpec,
     describe_errors,
 )
@@ -24,6 +27,13 @@ from sentinel_market.utils.errors import JobSpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
+
+# The submitter's options share these ranges with the job file.
+AuditMode = Literal["all", "sample"]
+NumAudits = Annotated[int, Field(ge=0, le=1_000_000)]
+RoundSteps = Annotated[int, Field(ge=1, le=100_000)]
+RoundSeconds = Annotated[int, Field(ge=1, le=MAX_ROUND_SECONDS)]
+Timeout = Annotated[int, Field(ge=1, le=86_400)]
 
 
 @with_config(STRICT)
@@ -37,8 +47,8 @@ class VerificationSection:
             a slot's steps are drawn, and at least one in each round. See `verification.draw`.
     """
 
-    audit: Literal["all", "sample"] = "sample"
-    num_audits: Annotated[int, Field(ge=0, le=1_000_000)] = 20
+    audit: AuditMode = "sample"
+    num_audits: NumAudits = 20
 
 
 @with_config(STRICT)
@@ -58,12 +68,12 @@ class RoundsSection:
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
     """
 
-    steps: Annotated[int, Field(ge=1, le=100_000)]
-    seconds: Annotated[int, Field(ge=1, le=MAX_ROUND_SECONDS)] = 300
-    step_seconds: Annotated[int, Field(ge=1, le=86_400)] = 300
-    timeout_seconds: Annotated[int, Field(ge=1, le=86_400)] = 120
+    steps: RoundSteps
+    seconds: RoundSeconds = 300
+    step_seconds: Timeout = 300
+    timeout_seconds: Timeout = 120
     audit_seconds: Annotated[int, Field(ge=0, le=MAX_AUDIT_SECONDS, exclude_if=operator.not_)] = 0
-    checkpoint_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 100
+    checkpoint_steps: Steps = 100
     keep_history: bool = False
 
 
@@ -148,6 +158,15 @@ _VERSION = TypeAdapter(_Versioned)
 
 def _train_fields(spec: TrainSpec) -> dict[str, Any]:
     return {item.name: getattr(spec, item.name) for item in fields(TrainSpec)}
+
+
+def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, test_token: bool) -> bool:
+    """Return whether a false step in a class costs stake on a network. Otherwise its worker is only dropped.
+
+    A class that GPUs can join must be among `named_ids`. With a test token, the portable class need not be.
+    """
+    kind = compute_class.kind
+    return kind == "cpu" or (kind == "portable" and test_token) or compute_class.id in named_ids
 
 
 def require_current_version(version: int) -> None:

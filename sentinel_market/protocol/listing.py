@@ -12,7 +12,8 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
 from sentinel_market.protocol.market import Address
-from sentinel_market.train.config.spec import ComputeClass, Digest, Precision
+from sentinel_market.train.config.hardware import MIN_RATE, Bytes, Hardware, Rate
+from sentinel_market.train.config.spec import ComputeClass, Digest
 from sentinel_market.utils.blobs import JsonModel
 
 ANY_SUBMITTER: Final = "*"
@@ -26,9 +27,6 @@ MAX_LISTINGS: Final = 1000
 MAX_PRIVATE_SUBMITTERS: Final = 32
 MAX_LISTED_BASES: Final = 32
 MAX_OPEN_JOBS: Final = 4096
-MAX_BYTES: Final = 10**15
-MIN_RATE: Final = 1000
-MAX_RATE: Final = 10**17
 MAX_ROUND_TRIP_MS: Final = 60_000
 _NAME_PATTERN: Final = r"^([A-Za-z0-9]([A-Za-z0-9 ._-]{0,30}[A-Za-z0-9])?)?$"
 _ADDRESS_LOOKALIKE: Final = re.compile(r"(?<![a-z0-9])[0o]x[0-9a-f]{2}|0x[0-9a-f]{4}", re.IGNORECASE)
@@ -47,39 +45,23 @@ ListedRole = Literal["worker", "verifier"]
 _Submitter = Annotated[str, Field(pattern=r"^(\*|0x[0-9a-fA-F]{40})$")]
 _Revision = Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
 _Amount = Annotated[int, Field(ge=0, lt=MAX_AMOUNT)]
-_Bytes = Annotated[int, Field(ge=0, le=MAX_BYTES)]
-_Rate = Annotated[int, Field(ge=MIN_RATE, le=MAX_RATE)]
 
 
-class Machine(JsonModel):
-    """The self-measured capacity and speed of a machine.
+class Machine(Hardware):
+    """The hardware and the link of a worker or a verifier, as it has measured them.
 
     Attributes:
-        device: The name of its GPU or CPU.
-        gpu_bytes: The free memory of its GPU, or 0 if it computes on the CPU.
-        host_bytes: Its free main memory.
-        disk_bytes: Its free disk space for base models.
-        fp32_flops: Its sustained training throughput in FLOP/s.
-        half_flops: The same in bf16.
-        portable_flops: The same in the portable class, or 0 if it does not offer that class.
-        uplink: Its upload speed to the coordinator, in bit/s.
-        max_downlink: The owner's limit on its download speed in bit/s, or None.
+        disk_bytes: The room that it has for a base model.
+        uplink: Its upload speed to the coordinator, in bits per second.
+        max_downlink: The owner's limit on its download speed in bits per second, if there is one.
         round_trip_ms: The time of an empty request to the coordinator.
-        disk_speed: The read speed of the disk with its base models, in bytes/s.
         classes: The compute classes whose jobs it serves, with its native class first.
     """
 
-    device: Annotated[str, Field(pattern=r"^[ -~]{1,64}$")]
-    gpu_bytes: _Bytes
-    host_bytes: _Bytes
-    disk_bytes: _Bytes
-    fp32_flops: _Rate
-    half_flops: _Rate
-    portable_flops: Annotated[int, Field(ge=0, le=MAX_RATE)] = 0
-    uplink: _Rate
-    max_downlink: _Rate | None = None
+    disk_bytes: Bytes
+    uplink: Rate
+    max_downlink: Rate | None = None
     round_trip_ms: Annotated[int, Field(ge=0, le=MAX_ROUND_TRIP_MS)] = 0
-    disk_speed: _Rate
     classes: Annotated[tuple[ComputeClass, ...], Field(max_length=4)] = ()
 
     @field_validator("classes")
@@ -90,17 +72,6 @@ class Machine(JsonModel):
         """Ignore a portable class that has no speed, because every estimate divides by that."""
         has_speed = info.data.get("portable_flops", 0) >= MIN_RATE
         return tuple(item for item in classes if has_speed or item.kind != "portable")
-
-    @property
-    def has_gpu(self) -> bool:
-        """Whether it computes on a GPU."""
-        return self.gpu_bytes > 0
-
-    def flops(self, precision: Precision, *, portable: bool = False) -> int:
-        """Return its FLOP/s with native kernels in this precision, or in the portable class."""
-        if portable:
-            return self.portable_flops
-        return self.fp32_flops if precision == "fp32" else self.half_flops
 
     def class_flops(self, compute_class: ComputeClass) -> int:
         """Return its FLOP/s in one of its classes, at the default precision of that class."""

@@ -1,32 +1,35 @@
-"""The Python API for training a model. Start with `Client`. A job goes through these steps:
+"""The submitter, who pays a network to train. `sentinel_market.tune(network=...)` makes these calls in order:
 
-1. `Options` holds the submitter's settings (module `options`).
-2. `Client.quote` plans and prices the job, and returns a `Quote` (package `quoting`).
-3. `Client.tune` pays for it, uploads its data (`transfers`), and waits for its verifiers to accept it. `Client.local`
-   trains in this process instead (`local_run`).
-4. `Client.follow` yields its `JobProgress` (`progress`), and `Client.watch` a line for each event.
-5. `Client.result` writes the model, and returns a `ResultReceipt` (package `sentinel_market.train.output`).
-6. `evaluate_result` answers held-out prompts with it, and computes task metrics (`comparison`).
+1. `Client.quote` plans and prices a job with its `Options`, and returns a `Quote` (package `quoting`).
+2. `Client.post` pays for it, uploads its data (`transfers`), and waits for its verifiers to accept it.
+3. `Client.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
+4. `Client.result` downloads the model (`pull`), and adds a `receipt` that `verify` and `replay` check.
+
+The classes below are imported on first use, because commands that only read a job need no torch.
 """
 
-from sentinel_market.submitter.client import Client, DivergedError, JobRefusedError, LocalClient
-from sentinel_market.submitter.progress import JobProgress
-from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
-from sentinel_market.submitter.receipt import ResultReceipt
-from sentinel_market.train.config.options import Options, read_options
-from sentinel_market.train.evaluation.metrics import Evaluation, evaluate_result
+from importlib import import_module
+from typing import TYPE_CHECKING
 
-__all__ = [
-    "Client",
-    "DivergedError",
-    "EarlierJob",
-    "Evaluation",
-    "JobProgress",
-    "JobRefusedError",
-    "LocalClient",
-    "Options",
-    "Quote",
-    "ResultReceipt",
-    "evaluate_result",
-    "read_options",
-]
+if TYPE_CHECKING:
+    from sentinel_market.submitter.client import Client, JobRefusedError
+    from sentinel_market.submitter.options import Options
+    from sentinel_market.submitter.progress import JobProgress
+    from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
+
+__all__ = ["Client", "EarlierJob", "JobProgress", "JobRefusedError", "Options", "Quote"]
+
+_MODULES = {
+    "Client": "client",
+    "EarlierJob": "quoting.quote",
+    "JobProgress": "progress",
+    "JobRefusedError": "client",
+    "Options": "options",
+    "Quote": "quoting.quote",
+}
+
+
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

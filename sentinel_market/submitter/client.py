@@ -1,4 +1,4 @@
-"""`Client`, the entry point of the Python API, and `LocalClient`, which trains a job in this process.
+"""`Client`, which posts a training job on a network, follows it, and collects its result.
 
 The user is a job's submitter. The client talks to the chain, which holds the budget in escrow, and to the coordinator,
 which stores the job file, the data and the checkpoints. Amounts are in base units.
@@ -9,17 +9,16 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from getpass import getpass
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, Self
 
 from sentinel_market.network.chain import submitter
-from sentinel_market.network.chain.abis import ZERO_ADDRESS
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.funds import has_open_job, require_funds
@@ -34,12 +33,11 @@ from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
 from sentinel_market.submitter.books import describe_refund, spent
 from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.progress import (
     JobProgress,
-    PaceEstimator,
-    add_rewards,
+    SampleReader,
     awaits_last_loss,
-    describe_changes,
     describe_refusals,
     find_absent_verifiers,
     is_refused,
@@ -48,46 +46,35 @@ from sentinel_market.submitter.progress import (
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.quoting.bids import OnlineListings
 from sentinel_market.submitter.quoting.pricing import terms_to_post
-from sentinel_market.submitter.quoting.quote import (
-    EarlierJob,
-    Quote,
-    make_quote,
-    quote_continuation,
-    with_base_digest,
-)
-from sentinel_market.submitter.quoting.request import LOCAL_RUN_RULES, NetworkRules
+from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
+from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.quoting.verifiers import order_by_load
-from sentinel_market.submitter.receipt import JobSources, ResultReceipt, read_receipt
-from sentinel_market.train import loop as local_run
-from sentinel_market.train.config.options import Options
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.store import JobStore
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.train.evaluation.rewards import SampleReader
+from sentinel_market.train.evaluation.progress import PaceEstimator, add_rewards
 from sentinel_market.train.evaluation.trackers import CurvePoint, read_curves
-from sentinel_market.train.output.blobs import read_start
-from sentinel_market.train.output.store import JobStore
-from sentinel_market.train.planning.data import rebuild_data
-from sentinel_market.utils.amounts import TEST_CURRENCY, show_amount, use_currency
+from sentinel_market.train.output.record import RunRecord, RunSources
+from sentinel_market.train.planning.continuation import read_earlier_run
+from sentinel_market.train.planning.prepare import prepare_run, with_base_digest
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     ChainUnavailableError,
     ConfigError,
     CoordinatorUnavailableError,
+    DivergedError,
     FatalError,
     RecoverableError,
     UserError,
 )
 from sentinel_market.utils.settings import PasswordSource, Settings, load_settings
-from sentinel_market.utils.text import escape_controls, short_address
+from sentinel_market.utils.text import short_address
 
 log = logging.getLogger(__name__)
 
 _CHECK_FILES_SECONDS: Final = 10
 _JOBS_FOR_LOAD: Final = 50
 """The load of a verifier is counted in this many of the newest jobs."""
-
-
-class DivergedError(FatalError):
-    """Training gave NaN or Inf. With the same settings it would do so again."""
 
 
 class JobRefusedError(ConfigError):
@@ -99,12 +86,12 @@ class Client:
 
     Example:
         ```python
-        with Client() as client:  # Or Client.local(), which needs no network.
+        with Client() as client:
             quote = client.quote("HuggingFaceTB/SmolLM2-135M-Instruct", "chat.jsonl", Options(budget="5"))
             print(quote)
-            number = client.tune(quote)
-            for line in client.watch(number):
-                print(line)
+            number = client.post(quote)
+            for progress in client.follow(number):
+                print(progress)
             client.result(number, "my-model")
         ```
 
@@ -119,20 +106,11 @@ class Client:
     def __init__(self, key: str = "", settings: Settings | None = None) -> None:
         self._key_name = key
         self._settings = settings or load_settings()
-        self._store = JobStore(self._settings.home / "jobs")
+        self._store = JobStore(self._settings.data_dir)
         self._histories: dict[int, JobHistory] = {}
         self._start_blobs: dict[str, tuple[bytes, ...]] = {}
         self._awaiting_refund: set[str] = set()
         self._cleanup = ExitStack()
-
-    @staticmethod
-    def local(settings: Settings | None = None) -> LocalClient:
-        """Return a client that trains each job in this process. It needs no network, no key and no money.
-
-        Args:
-            settings: The home folder, which keeps the checkpoints. The default is that of the command `sentinel`.
-        """
-        return LocalClient(settings=settings)
 
     def __enter__(self) -> Self:
         return self
@@ -188,25 +166,25 @@ class Client:
         Raises:
             UserError: The model or the data cannot be used, or the job cannot run. The message says what would help.
         """
-        options, adapter = options or Options(), None
+        options, adapter, rules = options or Options(), None, self._rules()
         if options.adapter and options.adapter.isdecimal():
             history = self.history(int(options.adapter))
             adapter = transfers.fetch_adapter(history)
-            if source := self._store.read_source(history.spec.digest()):
+            if source := self._store.read_source(history.spec.train_spec):
                 adapter = replace(adapter, chat_template=source.chat_template)
             elif not options.chat_template:
                 warning = "Its job was posted from another machine. If it used --chat-template, pass that again."
                 adapter = replace(adapter, warnings=(*adapter.warnings, warning))
-            # What the earlier job has learned never gets more readers unasked.
+            # The earlier job's adapter never gets more readers unasked.
             options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
-        return make_quote(str(model), data, options, rules=self._rules(), adapter=adapter, own_jobs=self._store)
+        return make_quote(prepare_run(str(model), data, options, adapter=adapter, store=self._store), rules)
 
-    def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
+    def quote_continuation(self, earlier: EarlierJob, **changes: Any) -> Quote:
         """Plan a job that continues from a checkpoint, with the same optimizer state and order of the data.
 
         Args:
             earlier: The checkpoint, from `read_checkpoint` or `fetch_checkpoint`.
-            options: The settings that should differ from the earlier job. By default its remaining steps are done.
+            **changes: The options that should differ from the earlier job. By default its remaining steps are done.
 
         Returns:
             The quote of the new job.
@@ -214,7 +192,7 @@ class Client:
         Raises:
             UserError: No steps remain, an option changes the model or the data, or the job cannot run.
         """
-        return quote_continuation(earlier, options or Options(), rules=self._rules())
+        return quote_continuation(earlier, changes, self._rules())
 
     def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
         """Read the checkpoint of a result folder. This needs no network.
@@ -229,17 +207,15 @@ class Client:
         Raises:
             ConfigError: The folder is damaged, or the job's data is missing or has changed.
         """
-        receipt = read_receipt(Path(folder))
-        spec = receipt.spec
-        start, blobs = read_start(Path(folder), best=best)
-        source = self._store.read_source(spec.digest()) or receipt.source
-        data = self._store.read(spec.data.digest) or rebuild_data(spec, source)
-        return EarlierJob(spec=spec, source=source, data=data, start=start, blobs=tuple(blobs))
+        earlier, receipt = read_earlier_run(Path(folder), self._store, best=best), read_receipt(Path(folder))
+        if receipt is not None and receipt.spec.train_spec == earlier.spec:  # Its audits are inherited too.
+            earlier = replace(earlier, spec=receipt.spec)
+        return EarlierJob(**vars(earlier))
 
     def fetch_checkpoint(self, number: int) -> EarlierJob:
         """Download the newest checkpoint of a job on the network.
 
-        The job that continues from it avoids verifiers that are gone. `tune` closes the earlier job, if it is yours.
+        The job that continues from it avoids verifiers that are gone. `post` closes the earlier job, if it is yours.
 
         Args:
             number: The number of the job.
@@ -291,11 +267,13 @@ class Client:
         """
         account = self.identity.account
         if self._store.find_specs(quote.fingerprint):
-            self._find_unfinished_upload(quote, with_base_digest(quote))  # This raises if the job is paid and uploaded.
+            self._find_unfinished_upload(
+                quote, with_base_digest(quote.spec, quote.source)
+            )  # This raises if the job is paid and uploaded.
         if self.chain.token.balance_of(account) < quote.budget and not self._may_have_paid(quote):
             self._require_balance(quote)
 
-    def tune(self, quote: Quote, *, wait: bool = True) -> int:
+    def post(self, quote: Quote, *, wait: bool = True) -> int:
         """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
 
         It is safe to repeat after a crash. If the job is paid and only its upload is missing, that is finished. If the
@@ -309,20 +287,18 @@ class Client:
             The number of the job, for `follow` and `result`.
 
         Raises:
-            ConfigError: The quote is a local one, the identity cannot pay, or it has paid for the same request already.
+            ConfigError: The identity cannot pay, or it has paid for the same request already.
             JobRefusedError: The verifiers did not accept the job. It is closed, and the whole budget is refunded.
-            CoordinatorUnavailableError: The job is paid, but its upload failed. Call `tune` again, or `close_job`.
+            CoordinatorUnavailableError: The job is paid, but its upload failed. Call `post` again, or `close_job`.
         """
-        if ZERO_ADDRESS in quote.terms.verifiers:
-            raise ConfigError("this quote is for a local run; call `quote` of this client for a new one")
-        spec = with_base_digest(quote)
+        spec = with_base_digest(quote.spec, quote.source)
         if self._sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
         if unfinished := self._find_unfinished_upload(quote, spec):
             job, spec = unfinished
         else:
             self._close_earlier_job(quote)
-            self._store.save(spec, quote.source, quote.data, fingerprint=quote.fingerprint)
+            self._store.save_job(spec, quote.source, quote.data, fingerprint=quote.fingerprint)
             job = self._post(quote, spec)
         self._start_blobs[job.id] = quote.start_blobs
         self._upload(job, [quote.data, *quote.start_blobs], spec)
@@ -331,9 +307,9 @@ class Client:
         return job.number
 
     def follow(self, number: int, interval: float = 2.0) -> Iterator[JobProgress]:
-        """Report a job's progress until it has ended, and then collect the refund of what it did not spend.
+        """Report a job's progress until it has ended, and then collect the refund of its unspent budget.
 
-        While the job stands still or the network is down, `JobProgress.wait` says why. Leaving the loop does not stop
+        While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not stop
         the job. If its verifiers refuse it, it is closed.
 
         Args:
@@ -386,25 +362,12 @@ class Client:
             time.sleep(interval)
         self._finish(job, statuses)
 
-    def watch(self, number: int, interval: float = 2.0) -> Iterator[str]:
-        """Follow a job as `follow` does, and yield one line for each event: a step, a held-out loss, a note or a wait.
-
-        Args:
-            number: The number of the job.
-            interval: The seconds between two looks at the job. Of the steps in between, the newest gets a line.
-        """
-        previous = JobProgress(steps=0)
-        for progress in self.follow(number, interval):
-            has_advanced = progress.loss is not None and progress.step > previous.step
-            yield from describe_changes(previous, progress, with_step=has_advanced)
-            previous = progress
-
     def describe_pending_refunds(self) -> list[str]:
-        """Return a sentence for each job that `tune` has closed, and whose remaining budget is still in escrow."""
+        """Return a sentence for each job that `post` has closed, and whose remaining budget is still in escrow."""
         return [describe_refund(self.chain.market.get_job(job_id)) for job_id in sorted(self._awaiting_refund)]
 
     def history(self, number: int) -> JobHistory:
-        """Read everything that has happened in a job: its records, losses, refused steps and slashes.
+        """Read a job's history: its records, losses, refused steps and slashes.
 
         Args:
             number: The number of the job.
@@ -433,7 +396,7 @@ class Client:
         return read_curves(history.spec, history.losses, history.held_out)
 
     def cost(self, number: int) -> int:
-        """Return what a job has cost so far, in base units and with all fees.
+        """Return a job's cost so far, in base units and with all fees.
 
         Args:
             number: The number of the job.
@@ -451,7 +414,7 @@ class Client:
         base: Path | None = None,
         chat: bool = False,
         chat_template: str = "",
-    ) -> ResultReceipt:
+    ) -> RunRecord:
         """Write a job's newest checkpoint to a folder that `transformers` and `peft` load.
 
         Args:
@@ -465,7 +428,7 @@ class Client:
             chat_template: The option that the job was posted with. That machine knows it too.
 
         Returns:
-            The folder's receipt, with the losses and any warnings.
+            The folder's `run.json`, with the losses and any warnings.
 
         Raises:
             ConfigError: There is no such checkpoint, the base model is missing, or the folder cannot be written.
@@ -530,7 +493,7 @@ class Client:
         return replace(rules, submitter=account, admitted=admitted, online=online)
 
     def _may_have_paid(self, quote: Quote) -> bool:
-        """Return whether a small balance may do: the quote was paid before a crash, or a refund may come first."""
+        """Return whether to skip the balance check, because the job may be paid already, or a refund may come first."""
         return quote.earlier_job is not None or has_open_job(self.chain, self.identity.account)
 
     def _find_unfinished_upload(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
@@ -555,7 +518,7 @@ class Client:
         if is_uploaded or specs[job.terms.job_file].start != spec.start:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
-                f"job pull {job.number} FOLDER`. To run it again, set a different `name` in --config"
+                f"job pull {job.number} FOLDER`. To run it again, use another --name"
             )
         return job, specs[job.terms.job_file]
 
@@ -658,105 +621,5 @@ class Client:
         cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
         raise FatalError(f"{ended}, because it {cause}")
 
-    def _read_source(self, spec: JobSpec) -> JobSources:
-        return self._store.read_source(spec.digest()) or JobSources()
-
-
-class LocalClient(Client):
-    """Trains one job at a time in this process, without a chain, a verifier or a price. `Client.local` returns it.
-
-    `tune` loads the model, and `follow` trains it. Checkpoints are saved in the home folder, so after a crash the same
-    calls resume the job. Methods that need a network, such as `history` and `cost`, raise ConfigError.
-    """
-
-    def __init__(self, settings: Settings | None = None) -> None:
-        super().__init__(settings=settings)
-        self._runs_folder = self._settings.home / "runs"
-        self._run: local_run.LocalRun | None = None
-
-    @cached_property
-    def chain(self) -> ChainClient:
-        """A local run has none, so this raises ConfigError."""
-        raise ConfigError("a local run has no chain and no coordinator; use `Client()` for a job on a network")
-
-    def close(self) -> None:
-        """Free the model. The last checkpoint that was saved stays."""
-        super().close()
-        if self._run is not None:
-            self._run.free_model()
-        self._run = None
-
-    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:
-        """Plan a job for this machine. The quote says if it resumes an interrupted run. See `Client.quote`."""
-        return self._quote_locally(partial(make_quote, str(model), data, own_jobs=self._store), options or Options())
-
-    def quote_continuation(self, earlier: EarlierJob, options: Options | None = None) -> Quote:
-        """Plan a continuation for this machine. See `Client.quote_continuation`."""
-        if (
-            not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir()
-        ):  # The result needs the folder's tokenizer.
-            folder = escape_controls(earlier.source.model)
-            raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-        return self._quote_locally(partial(quote_continuation, earlier), options or Options())
-
-    def require_startable(self, quote: Quote) -> None:
-        """Raise ConfigError if the quote is for a network."""
-        if not quote.is_local_run:
-            raise ConfigError("this quote is for a network; call `quote` of this client for a new one")
-
-    def tune(self, quote: Quote, *, wait: bool = True) -> int:
-        """Drop any earlier job, and load the model. The job's number is always 1. See `Client.tune`."""
-        del wait
-        self.close()
-        self.require_startable(quote)
-        self._run = local_run.LocalRun(quote, self._runs_folder, self._cleanup)
-        self._store.save(self._run.spec, quote.source, quote.data, fingerprint=quote.fingerprint)
-        return 1
-
-    def follow(self, number: int, interval: float = 2.0) -> Iterator[JobProgress]:
-        """Train, and report the progress. Leaving the loop pauses the job.
-
-        Args:
-            number: What `tune` has returned.
-            interval: The least seconds between two reports. A held-out loss and the last step are reported at once.
-
-        Raises:
-            DivergedError: Training gave NaN or Inf. `result` still writes the steps before that.
-        """
-        run = self._require_run(number)
-        pace = PaceEstimator()
-        next_report, num_held_out = time.monotonic(), 0
-        try:
-            for _ in run.train():
-                progress = pace.add_time_left(run.read_progress())
-                if time.monotonic() >= next_report or len(run.held_out) > num_held_out or run.is_finished:
-                    next_report, num_held_out = time.monotonic() + interval, len(run.held_out)
-                    yield progress
-        except NonFiniteError:
-            raise DivergedError(
-                f"training diverged to NaN or Inf in step {run.spec.start.steps + run.steps + 1}; start again with a "
-                "lower --learning-rate"
-            ) from None
-
-    def read_curves(self, number: int) -> dict[CurvePoint, float]:
-        """Return the losses and accuracies so far. See `Client.read_curves`."""
-        run = self._require_run(number)
-        return read_curves(run.spec, run.losses, run.held_out)
-
-    def result(self, number: int, folder: str | Path, *, merge: bool = False, **options: Any) -> ResultReceipt:
-        """Write the model after the steps so far. Only `merge` applies to a local run. See `Client.result`."""
-        if given := [name for name, value in options.items() if value]:
-            raise ConfigError(f"{given[0]} only applies to a job on a network; remove it")
-        return self._require_run(number).write_result(Path(folder), merge=merge)
-
-    def _quote_locally(self, make: Callable[..., Quote], options: Options) -> Quote:
-        """Call `make(options, rules=...)` with the options and rules of a local run."""
-        options, notes = local_run.make_local_options(options)
-        use_currency(TEST_CURRENCY)
-        quote = make(options, rules=LOCAL_RUN_RULES)
-        return local_run.resume_if_interrupted(replace(quote, notes=(*quote.notes, *notes)), self._runs_folder)
-
-    def _require_run(self, number: int) -> local_run.LocalRun:
-        if self._run is None or number != 1:
-            raise ConfigError(f"this client has no job {number}; start one with `tune`")
-        return self._run
+    def _read_source(self, spec: JobSpec) -> RunSources:
+        return self._store.read_source(spec.train_spec) or RunSources()

@@ -32,15 +32,9 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
 from sentinel_market.submitter.books import burnt_deposits
-from sentinel_market.submitter.records import (
-    HeldOutPoint,
-    RecordedRound,
-    StepId,
-    UnauditedSteps,
-    find_unaudited,
-    losses_by_position,
-)
+from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, losses_by_position
 from sentinel_market.train.config.spec import PPM
+from sentinel_market.train.output.record import HeldOutPoint
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError
 from sentinel_market.verification.cases import Case, collect_cases
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,30 +14,29 @@ from torch import Tensor
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, ResultReceipt, UpdateSigner, read_receipt
+from sentinel_market.submitter.receipt import Receipt, UpdateSigner
 from sentinel_market.submitter.records import paid_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, recorded_updates
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.data.tokenization.template_option import read_template_option
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.payloads import decode_completions, max_update_bytes
 from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.evaluation.generation import load_tokenizer
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
-from sentinel_market.train.models.layout import get_parameter_specs, has_frozen_embedding
-from sentinel_market.train.output.blobs import read_checkpoints, write_blob
-from sentinel_market.train.output.curve import curve_csv, curve_svg
+from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import (
-    find_base,
+    prepare_base,
     require_empty_folder,
     staging_folder,
-    write_model,
-    write_tokenizer,
+    write_result,
 )
-from sentinel_market.train.output.weights import trained_tensors
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
 
@@ -45,12 +45,12 @@ def pull_result(
     history: JobHistory,
     folder: Path,
     *,
-    source: JobSources,
+    source: RunSources,
     merge: bool = False,
     with_updates: bool = False,
     record: int | None = None,
     chat_template: str = "",
-) -> ResultReceipt:
+) -> RunRecord:
     """Write a checkpoint of a job as a result. No file appears before all are written.
 
     Args:
@@ -68,35 +68,22 @@ def pull_result(
         MalformedError: A recorded checkpoint does not fit the job.
     """
     require_empty_folder(folder)
-    receipt = _draft_receipt(history, _record_number(history, record), source)
-    source, base_folder = prepare_base(receipt.spec, source, merge=merge)
+    number = _record_number(history, record)
+    source, base_folder = prepare_base(history.spec, source, merge=merge)
     if chat_template:
         source = replace(source, chat_template=read_template_option(chat_template, load_tokenizer(base_folder)))
 
+    receipt = _make_receipt(history, number).model_copy(update={"with_updates": with_updates})
+    run = _make_run_record(history, receipt, source)
     with staging_folder(folder) as staging:
-        _save_checkpoint(history, staging, len(receipt.records))
+        _save_checkpoint(history, staging, number)
         if with_updates:
             _save_updates(history, staging, receipt)
-        best_record = _write_best(history, staging / BEST_FOLDER, receipt, source=source, base_folder=base_folder)
-        options = {"merged": merge and receipt.model.method == "lora", "with_updates": with_updates}
-        receipt = receipt.model_copy(update={"source": source, "best_record": best_record, **options})
-        write_files(staging, receipt, history.losses_until(len(receipt.records)), base_folder=base_folder)
-    return read_receipt(folder)
-
-
-def prepare_base(spec: JobSpec, source: JobSources, *, merge: bool) -> tuple[JobSources, Path]:
-    """Find the base model of a result, and download its weights if the result needs them. Raises UserError.
-
-    Returns:
-        The source with the name that the model has on this machine, and the folder of its tokenizer.
-    """
-    named = spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model or spec.model.name)
-    # A folder can also stand in for a model of the Hub.
-    base = Path(source.model) if source.model and Path(source.model).is_dir() else None
-    model, base_folder = find_base(named, base)
-    if (merge and model.method == "lora") or has_frozen_embedding(spec):
-        require_base_model(model)
-    return replace(source, model=model.name), base_folder
+        best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
+        run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.method == "lora"})
+        receipt.write(staging)
+        write_result(staging, run, history.losses_until(number), base_folder=base_folder)
+    return read_record(folder)
 
 
 def _record_number(history: JobHistory, record: int | None) -> int:
@@ -110,35 +97,59 @@ def _record_number(history: JobHistory, record: int | None) -> int:
     return record or records[-1]
 
 
-def _draft_receipt(history: JobHistory, record: int, source: JobSources) -> ResultReceipt:
-    """Return the receipt of a record's checkpoint, still without files."""
+def _make_receipt(history: JobHistory, record: int) -> Receipt:
+    """Return the receipt of the checkpoint in the record with this number."""
     records = tuple(history.records[:record])
-    losses = history.losses_until(record)
-    steps = sum(records[-1].cursors)
-    # If the coordinator has lost messages, the known losses may begin late or end early. Replicas that work side by
-    # side share a position, so the last position is up to `replicas` below `steps`.
-    is_last_loss_known = bool(losses) and max(losses) + history.job.terms.replicas >= steps
     leases = [history.leases[worker] for worker in paid_steps(records)]
-    return ResultReceipt(
+    return Receipt(
         job_id=history.job.id,
         job_number=history.job.number,
         domain=history.chain.domain,
         spec=history.spec,
-        source=source,
         verifiers=history.job.terms.verifiers,
         records=records,
         signers=tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases),
-        first_loss=losses.get(0),
-        last_loss=losses[max(losses)] if is_last_loss_known else None,
-        held_out=tuple(point for point in history.held_out if point.steps <= steps),
         unaudited=tuple(history.unaudited_until(record)),
     )
 
 
-def _write_best(
-    history: JobHistory, folder: Path, last: ResultReceipt, *, source: JobSources, base_folder: Path
-) -> int | None:
-    """Write the checkpoint with the lowest held-out loss, and return the number of its record.
+def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
+    """Return the trainer's record of a receipt's checkpoint, still without files."""
+    losses, steps = history.losses_until(len(receipt.records)), sum(receipt.records[-1].cursors)
+    # If the coordinator has lost messages, the known losses may begin late or end early. Replicas that work side by
+    # side share a position, so the last position is up to `replicas` below `steps`.
+    is_last_loss_known = bool(losses) and max(losses) + history.job.terms.replicas >= steps
+    return RunRecord(
+        spec=receipt.spec.train_spec,
+        source=source,
+        end=receipt.end,
+        first_loss=losses.get(0),
+        last_loss=losses[max(losses)] if is_last_loss_known else None,
+        held_out=tuple(point for point in history.held_out if point.steps <= steps),
+        provenance=_describe_provenance(receipt),
+        warnings=receipt.warnings(),
+    )
+
+
+def _describe_provenance(receipt: Receipt) -> dict[str, str]:
+    """Return the market's rows of the model card."""
+    spec, steps_by_account = receipt.spec, receipt.steps_by_account()
+    audited = (
+        "every step" if spec.audits_every_step else f"about {max(1, round(100 * audited_share(spec)))} % of the steps"
+    )
+    rows = {
+        "job": str(receipt.job_number),
+        # A listing has supplied the name, so it must not be read as Markdown.
+        "compute class": re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class)),
+        "audits": f"{audited}, replayed bit for bit",
+    }
+    for account, steps in steps_by_account.items():
+        rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
+    return rows
+
+
+def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_folder: Path) -> int | None:
+    """Write the checkpoint with the lowest held-out loss, and return its steps.
 
     Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it. Nor is
     it written while the last checkpoint has no held-out loss to compare with.
@@ -146,29 +157,16 @@ def _write_best(
     best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
     if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or last.held_out_loss is None:
         return None
-    number = [record.checkpoint for record in last.records].index(best.checkpoint) + 1
+    number = [record.checkpoint for record in history.records].index(best.checkpoint) + 1
+    receipt = _make_receipt(history, number)
+    run = _make_run_record(history, receipt, last.source)
     with suppress(BlobMissingError):
         _save_checkpoint(history, folder, number)
-        write_files(
-            folder, _draft_receipt(history, number, source), history.losses_until(number), base_folder=base_folder
-        )
-        return number
+        receipt.write(folder)
+        write_result(folder, run, history.losses_until(number), base_folder=base_folder)
+        return run.steps
     rmtree(folder, ignore_errors=True)
     return None
-
-
-def write_files(folder: Path, receipt: ResultReceipt, losses: Mapping[int, float], *, base_folder: Path) -> None:
-    """Write the files of a result into a folder that has its blobs. `curve` describes `losses`."""
-    name, held_out = "loss", receipt.held_out
-    if receipt.has_rewards:
-        name, losses = "reward", {position: 1 - loss for position, loss in losses.items()}
-        held_out = tuple(replace(point, loss=1 - point.loss, accuracy=None) for point in held_out)
-    for suffix, format_curve in (("csv", curve_csv), ("svg", curve_svg)):
-        curve = format_curve(losses, held_out, steps_before=receipt.spec.start.steps, name=name)
-        (folder / f"{name}.{suffix}").write_text(curve, encoding="utf-8")
-    write_tokenizer(folder, base_folder, chat=receipt.source.chat, chat_template=receipt.source.chat_template)
-    weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, receipt.spec, receipt.checkpoint)]
-    write_model(folder, receipt, trained_tensors(receipt.spec.model, weights))
 
 
 def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
@@ -198,7 +196,7 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
 
 
 def download_completions(history: JobHistory, update: UpdateMessage) -> Completions | None:
-    """Return what a step has sampled, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
+    """Return the completions of a step, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
     require_valid_architecture(history.spec.model)
     layout, config = _Layout(history.spec, 0), training_config(history.spec)
     blob = _download_blob(history, update.blob, max_bytes=max_update_bytes(layout, config), name="an update")
@@ -223,8 +221,8 @@ def _save_checkpoint(history: JobHistory, folder: Path, record: int) -> None:
         write_blob(folder, blob)
 
 
-def _save_updates(history: JobHistory, folder: Path, receipt: ResultReceipt) -> None:
-    """Save all that a replay needs: any starting checkpoint, the data, and the recorded steps' signed updates."""
+def _save_updates(history: JobHistory, folder: Path, receipt: Receipt) -> None:
+    """Save the inputs of a replay: any starting checkpoint, the data, and the recorded steps' signed updates."""
     spec, rounds = receipt.spec, history.rounds[: len(receipt.records)]
     if spec.start.checkpoint:
         _save_checkpoint(history, folder, 0)

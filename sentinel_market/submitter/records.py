@@ -40,23 +40,6 @@ class RecordedRound:
         return steps
 
 
-@dataclass(frozen=True)
-class HeldOutPoint:
-    """The median of what the verifiers measured for a checkpoint.
-
-    Attributes:
-        steps: The steps of this job that are in the checkpoint.
-        checkpoint: The digest that names the checkpoint.
-        loss: The held-out loss in nats.
-        accuracy: In DPO, the share of the held-out pairs that are ranked correctly.
-    """
-
-    steps: int
-    checkpoint: str
-    loss: float
-    accuracy: float | None = None
-
-
 @dataclass(frozen=True, kw_only=True)
 class UnauditedSteps:
     """Recorded steps that nobody audited, by a worker that failed an audit.

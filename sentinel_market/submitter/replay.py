@@ -16,7 +16,7 @@ from pathlib import Path
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.protocol.market import NO_CHECKPOINT
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.submitter.receipt import ResultReceipt, read_receipt
+from sentinel_market.submitter.receipt import Receipt, read_receipt
 from sentinel_market.submitter.records import RecordedRound, StepId, describe_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, read_update_file, recorded_updates
 from sentinel_market.train.compute.device import Devices
@@ -29,6 +29,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import read_blob, read_checkpoints
+from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.verification.audit import audit_claim
@@ -47,7 +48,7 @@ class ReplayResult:
 def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> ReplayResult:
     """Rebuild every recorded checkpoint of a result bit for bit.
 
-    The model's files are not read. `verify.find_changes` compares them with the last checkpoint.
+    The model's files are not read. `find_changes` compares them with the last checkpoint.
 
     Args:
         num_audits: The number of random steps to audit. The rebuild alone works on any machine.
@@ -57,7 +58,7 @@ def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> 
             this machine lacks the compute class for an audit.
     """
     receipt = read_receipt(folder)
-    if receipt.local:
+    if receipt is None:
         raise ConfigError(f"{folder} is from a local run, which keeps no updates; leave out --replay and --audit")
     if not receipt.with_updates:
         raise ConfigError(
@@ -68,7 +69,7 @@ def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> 
             f"job {receipt.job_number} cannot be audited afterwards, because the activations between its "
             f"{receipt.spec.parallelism.stages} stages were deleted after each round; use --replay without --audit"
         )
-    require_base_model(receipt.model)
+    require_base_model(read_record(folder).model)
     spec = receipt.spec
     with ExitStack() as cleanup:
         models: Sequence[StageLayout]
@@ -102,7 +103,7 @@ def _draw_steps(rounds: Sequence[RecordedRound], count: int) -> set[StepId]:
 class _Replay:
     """The inputs of a replay. Its methods raise MalformedError if the weights do not follow from them."""
 
-    def __init__(self, folder: Path, receipt: ResultReceipt, models: Sequence[StageLayout]) -> None:
+    def __init__(self, folder: Path, receipt: Receipt, models: Sequence[StageLayout]) -> None:
         self.folder = folder
         self.spec = spec = receipt.spec
         self.config = training_config(spec)

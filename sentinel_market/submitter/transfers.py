@@ -13,7 +13,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.output.adapter import Adapter
-from sentinel_market.train.output.blobs import decode_checkpoints, start_after
+from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 
@@ -24,7 +24,7 @@ _FINAL_REFUSALS: Final = (402, 410, 413, 422)
 
 
 def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes) -> None:
-    """Upload what the coordinator lacks. The job file comes last, because verifiers begin when they see it."""
+    """Upload the blobs that the coordinator lacks. The job file comes last, because verifiers begin when they see it."""
     for blob in blobs:
         if not coordinator.has_blob(job_id, digest_blob(blob)):
             coordinator.put_blob(job_id, blob)
@@ -56,7 +56,9 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:
     start, record = history.spec.start, 0
     if history.job.recorded_steps and history.checkpoint_records:
         record = history.checkpoint_records[-1]
-        start = start_after(history.spec, history.records[record - 1])
+        start = history.spec.checkpoint_after(
+            history.records[record - 1].cursors, history.records[record - 1].checkpoint
+        )
     return start, tuple(download_checkpoint(history, record)) if start.checkpoint else ()
 
 
@@ -72,7 +74,9 @@ def fetch_adapter(history: JobHistory) -> Adapter:
     warnings = [steps.describe(job.number, job.terms.replicas) for steps in history.unaudited]
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
-    return replace(Adapter.from_weights(f"job {job.number}", history.spec, weights), warnings=tuple(warnings))
+    return replace(
+        Adapter.from_weights(f"job {job.number}", history.spec.train_spec, weights), warnings=tuple(warnings)
+    )
 
 
 def is_final_refusal(error: CoordinatorUnavailableError) -> bool:

@@ -1,1 +1,14 @@
-"""The trainer."""
+"""The trainer: SFT, DPO and GRPO with bit-reproducible steps. It imports only `utils`, and knows no market.
+
+Start at `tune.py`, which plans a run, trains it with `loop.py`, and reports to `terminal.py`. Each package imports only
+those above it:
+
+- `config` has the user's options, and the `TrainSpec` into which they are resolved.
+- `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
+- `models` finds, checks and stores base models.
+- `data` turns a dataset into token sequences.
+- `engine` computes one training step: `engine.step.train_step`.
+- `output` writes and reads result folders.
+- `evaluation` generates answers, and has the metrics, the progress and the trackers.
+- `planning` resolves the options for a model, its data and a machine.
+"""

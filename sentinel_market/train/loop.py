@@ -1,8 +1,4 @@
-"""Trains a job in this process, and resumes it after a crash. `LocalClient` uses this module.
-
-A local run has nobody to distrust, so it has no chain, no verifier and no price. It calls the functions of
-`engine.step` as a worker and a verifier do, so in the same compute class it gives the bits of a network.
-"""
+"""The training loop: it trains all stages of a run in this process, saves checkpoints, and resumes after a crash."""
 
 from __future__ import annotations
 
@@ -19,32 +15,28 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from sentinel_market.node import rank
-from sentinel_market.node.memory import local_run_memory
-from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
-from sentinel_market.submitter.progress import JobProgress, add_rewards
-from sentinel_market.submitter.pull import prepare_base, write_files
-from sentinel_market.submitter.quoting.quote import Quote, with_base_digest
-from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, LocalRecord, ResultReceipt, read_receipt
-from sentinel_market.submitter.records import HeldOutPoint
 from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.compute.device import require_device
+from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
-from sentinel_market.train.config.options import Options, given_or
-from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.config.spec import ComputeClass, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.placement import make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation, require_implementation
 from sentinel_market.train.engine.step import evaluate, step_loss, train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_losses, add_rewards
 from sentinel_market.train.evaluation.rewards import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
-from sentinel_market.train.output.folder import staging_folder
+from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result
+from sentinel_market.train.output.record import BEST_FOLDER, HeldOutPoint, RunRecord, RunSources, read_record
 from sentinel_market.train.output.store import read_verified_file
+from sentinel_market.train.planning.local import LocalPlan, list_local_plans
+from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError
 from sentinel_market.utils.files import write_atomically
 
 log = logging.getLogger(__name__)
@@ -52,24 +44,18 @@ log = logging.getLogger(__name__)
 _SAVE_SECONDS: Final = 60
 _TRAINING_PER_SAVING: Final = 50
 """Between two saves, a run trains for `_SAVE_SECONDS`, and at least this many times as long as a save takes."""
-_MARKET_OPTIONS: Final = (
-    *("budget", "opening_price", "highest_price", "verifier_price", "auction_seconds", "stake", "deadline_hours"),
-    *("audit", "num_audits", "num_verifiers", "threshold", "keep_history", "checkpoint_steps"),
-    *("round_steps", "round_seconds", "step_seconds", "timeout_seconds"),
-)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunState:
-    """What a run has done so far.
+    """The saved progress of a run.
 
     Attributes:
-        spec: Its job file.
         losses: The training loss of each step, in nats.
         checkpoint: The digest of the manifest of the checkpoint after those steps.
     """
 
-    spec: JobSpec
+    spec: TrainSpec
     losses: tuple[float, ...]
     held_out: tuple[HeldOutPoint, ...]
     checkpoint: str
@@ -91,7 +77,7 @@ class SavedRun:
     folder: Path
 
     def save(self, state: RunState, blobs: Sequence[bytes]) -> None:
-        """Replace what was saved. The state is written last, so a crash leaves a complete checkpoint."""
+        """Replace the saved state. The state is written last, so a crash leaves a complete checkpoint."""
         for blob in blobs:
             write_atomically(self.folder / digest_blob(blob), blob)
         write_atomically(self.folder / "state.json", _STATE_FILE.dump_json(state))
@@ -115,7 +101,7 @@ class SavedRun:
         return [] if None in blobs else [blob for blob in blobs if blob]
 
     def delete(self) -> None:
-        """Make the next run of the same job start from the beginning."""
+        """Delete the state, so that the same run starts from the beginning."""
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def _list_blobs(self, checkpoint: str) -> tuple[str, ...]:
@@ -138,50 +124,34 @@ class _Trained:
 
 
 class LocalRun:
-    """One job in this process. Creating it downloads and builds the model, and loads what an earlier run has saved.
+    """A run in this process. Creating it downloads and builds the model, and loads a saved checkpoint. Close it.
 
     Args:
-        runs_folder: Where runs save their checkpoints.
-        cleanup: The caller closes this stack to release the lock against a second run of the same job.
+        runs_folder: The folder in which runs save their checkpoints.
 
     Raises:
-        ConfigError: Another process runs the same job, or the model does not fit in the free memory.
+        ConfigError: Another process has the same run in progress, or the model does not fit in the free memory.
     """
 
-    def __init__(self, quote: Quote, runs_folder: Path, cleanup: ExitStack) -> None:
-        self._saved = _find_saved_run(quote.spec, runs_folder)
-        _lock_folder(self._saved.folder.parent, cleanup)
-        self.spec = spec = with_base_digest(quote)
-        self._source = quote.source
-        self._config = training_config(spec)
-        self._corpus = read_corpus(spec, quote.data)
-        require_base_model(spec.model)
-        self._stages = _build_stages(spec, quote)
-
-        self.held_out: tuple[HeldOutPoint, ...] = ()
-        losses: tuple[float, ...] = ()
-        blobs: Sequence[bytes] = quote.start_blobs
-        state = _read_own_state(self._saved, spec)
-        if state is not None and (saved_blobs := self._saved.read_blobs(state.checkpoint)):
-            blobs, losses, self.held_out = saved_blobs, state.losses, state.held_out
-            if state.spec.compute_class.id != spec.compute_class.id:
-                log.warning(
-                    "The run began in another compute class (%s), so its bits will differ from an uninterrupted run's.",
-                    state.spec.compute_class,
-                )
-        elif self._saved.folder.exists():
-            log.warning(
-                "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
-                self._saved.folder,
-            )
-        self._trained = _Trained([self._load_checkpoint(stage, blobs) for stage in self._stages], losses)
+    def __init__(self, plan: LocalPlan, runs_folder: Path) -> None:
+        self._saved = _find_saved_run(plan.spec, runs_folder)
+        with ExitStack() as cleanup:
+            _lock_folder(self._saved.folder.parent, cleanup)
+            self.spec = spec = with_base_digest(plan.spec, plan.source)
+            self._source = plan.source
+            self._config = training_config(spec)
+            self._corpus = read_corpus(spec, plan.data)
+            require_base_model(spec.model)
+            self._stages = _build_stages(spec, plan)
+            self._trained, self.held_out = self._restore(plan.start_blobs)
+            self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
         self._has_diverged = False
 
     @property
     def steps(self) -> int:
-        """The steps of this job that are done."""
+        """The steps of this run that are done."""
         return len(self._trained.losses)
 
     @property
@@ -194,47 +164,33 @@ class LocalRun:
         """Whether all steps are done."""
         return self.steps == self.spec.training.steps
 
-    def train(self) -> Iterator[None]:
-        """Train the remaining steps, and yield after each step and each held-out loss. Raises NonFiniteError."""
-        training = self.spec.training
+    def train(self) -> Iterator[TrainProgress]:
+        """Train the remaining steps, and yield the progress before the first and after each.
+
+        Raises:
+            DivergedError: A step gave NaN or Inf. `write_result` still writes the steps before it.
+        """
+        pace = PaceEstimator()
         if self.steps == 0 and not self.held_out:
             self._evaluate(self._trained.to_blobs())
-        yield
+        yield pace.add_time_left(self._read_progress())
         while not self.is_finished:
             try:
                 self._train_step()
             except NonFiniteError:
                 self._has_diverged = True
-                raise
-            is_evaluated = self.steps % training.eval_steps == 0 or self.is_finished
+                raise DivergedError(
+                    f"training diverged to NaN or Inf in step {self.spec.start.steps + self.steps + 1}; "
+                    "start again with a lower --learning-rate"
+                ) from None
+            is_evaluated = self.steps % self.spec.training.eval_steps == 0 or self.is_finished
             if is_evaluated or time.monotonic() >= self._save_at:
                 self._save(is_evaluated=is_evaluated)
-            yield
-        self.free_model()
+            yield pace.add_time_left(self._read_progress())
+        self._free_model()
 
-    def free_model(self) -> None:
-        """Give the model's memory back. The result can still be written."""
-        if self._stages:
-            self._stages = []
-            gc.collect()  # Their modules are reference cycles.
-
-    def read_progress(self) -> JobProgress:
-        """Return the progress, without `seconds_left`."""
-        steps_before = self.spec.start.steps
-        progress = JobProgress(
-            steps=steps_before + self.spec.training.steps,
-            step=steps_before + self.steps,
-            recorded=steps_before + self.steps,
-            loss=self._trained.losses[-1] if self.steps else None,
-            held_out=tuple((steps_before + point.steps, point.loss) for point in self.held_out),
-            accuracy=tuple(
-                (steps_before + point.steps, point.accuracy) for point in self.held_out if point.accuracy is not None
-            ),
-        )
-        return add_rewards(progress, self.spec, self.losses, self._sample)
-
-    def write_result(self, folder: Path, *, merge: bool) -> ResultReceipt:
-        """Write the newest checkpoint as a result. If the run cannot go on, this also deletes what it has saved.
+    def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
+        """Write the newest checkpoint as a result. If the run cannot go on, this also deletes its saved state.
 
         Raises:
             ConfigError: No step is done, or the folder cannot be written.
@@ -246,12 +202,45 @@ class LocalRun:
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
         with staging_folder(folder) as staging:
             best_steps = self._write_best(staging / BEST_FOLDER, state, source=source, base_folder=base_folder)
-            record = LocalRecord(steps=self.steps, checkpoint=state.checkpoint, best_steps=best_steps)
-            receipt = _make_receipt(state, record, source, merged=merge and self.spec.model.method == "lora")
-            _write_checkpoint(staging, receipt, state, blobs=blobs, base_folder=base_folder)
+            changes = {"best_steps": best_steps, "merged": merge and self.spec.model.method == "lora"}
+            record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
+            _write_checkpoint(staging, record, state, blobs=blobs, base_folder=base_folder)
         if self.is_finished or self._has_diverged:
             self._saved.delete()
-        return read_receipt(folder)
+        return read_record(folder)
+
+    def close(self) -> None:
+        """Free the model, and release the lock. The last saved checkpoint stays."""
+        self._free_model()
+        self._cleanup.close()
+
+    def _free_model(self) -> None:
+        if self._stages:
+            self._stages = []
+            gc.collect()  # Their modules are reference cycles.
+
+    def _read_progress(self) -> TrainProgress:
+        before, losses = self.spec.start.steps, self.losses
+        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + self.steps)
+        return add_rewards(add_losses(progress, self.spec, losses, self.held_out), self.spec, losses, self._sample)
+
+    def _restore(self, start_blobs: Sequence[bytes]) -> tuple[_Trained, tuple[HeldOutPoint, ...]]:
+        """Return the state and the held-out losses that an interrupted run has saved, or else those of the start."""
+        state = _read_own_state(self._saved, self.spec)
+        if state is not None and (blobs := self._saved.read_blobs(state.checkpoint)):
+            if state.spec.compute_class.id != self.spec.compute_class.id:
+                log.warning(
+                    "The run began with another device, library or number of threads, so its last bits will differ "
+                    "from an uninterrupted run's."
+                )
+            trained = _Trained([self._load_checkpoint(stage, blobs) for stage in self._stages], state.losses)
+            return trained, state.held_out
+        if self._saved.folder.exists():
+            log.warning(
+                "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
+                self._saved.folder,
+            )
+        return _Trained([self._load_checkpoint(stage, start_blobs) for stage in self._stages]), ()
 
     def _load_checkpoint(self, stage: StageModel, blobs: Sequence[bytes]) -> Checkpoint:
         if not blobs:
@@ -296,100 +285,77 @@ class LocalRun:
         checkpoint = digest_blob(blobs[-1])
         return RunState(spec=self.spec, losses=self._trained.losses, held_out=self.held_out, checkpoint=checkpoint)
 
-    def _write_best(self, folder: Path, state: RunState, *, source: JobSources, base_folder: Path) -> int | None:
+    def _write_best(self, folder: Path, state: RunState, *, source: RunSources, base_folder: Path) -> int | None:
         """Write the best checkpoint and return its steps, unless it is the newest or worse than the first."""
         best = state.best
         if best is None or best.steps == self.steps:
             return None
         if state.held_out[0].loss < best.loss or not (blobs := self._saved.read_blobs(best.checkpoint)):
             return None
-        receipt = _make_receipt(state, LocalRecord(steps=best.steps, checkpoint=best.checkpoint), source)
-        _write_checkpoint(folder, receipt, state, blobs=blobs, base_folder=base_folder)
+        record = _make_record(state, best.steps, best.checkpoint, source=source)
+        _write_checkpoint(folder, record, state, blobs=blobs, base_folder=base_folder)
         return best.steps
 
 
-def _build_stages(spec: JobSpec, quote: Quote) -> list[StageModel]:
-    """Build all stages on the device. They stream their layers if the free or the quoted memory requires it."""
-    device, num_stages = quote.options.local_device, spec.parallelism.stages
-    quoted = local_run_memory(spec, quote.workload.machines).gpu_bytes
-    if spec.compute_class.kind == "portable":
-        with class_settings(spec.compute_class.threads):
-            enter_implementation(device, require_implementation(device))
-    # A verifier's estimate is the one that counts all stages.
-    role: rank.Role = "worker" if num_stages == 1 else "verifier"
-    group = rank.require_memory(spec, device, role=role, max_device_bytes=quoted).group
+def _build_stages(spec: TrainSpec, plan: LocalPlan) -> list[StageModel]:
+    """Build all stages on the device. They stream their layers if the free or the planned memory requires it."""
+    device = plan.device
     with class_settings(spec.compute_class.threads):
-        return [rank.make_stage(spec, stage, device, group=group) for stage in range(num_stages)]
+        if spec.compute_class.kind == "portable":
+            enter_implementation(device, require_implementation(device))
+        plans = list_local_plans(spec, on_gpu=not is_cpu(device))
+        group = require_free_memory(plans, device, max_device_bytes=plan.memory.device_bytes).group
+        return [make_stage(spec, stage, device, group=group) for stage in range(spec.parallelism.stages)]
 
 
-def _make_receipt(state: RunState, record: LocalRecord, source: JobSources, *, merged: bool = False) -> ResultReceipt:
-    return ResultReceipt(
+def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:
+    return RunRecord(
         spec=state.spec,
         source=source,
-        local=record,
+        end=state.spec.checkpoint_after([steps], checkpoint),
         first_loss=state.losses[0],
-        last_loss=state.losses[record.steps - 1],
-        held_out=tuple(point for point in state.held_out if point.steps <= record.steps),
-        merged=merged,
+        last_loss=state.losses[steps - 1],
+        held_out=tuple(point for point in state.held_out if point.steps <= steps),
     )
 
 
 def _write_checkpoint(
-    folder: Path, receipt: ResultReceipt, state: RunState, *, blobs: Sequence[bytes], base_folder: Path
+    folder: Path, record: RunRecord, state: RunState, *, blobs: Sequence[bytes], base_folder: Path
 ) -> None:
     for blob in blobs:
         write_blob(folder, blob)
-    write_files(folder, receipt, dict(enumerate(state.losses[: receipt.steps])), base_folder=base_folder)
+    write_result(folder, record, dict(enumerate(state.losses[: record.steps])), base_folder=base_folder)
 
 
-def make_local_options(options: Options) -> tuple[Options, tuple[str, ...]]:
-    """Return the options without those of a market, and a note that names them if there were any.
-
-    Raises:
-        ConfigError: An option needs other machines, or the device does not work.
-    """
-    way_out = "remove that option, or start a network with `sentinel network up`"
-    if options.verifiers or given_or(options.num_verifiers, 1) > 1 or options.allowed_workers:
-        raise ConfigError(f"a local run has no verifiers and no workers to choose; {way_out}")
-    if given_or(options.replicas, 1) > 1:
-        raise ConfigError(f"replicas is {options.replicas}, and a local run is one process; {way_out}")
-    require_device(options.local_device)
-    unused = [name for name in _MARKET_OPTIONS if getattr(options, name) is not None]
-    notes = (f"These options have no effect in a local run: {', '.join(unused)}.",) if unused else ()
-    return replace(options, replicas=1, **dict.fromkeys(unused)), notes  # type: ignore[arg-type]
-
-
-def resume_if_interrupted(quote: Quote, runs_folder: Path) -> Quote:
-    """Return the quote with a note if the same run was interrupted. It keeps the microbatches, which decide bits."""
-    saved = _find_saved_run(quote.spec, runs_folder)
-    if not saved.folder.exists() or (state := _read_own_state(saved, with_base_digest(quote))) is None:
-        return quote
-    microbatch_size = quote.options.microbatch_size or state.spec.training.microbatch_size
-    spec = replace(quote.spec, training=replace(quote.spec.training, microbatch_size=microbatch_size))
-    note = (
+def resume_if_interrupted(plan: LocalPlan, runs_folder: Path) -> LocalPlan:
+    """Return the plan with a warning if the same run was interrupted. It keeps the microbatches, which decide bits."""
+    saved = _find_saved_run(plan.spec, runs_folder)
+    if not saved.folder.exists() or (state := _read_own_state(saved, with_base_digest(plan.spec, plan.source))) is None:
+        return plan
+    microbatch_size = plan.request.options.microbatch_size or state.spec.training.microbatch_size
+    spec = replace(plan.spec, training=replace(plan.spec.training, microbatch_size=microbatch_size))
+    warning = (
         f"This run was interrupted, and resumes after step {spec.start.steps + len(state.losses):,}. "
         f"To start it from the beginning, delete {saved.folder}."
     )
-    return replace(quote, spec=spec, notes=(*quote.notes, note))
+    return replace(plan, spec=spec, warnings=(*plan.warnings, warning))
 
 
-def _find_saved_run(spec: JobSpec, runs_folder: Path) -> SavedRun:
+def _find_saved_run(spec: TrainSpec, runs_folder: Path) -> SavedRun:
     """Return where a run saves its checkpoints. Repeating a command gives the same place.
 
-    The microbatch size and the rounds do not count, because they depend on the machine's load. Nor does the compute
-    class, so a run can resume after an upgrade or with other threads.
+    The microbatch size does not count, because it depends on the machine's load. Nor does the compute class, so a run
+    can resume after an upgrade or with other threads.
     """
     stable_spec = replace(
         spec,
         training=replace(spec.training, microbatch_size=1),
-        rounds=RoundsSection(steps=1),
-        verification=VerificationSection(),
         compute_class=ComputeClass(id="0" * 64, name="any", kind="cpu"),
     )
     return SavedRun(runs_folder / f"{spec.name}-{stable_spec.digest()[:16]}" / "checkpoint")
 
 
-def _read_own_state(saved: SavedRun, spec: JobSpec) -> RunState | None:
+def _read_own_state(saved: SavedRun, spec: TrainSpec) -> RunState | None:
     """Return the saved state, unless the weights in the base model's folder have changed since."""
     state = saved.read_state()
     return state if state is not None and state.spec.model.digest == spec.model.digest else None
@@ -402,4 +368,6 @@ def _lock_folder(folder: Path, cleanup: ExitStack) -> None:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise ConfigError(f"another process is running the same job in {folder}; wait for it, or stop it") from None
+        raise ConfigError(
+            f"another process has the same run in progress in {folder}; wait for it, or stop it"
+        ) from None

@@ -18,6 +18,7 @@ SentinelError                       1
     StoppedError                    1
     DeviceError                     1
     FatalError                      4
+        DivergedError
         ProtocolMismatchError
 """
 
@@ -111,6 +112,10 @@ class FatalError(SentinelError):
     """The program cannot go on. Money and finished work are safe."""
 
     exit_code = 4
+
+
+class DivergedError(FatalError):
+    """Training gave NaN or Inf. With the same settings it would do so again."""
 
 
 class ProtocolMismatchError(FatalError):

@@ -112,6 +112,16 @@ class Settings:
     debug: bool = False
 
     @property
+    def data_dir(self) -> Path:
+        """The folder with copies of tokenized data and of job files."""
+        return self.home / "jobs"
+
+    @property
+    def runs_dir(self) -> Path:
+        """The folder with the checkpoints of unfinished local runs."""
+        return self.home / "runs"
+
+    @property
     def keys_dir(self) -> Path:
         """The folder of the keystores."""
         return self.home / "keys"

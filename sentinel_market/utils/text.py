@@ -48,3 +48,8 @@ def format_speed(flops: float) -> str:
 def short_address(address: str) -> str:
     """Return the start of an address, which is enough to tell the participants of a job apart."""
     return address[:8]
+
+
+def format_count(number: int, noun: str) -> str:
+    """Return a phrase such as "1 step" or "1,200 steps"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
-from sentinel_market.node.rank import make_stage
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.graders import Grader
@@ -22,6 +21,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.checks import require_trainable_job
 from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.train.engine.inputs import held_out_batch, job_batch, training_config
+from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.models.initialization import seeded_normals

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from sentinel_market.network.manifest import Manifest
 from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import measure_native_flops, measure_portable_flops
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.self_test import run_self_test
+from sentinel_market.train.planning.speed import measure_native_flops, measure_portable_flops
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_speed
 

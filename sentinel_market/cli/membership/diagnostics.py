@@ -124,7 +124,7 @@ def _check_network(chain: ChainClient) -> Iterator[Check]:
 def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
     """Check that a job is open, and that this machine has the compute class, the memory and the disk space for it."""
     # These import torch, which no other check needs.
-    from sentinel_market.train.engine.memory import group_sizes, verifier_bytes, worker_bytes
+    from sentinel_market.train.engine.memory import group_sizes, replay_bytes, stage_bytes
     from sentinel_market.train.models.base_model import missing_disk_bytes
     from sentinel_market.train.models.store import store_folder
 
@@ -141,7 +141,7 @@ def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
     yield _check_class(spec.compute_class)
     memory = free_memory()
     fix = "end other programs, raise the container's limit, or choose a smaller job"
-    for role, estimate in (("worker", worker_bytes), ("verifier", verifier_bytes)):
+    for role, estimate in (("worker", stage_bytes), ("verifier", replay_bytes)):
         needed = min(estimate(spec, group) for group in group_sizes(spec))
         yield _check_bytes(f"memory of a {role}", memory, needed=needed, fix=fix)
     fix = "make room, or set XDG_CACHE_HOME to a folder on another disk"

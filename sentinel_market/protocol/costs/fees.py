@@ -18,9 +18,10 @@ from sentinel_market.protocol.costs.storage import (
     count_records,
     plan_storage,
 )
-from sentinel_market.protocol.costs.workload import download_bytes, stored_base_bytes
+from sentinel_market.protocol.costs.workload import download_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.rounds import max_unrecorded_steps
+from sentinel_market.train.planning.workload import stored_base_bytes
 
 # The gas of `Market.closeRound`, rounded up: once, for each paid slot, and for each verifier.
 _RECORD_GAS: Final = 130_000

@@ -1,33 +1,19 @@
-"""The machines of a job, and what is assumed of a machine beyond what it measures."""
+"""Assumptions about a machine that it does not measure: its downlink and its usual price."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.listing import MAX_RATE, Machine
+from sentinel_market.protocol.listing import Machine
+from sentinel_market.train.config.hardware import MAX_RATE
 from sentinel_market.utils.amounts import parse_amount
 
-CPU_SLOWDOWN_IN_16_BITS: Final = 10
 _DOWNLINK_PER_UPLINK: Final = 5
 _HOURLY_PRICE_OF_CPU: Final = "0.10"
 _HOURLY_PRICE_BY_GPU_GIB: Final = {8: "0.20", 24: "0.75", 80: "2.60"}
 """These assume a currency whose unit is about one US dollar."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class JobMachines:
-    """The slowest worker and the slowest verifier of a job.
-
-    Attributes:
-        local: Whether all parties run on this machine. Then they share the memory of `worker`.
-    """
-
-    local: bool
-    worker: Machine
-    verifier: Machine
 
 
 def slowest_machine(machines: Sequence[Machine], spec: JobSpec) -> Machine:

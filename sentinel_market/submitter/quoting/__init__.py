@@ -1,10 +1,7 @@
-"""Turns a model, data and options into a quote: a job file, its terms, and estimates of time and price.
+"""Plans a prepared run for the machines that are online, and prices it. Start at `quote.make_quote`.
 
-Start with `quote.make_quote`, which goes through these steps:
-
-1. `data` tokenizes the examples.
-2. `planner` chooses the compute class, the stages and the machines, among those that are listed (`bids`) or for this
-   one (`local`). For each candidate, `hyperparameters` fills in the job file.
-3. `pricing` sets the prices, the fees, the stake and the deadline.
-4. `summary` writes the text that the submitter reads.
+1. `planner` chooses the compute class, the stages and the machines among the `bids` and the `verifiers`. For each
+   candidate, `links` adapts the trainer's defaults to its links, and `rounds` adds the rounds and audits.
+2. `pricing` sets the prices, the fees, the stake and the deadline.
+3. `summary` writes the text that the submitter reads.
 """

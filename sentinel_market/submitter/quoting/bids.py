@@ -1,4 +1,4 @@
-"""Predicts which of the listed workers and verifiers would take a job, and at what price. All functions are pure.
+"""Predicts which of the listed workers and verifiers would take a job, and their prices. All functions are pure.
 
 A *bid* is the lowest price of a step, in base units, for which a machine serves the job. It follows from the machine's
 listing, which nobody verifies.
@@ -12,24 +12,17 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from sentinel_market.node import estimates
-from sentinel_market.node.memory import MemoryNeed, verifier_memory, worker_memory
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.hardware import JobMachines
-from sentinel_market.protocol.costs.workload import stored_base_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
-from sentinel_market.train.config.options import NATIVE, PORTABLE, Options
+from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.engine.placement import choose_memory_plan
+from sentinel_market.train.planning.fitting import Obstacle, find_memory_shortage
+from sentinel_market.train.planning.workload import stored_base_bytes
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _MAX_CANDIDATES: Final = 3
-
-
-class Obstacle(NamedTuple):
-    """Why a machine cannot take a job, and what the submitter can do about it."""
-
-    reason: str
-    way_out: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,7 +71,7 @@ class Bids:
     Attributes:
         needed: How many of them the job needs.
         bids: In the order in which they are expected to get the job.
-        rejections: The number of the other machines, by what keeps them out.
+        rejections: The number of the other machines, by their obstacle.
     """
 
     role: ListedRole
@@ -113,23 +106,13 @@ class Bids:
         return replace(self, bids=remaining, rejections=rejections)
 
     def describe_shortage(self) -> Obstacle:
-        """Return why there are too few, with the way out of the most common obstacle."""
+        """Describe the shortage, with the way out of the most common obstacle."""
         needs = f"a {self.role}" if self.needed == 1 else f"{self.needed} {self.role}s"
         problem = f"the job needs {needs}, and {len(self.bids) or 'none'} of those online could take it"
         if not (common := self.rejections.most_common(3)):
             return Obstacle(problem, "try again later, or ask for fewer")
         reasons = ", ".join(f"{obstacle.reason}: {count}" for obstacle, count in common)
         return Obstacle(f"{problem} ({reasons})", common[0][0].way_out)
-
-
-def is_requested(compute_class: ComputeClass, options: Options) -> bool:
-    """Return whether the option `compute_class` allows this class."""
-    request = options.compute_class
-    if request is None:
-        return True
-    if request in (NATIVE, PORTABLE):
-        return (compute_class.kind == "portable") == (request == PORTABLE)
-    return compute_class.id.startswith(request.lower()) or request in (compute_class.name, str(compute_class))
 
 
 def candidate_machines(compute_class: ComputeClass, options: Options, online: OnlineListings) -> list[Machine]:
@@ -183,24 +166,10 @@ def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_p
     )
 
 
-def find_memory_shortage(spec: JobSpec, need: MemoryNeed, machine: Machine) -> Obstacle | None:
-    """Return the kind of memory of which a machine has too little, or None if the need fits."""
-    smaller = "--lora-rank" if spec.model.method == "lora" else "--batch-size"
-    if spec.training.microbatch_size > 1:
-        smaller = "--microbatch-size"
-    lora = "--method lora, " if spec.model.method == "full" and spec.model.is_pretrained else ""
-    way_out = f"use {lora}a smaller --seq-len or {smaller}, or a smaller model"
-    if need.gpu_bytes > machine.gpu_bytes:
-        return Obstacle(f"less than {format_gigabytes(need.gpu_bytes)} of free GPU memory", way_out)
-    if need.host_bytes > machine.host_bytes:
-        return Obstacle(f"less than {format_gigabytes(need.host_bytes)} of free main memory", way_out)
-    return None
-
-
 def _find_exclusion(
     listing: Listing, compute_class: ComputeClass, options: Options, online: OnlineListings
 ) -> Obstacle | None:
-    """Return why the job excludes a machine or the machine excludes the model, or None if neither does."""
+    """Return an obstacle if the job excludes a machine, or the machine excludes the model."""
     allowed = options.allowed_workers if listing.role == "worker" else ()
     if allowed and listing.account.lower() not in map(str.lower, allowed):
         return Obstacle("not among --allow-workers", "allow a worker that is online")
@@ -217,10 +186,9 @@ def _find_exclusion(
 
 
 def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
-    """Return what a machine lacks for the job, or None."""
+    """Return an obstacle if a machine lacks the memory, the disk or the speed for the job."""
     machine, is_worker = listing.machine, listing.role == "worker"
-    machines = JobMachines(local=False, worker=machine, verifier=machine)
-    need = worker_memory(spec, machines) if is_worker else verifier_memory(spec, machines)
+    need = choose_memory_plan(estimates.memory_plans(spec, machine, listing.role))
     if shortage := find_memory_shortage(spec, need, machine):
         return shortage
     model = spec.model
@@ -229,7 +197,7 @@ def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
         nf4 = "--quantization nf4, or " if model.method == "lora" and model.quantization == "none" else ""
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", f"use {nf4}a smaller model")
     if is_worker and not estimates.is_fast_enough(spec, machine):
-        return Obstacle("too slow", "set a longer step_seconds in --config")
+        return Obstacle("too slow", "use a longer --step-seconds")
     if not is_worker and not estimates.can_audit_in_time(spec, machine):
         audit_seconds = estimates.workload_on(spec, machine).audit_seconds(spec.training.batch_size)
         return Obstacle(

@@ -18,19 +18,16 @@ from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.costs.hardware import usual_hourly_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms, coordinator_fee
-from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.protocol.signing import parse_address
-from sentinel_market.submitter.quoting.bids import Bids, Obstacle, verifier_price, worker_price
+from sentinel_market.submitter.options import MAX_VERIFIERS, Options
+from sentinel_market.submitter.quoting.bids import Bids, verifier_price, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
-from sentinel_market.train.config.options import Options, given_or
+from sentinel_market.train.config.options import given_or
+from sentinel_market.train.planning.fitting import Obstacle
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 
-_LOCAL_FLOPS_PER_UNIT: Final = 10**14
-"""A local run pays one unit of test money for this many FLOPs. That is not a real price."""
-_MIN_LOCAL_STEP_FLOPS: Final = 10**11
 _PLAUSIBLE_FACTOR: Final = 10
-_MAX_VERIFIERS: Final = 7
 _BPS: Final = 10_000
 _HOUR: Final = 3600
 _AUCTION_SECONDS: Final = 600
@@ -39,7 +36,7 @@ _POSTING_SECONDS: Final = 600
 
 
 class _AskedPrices(NamedTuple):
-    """What the expected workers and each verifier ask for a step, and each verifier for the start."""
+    """The asking prices of a step for the expected workers and for each verifier, and each verifier's start fee."""
 
     worker: int
     verifier: int
@@ -49,27 +46,23 @@ class _AskedPrices(NamedTuple):
 def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
     """Return the terms for `terms_to_post`. Their deadline counts from the posting.
 
-    Without a network, the zero address stands for each verifier. The auction opens at the price of the expected
-    workers. It ends at twice that, or where half of the workers with a plausible price would claim.
+    The auction opens at the price of the expected workers. It ends at twice that, or where half of the workers with a
+    plausible price would claim.
 
     Raises:
         ConfigError: An option is malformed, or outside the bounds of the network.
     """
     spec = plan.spec
-    verifiers = plan.verifier_accounts or (ZERO_ADDRESS,) * count_verifiers(options)
+    verifiers = plan.verifier_accounts
     price, asked_verifier_price, start_fee = _asked_prices(plan, options, rules)
-    ceiling = price
-    if plan.workers is not None and plan.verifiers is not None:
-        plausible = plausible_prices(spec, plan.verifiers)
-        prices = [bid.price for bid in plan.workers.bids if bid.price in plausible]
-        ceiling = max(2 * price, statistics.median_high(prices or [0]))
-    stake = given_or(plan.stake, _choose_stake(spec, options, rules, price=0))
+    plausible = plausible_prices(spec, plan.verifiers)
+    prices = [bid.price for bid in plan.workers.bids if bid.price in plausible]
+    ceiling = max(2 * price, statistics.median_high(prices or [0]))
     opening_price, highest_price = _choose_auction(options, price, min(ceiling, rules.bounds.max_price))
 
     max_duration = rules.bounds.max_duration
     default_duration = min(max_duration, max(24 * _HOUR, 10 * plan.seconds))
     duration = math.ceil(default_duration if options.deadline_hours is None else options.deadline_hours * _HOUR)
-    default_auction_seconds = 0 if rules.local else min(_AUCTION_SECONDS, max_duration)
     terms = Terms(
         job_file="",
         stages=spec.parallelism.stages,
@@ -77,20 +70,20 @@ def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
         steps=spec.training.steps,
         threshold=given_or(options.threshold, len(verifiers) // 2 + 1),
         deadline=duration,
-        auction_period=given_or(options.auction_seconds, default_auction_seconds),
+        auction_period=given_or(options.auction_seconds, min(_AUCTION_SECONDS, max_duration)),
         verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
         opening_price=opening_price,
         highest_price=highest_price,
         start_fee=start_fee,
         storage_fee=fees.storage_fee(spec, len(verifiers), duration + _POSTING_SECONDS, rules.storage_price),
-        stake=stake,
+        stake=plan.stake,
         deposit=rules.min_deposit,
         verifiers=verifiers,
         allowed_workers=parse_accounts("allowed_workers", options.allowed_workers),
     )
     terms = _fit_budget(terms, options, rules.fee_bps)
     if options.stake is None:
-        terms = replace(terms, stake=min(stake, _max_stake(terms, rules)))
+        terms = replace(terms, stake=min(plan.stake, _max_stake(terms, rules)))
     _require_within_bounds(terms, rules)
     return with_deposit(terms, spec, rules)
 
@@ -109,7 +102,7 @@ def with_deposit(terms: Terms, spec: JobSpec, rules: NetworkRules) -> Terms:
 
 
 def expected_cost(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
-    """Return what the workers and the verifiers ask for a whole job, with the coordinator's fee on that pay."""
+    """Return the asking price of a whole job, with the coordinator's fee on that pay."""
     asked = _asked_prices(plan, options, rules)
     num_verifiers = count_verifiers(options)
     step_pay = asked.worker * plan.spec.parallelism.stages + asked.verifier * num_verifiers
@@ -131,8 +124,6 @@ def count_verifiers(options: Options) -> int:
 def _asked_prices(plan: JobPlan, options: Options, rules: NetworkRules) -> _AskedPrices:
     """All workers are paid alike, and so are all verifiers. So the most expensive of each count."""
     spec, num_verifiers = plan.spec, count_verifiers(options)
-    if plan.workers is None or plan.verifiers is None:
-        return _local_prices(plan, num_verifiers, rules.gas_price)
     workers = [bid.listing for bid in plan.workers.expected]
     verifiers = [bid.listing for bid in plan.verifiers.expected]
     hourly_price = max(listing.hourly_price for listing in verifiers)
@@ -140,20 +131,6 @@ def _asked_prices(plan: JobPlan, options: Options, rules: NetworkRules) -> _Aske
         worker=max(worker_price(spec, listing) for listing in workers),
         verifier=max(verifier_price(spec, listing, num_verifiers, gas_price=rules.gas_price) for listing in verifiers),
         start_fee=fees.min_start_fee(spec, num_verifiers, rules.gas_price, hourly_price=hourly_price),
-    )
-
-
-def _local_prices(plan: JobPlan, num_verifiers: int, gas_price: int) -> _AskedPrices:
-    """Return prices by FLOPs, so that they do not depend on how busy this machine is."""
-    spec, workload = plan.spec, plan.workload
-    flops = max(_MIN_LOCAL_STEP_FLOPS, spec.training.batch_size * workload.num_passes * workload.forward_flops)
-    price = flops * parse_amount("1") // _LOCAL_FLOPS_PER_UNIT
-    verifier_percent = math.ceil(100 * (audited_share(spec) + estimates.VERIFIER_PRESENCE))
-    gas = fees.min_verifier_price(spec, num_verifiers, gas_price, hourly_price=0, busy_seconds=0)
-    return _AskedPrices(
-        worker=price // spec.parallelism.stages,
-        verifier=price * verifier_percent // 100 + gas,
-        start_fee=fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=usual_hourly_price(0)),
     )
 
 
@@ -190,7 +167,7 @@ def affordable_workers(workers: Bids, spec: JobSpec, options: Options, *, rules:
         workers = workers.without(lambda bid: bid.price > highest, obstacle)
     # The median keeps one false listing from setting the stake.
     stake = _choose_stake(spec, options, rules, price=statistics.median_low([bid.price for bid in workers.bids] or [0]))
-    obstacle = Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "set a lower stake in --config")
+    obstacle = Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "use a lower --stake")
     return workers.without(lambda bid: bid.listing.max_stake < stake, obstacle), stake
 
 
@@ -206,20 +183,20 @@ def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
 
 
 def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
-    """Return what all steps cost at a price, with verifiers and fees. At the highest price this is the budget."""
+    """Return the cost of all steps at a price, with verifiers and fees. At the highest price this is the budget."""
     verifier_pay = terms.verifier_price * terms.steps + terms.start_fee
     pay = price * terms.stages * terms.steps + verifier_pay * len(terms.verifiers)
     return pay + coordinator_fee(pay, fee_bps) + terms.storage_fee
 
 
 def _max_stake(terms: Terms, rules: NetworkRules) -> int:
-    """Return the most stake that the contract lets a slot reserve: what it can earn, above the network's minimum."""
+    """Return the most stake that the contract lets a slot reserve: its possible pay, above the network's minimum."""
     slot_pay = terms.highest_price * math.ceil(terms.steps / terms.replicas)
     return min(rules.bounds.max_stake, max(rules.min_stake, slot_pay))
 
 
 def _choose_stake(spec: JobSpec, options: Options, rules: NetworkRules, *, price: int) -> int:
-    """Return the stake of a slot. By default it is what the slot earns at `price`, within the network's bounds."""
+    """Return the stake of a slot. By default it is the slot's pay at `price`, within the network's bounds."""
     earnings = price * spec.training.steps // spec.parallelism.replicas
     return given_or(_parse_amount_option(options, "stake"), max(rules.min_stake, min(rules.bounds.max_stake, earnings)))
 
@@ -253,7 +230,7 @@ def _require_within_bounds(terms: Terms, rules: NetworkRules) -> None:
         "stages": (terms.stages, 1, bounds.max_stages),
         "replicas": (terms.replicas, 1, bounds.max_slots // terms.stages),
         "steps": (terms.steps, 1, bounds.max_steps),
-        "the number of verifiers": (num_verifiers, 1, _MAX_VERIFIERS),
+        "the number of verifiers": (num_verifiers, 1, MAX_VERIFIERS),
         "threshold": (terms.threshold, num_verifiers // 2 + 1, num_verifiers),
         "the number of allowed workers": (len(terms.allowed_workers), 0, bounds.max_allowed_workers),
         "the deadline in seconds": (terms.deadline, 60, bounds.max_duration),

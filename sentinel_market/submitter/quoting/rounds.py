@@ -8,11 +8,12 @@ from typing import Final
 
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
-from sentinel_market.protocol.costs.workload import Workload, checking_seconds, round_checking_seconds, stepping_seconds
+from sentinel_market.protocol.costs.workload import checking_seconds, round_checking_seconds, stepping_seconds
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS, STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.train.config.options import Options, given_or
+from sentinel_market.submitter.options import Options
+from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import TrainingSection
 
 _MIN_ROUNDS: Final = 10
@@ -33,11 +34,11 @@ _NEGLIGIBLE_CHECKING_SECONDS: Final = 600
 """No audit is given up to shorten a job that the verifiers check within this time."""
 
 
-def fit_to_verifier(workload: Workload, spec: JobSpec, options: Options) -> JobSpec:
-    """Return the job file with rounds and audits that its verifier can handle. What the options give is kept.
+def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> JobSpec:
+    """Return the job file with rounds and audits that its verifier can handle. Given options are kept.
 
     While a slow verifier holds up the workers, fewer steps are drawn, and then the rounds get longer. Each round keeps
-    its one random audit, which is what makes skipping steps unprofitable.
+    its one random audit, which makes skipping steps unprofitable.
     """
 
     def with_round_steps(current: JobSpec, steps: int | None) -> JobSpec:
@@ -60,27 +61,27 @@ def fit_to_verifier(workload: Workload, spec: JobSpec, options: Options) -> JobS
     return spec
 
 
-def has_slow_verifier(workload: Workload, training: TrainingSection) -> bool:
+def has_slow_verifier(workload: JobWorkload, training: TrainingSection) -> bool:
     """Return whether an audit takes several times as long as a worker's step."""
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     return workload.audit_seconds(training.batch_size) > _SLOW_VERIFIER_FACTOR * step_seconds
 
 
-def _is_held_up(workload: Workload, spec: JobSpec) -> bool:
+def _is_held_up(workload: JobWorkload, spec: JobSpec) -> bool:
     """Return whether fewer audits would shorten the job, and the verifier's speed is the cause."""
     if spec.audits_every_step or not has_slow_verifier(workload, spec.training):
         return False
     return checking_seconds(workload, spec) > max(_NEGLIGIBLE_CHECKING_SECONDS, stepping_seconds(workload, spec))
 
 
-def _max_round_steps(workload: Workload, training: TrainingSection, options: Options) -> int:
+def _max_round_steps(workload: JobWorkload, training: TrainingSection, options: Options) -> int:
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     by_time = int(given_or(options.round_seconds, MAX_ROUND_SECONDS) / step_seconds)
     return min(by_time, training.steps // (_MIN_ROUNDS * workload.parallelism.replicas))
 
 
 def plan_rounds(
-    workload: Workload, training: TrainingSection, options: Options, *, data_bytes: int = 0
+    workload: JobWorkload, training: TrainingSection, options: Options, *, data_bytes: int = 0
 ) -> RoundsSection:
     """Return the length of a round, the steps between two uploaded checkpoints, and the timeouts.
 
@@ -96,7 +97,7 @@ def plan_rounds(
     download_seconds = workload.catch_up_seconds(0, training.bits)
     replay_seconds = workload.catch_up_seconds(1, training.bits) - download_seconds
     checkpoint_steps = _MIN_CHECKPOINT_ROUNDS * round_steps * num_replicas
-    if num_replicas == 1 and not workload.machines.local:
+    if num_replicas == 1:
         longest_replay = int((_MAX_CATCH_UP_SECONDS - download_seconds) / replay_seconds)
         steps_for_uplink = choose_checkpoint_steps(workload.checkpoint_seconds(), step_seconds)
         checkpoint_steps = min(max(checkpoint_steps, steps_for_uplink), longest_replay)
@@ -104,7 +105,7 @@ def plan_rounds(
     catch_up_seconds = workload.longest_catch_up_seconds(
         training, checkpoint_steps=checkpoint_steps, round_steps=round_steps
     )
-    catch_up_seconds += 8 * data_bytes / downlink(workload.machines.worker)
+    catch_up_seconds += 8 * data_bytes / downlink(workload.worker)
 
     step_timeout = max(_MIN_STEP_TIMEOUT_SECONDS, math.ceil(STEP_TIMEOUT_FACTOR * step_seconds))
     timeout = _TIMEOUT_SECONDS + math.ceil(2 * catch_up_seconds)
@@ -115,7 +116,7 @@ def plan_rounds(
         timeout_seconds=given_or(options.timeout_seconds, min(timeout, STALL_TIMEOUT_SECONDS)),
         audit_seconds=min(MAX_AUDIT_SECONDS, int(workload.audit_seconds(training.batch_size))),
         checkpoint_steps=checkpoint_steps,
-        keep_history=bool(options.keep_history),
+        keep_history=options.keep_history,
     )
 
 

@@ -36,8 +36,6 @@ def eligible_verifiers(request: JobRequest) -> tuple[str, ...]:
     """
     admitted, needed = request.rules.admitted, count_verifiers(request.options)
     named = parse_accounts("verifiers", request.options.verifiers)
-    if admitted is None:
-        return named
     for account in named:
         if account not in admitted:
             raise ConfigError(
@@ -61,7 +59,7 @@ def rank_verifiers(request: JobRequest, verifiers: Bids, *, workers_pay: int) ->
     """Put verifiers with room first, and keep the order of load among those that are cheap.
 
     Args:
-        workers_pay: What all stages together earn for a step.
+        workers_pay: The pay of all stages together for a step.
     """
 
     def drawbacks(bid: Bid) -> tuple[bool, bool]:

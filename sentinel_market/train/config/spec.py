@@ -6,15 +6,17 @@ every bit of the result. It holds no examples and no local paths, so it can be p
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import json
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from typing import Annotated, Any, Final, Literal
 
 from blake3 import blake3
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.train.config.boundaries import ActivationBits
+from sentinel_market.train.config.fields import COMMON, OPTIMIZER, option
 from sentinel_market.train.config.graders import MAX_GRADERS, MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES, Grader
 from sentinel_market.train.config.objectives import (
     DEFAULT_OBJECTIVE,
@@ -27,6 +29,7 @@ from sentinel_market.utils.errors import JobSpecError
 from sentinel_market.utils.text import escape_controls
 
 MAX_LAYERS: Final = 1024
+MAX_BATCH_SIZE: Final = 4096
 MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 PPM: Final = 1_000_000
@@ -44,8 +47,33 @@ TensorPrefix = Literal["", "model.language_model.", "language_model.model."] | N
 ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
 MAX_TRAINABLE_TOKENS: Final = 64
 MAX_SAMPLED_TOKENS: Final = 1 << 20
-"""The most tokens that one step may sample. Verifiers grade all of them in every step."""
+"""The most tokens that one step may sample. It bounds the time to grade a step."""
 GradientBits = Literal[2, 4, 8, 32]
+Method = Literal["lora", "full"]
+
+# The options share these ranges with the spec.
+RunName = Annotated[
+    str,
+    Field(
+        pattern=r"^[A-Za-z0-9][A-Za-z0-9._ -]{0,63}$",
+        description="up to 64 letters, digits, spaces, dots, dashes or underscores, beginning with a letter or digit",
+    ),
+]
+Seed = Annotated[int, Field(ge=0, le=2**63 - 1)]
+LoraRank = Annotated[int, Field(ge=1, le=1024)]
+LoraAlpha = Annotated[int, Field(ge=1, le=4096)]
+SeqLen = Annotated[int, Field(ge=1, le=131_072)]
+Steps = Annotated[int, Field(ge=1, le=1_000_000)]
+WarmupSteps = Annotated[int, Field(ge=0, le=1_000_000)]
+BatchSize = Annotated[int, Field(ge=1, le=MAX_BATCH_SIZE)]
+LearningRate = Annotated[float, Field(ge=1e-9, le=10)]
+MinLearningRate = Annotated[float, Field(ge=0, le=10)]
+GroupSize = Annotated[int, Field(ge=2, le=256)]
+Temperature = Annotated[float, Field(ge=0.05, le=5)]
+MaxTokens = Annotated[int, Field(ge=1, le=8192)]
+Stages = Annotated[int, Field(ge=1, le=128)]
+Replicas = Annotated[int, Field(ge=1, le=256)]
+
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
 STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
@@ -63,12 +91,12 @@ class WeightFile:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ModelSection:
-    """The model and its trained part. The sizes are stated here so that a price can be computed without torch.
+    """The model and its trained part. The sizes are stated here so that its cost can be estimated without torch.
 
-    A size of 0 is not known yet. It must be filled in before the job file is valid.
+    A size of 0 is not known yet. It must be filled in before the spec is valid.
 
     Attributes:
-        name: The name on the Hugging Face hub. For a local folder, a posted job has only the last part of the path.
+        name: The name on the Hugging Face hub. For a local folder, it is the last part of the path.
         revision: The model's commit on the hub. It is empty for a local folder.
         method: `lora` trains adapters on a frozen base model, and `full` trains the model's own weights.
         target_modules: The modules that get adapters. Empty means all linear layers, or attention beside experts.
@@ -91,12 +119,12 @@ class ModelSection:
 
     name: Annotated[str, Field(max_length=1024)]
     revision: Annotated[str, Field(max_length=1024)] = ""
-    method: Literal["lora", "full"] = "lora"
-    lora_rank: Annotated[int, Field(ge=1, le=1024)] = 16
-    lora_alpha: Annotated[int, Field(ge=1, le=4096)] = 32
+    method: Method = "lora"
+    lora_rank: LoraRank = 16
+    lora_alpha: LoraAlpha = 32
     target_modules: Annotated[tuple[ModuleName, ...], Field(max_length=32)] = ()
     trainable_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=MAX_TRAINABLE_TOKENS)] = ()
-    seq_len: Annotated[int, Field(ge=1, le=131_072)] = 0
+    seq_len: SeqLen = 0
     digest: OptionalDigest = ""
     files: Annotated[tuple[WeightFile, ...], Field(max_length=MAX_WEIGHT_FILES)] = ()
     base_bits: Literal[16, 32] = 32
@@ -119,8 +147,18 @@ class ModelSection:
 
     @property
     def is_pretrained(self) -> bool:
-        """Whether the job has a base model. Otherwise training starts from random weights."""
+        """Whether the run has a base model. Otherwise training starts from random weights."""
         return bool(self.digest)
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """The parsed `architecture`, or nothing if that is malformed. The values are not validated."""
+        return _parse_architecture(self.architecture)
+
+    @property
+    def has_tied_embeddings(self) -> bool:
+        """Whether the embedding and the head share one matrix."""
+        return self.settings.get("tie_word_embeddings") is True
 
     def frozen_layer_bytes(self, precision: Precision = "fp32") -> int:
         """Estimate the bytes of the base model's matrices in one block. With bf16, a GPU holds at most 16 bits."""
@@ -135,7 +173,7 @@ class ModelSection:
         if self.method == "lora":
             return in_layers + 2 * len(self.trainable_tokens) * self.dim
         num_tables = 2 if stages == 1 else 1  # These are the embedding and the head.
-        if '"tie_word_embeddings": true' in self.architecture:
+        if self.has_tied_embeddings:
             num_tables -= 1  # A single stage has one table for both, and a pipeline freezes it.
         return in_layers + num_tables * self.vocab_size * self.dim
 
@@ -143,7 +181,7 @@ class ModelSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class DataSection:
-    """The file with the tokenized data (a `data.corpus.Corpus`). Only the job's participants can download it.
+    """The file with the tokenized data (a `data.corpus.Corpus`).
 
     Attributes:
         digest: The BLAKE3 digest of the file.
@@ -168,53 +206,73 @@ class SamplingSection:
         graders: The reward of a completion is the weighted mean of their scores.
     """
 
-    group_size: Annotated[int, Field(ge=2, le=256)] = 8
-    temperature: Annotated[float, Field(ge=0.05, le=5)] = 1.0
-    max_tokens: Annotated[int, Field(ge=1, le=8192)]
+    group_size: GroupSize = 8
+    temperature: Temperature = 1.0
+    max_tokens: MaxTokens
     stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
     graders: Annotated[tuple[Grader, ...], Field(min_length=1, max_length=MAX_GRADERS)]
 
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
-class TrainingSection:
-    """How long and how the model is trained.
+class Hyperparameters:
+    """The options that a step reads as they are given. `TrainOptions` and `TrainingSection` both inherit them.
+
+    A field that is added here has a flag, and reaches the loss and the optimizer as an attribute of their `config`.
+    """
+
+    objective: ObjectiveName = option(
+        DEFAULT_OBJECTIVE,
+        "; ".join(f"{name} {objective.purpose}" for name, objective in OBJECTIVES.items()) + ".",
+        group=COMMON,
+        inherit="fixed",
+    )
+    objective_args: Annotated[dict[str, float], Field(max_length=16)] = option(
+        {},
+        "Hyperparameter of the objective. DPO has beta (0.1), and a higher one stays closer to the reference model.",
+        group=OPTIMIZER,
+        flag="--objective-arg",
+        metavar="NAME=NUMBER",
+    )
+    weight_decay: Annotated[float, Field(ge=0, le=10)] = option(0.1, "AdamW's weight decay.", group=OPTIMIZER)
+    beta1: Annotated[float, Field(ge=0, le=0.999999)] = option(0.9, "AdamW's first beta.", group=OPTIMIZER)
+    beta2: Annotated[float, Field(ge=0, le=0.9999999)] = option(0.95, "AdamW's second beta.", group=OPTIMIZER)
+    eps: Annotated[float, Field(ge=1e-10, le=0.1)] = option(1e-8, "AdamW's epsilon.", group=OPTIMIZER)
+    max_grad_norm: Annotated[float, Field(gt=0, le=10**9)] = option(
+        1.0, "The gradient of the whole model is clipped to this L2 norm.", group=OPTIMIZER
+    )
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainingSection(Hyperparameters):
+    """The hyperparameters, with the values that the planner has chosen.
 
     Attributes:
         steps: The optimizer steps of all replicas together.
         batch_size: Sequences in one step of one replica. With `sampling` they are completions, in whole groups.
         microbatch_size: The most sequences in one forward pass.
-        bits: Bits for each element of the quantized gradient that a worker publishes. With 32 it is not quantized.
+        bits: Bits for each element of the quantized gradient. With 32 it is not quantized.
         activation_bits: Bits for each element of the activations and their gradients between pipeline stages. With
             None they are sent in `precision`.
-        objective: A key of `objectives.OBJECTIVES`.
-        objective_args: The hyperparameters of the objective. Those that are left out get their defaults.
         sampling: It is set exactly if the objective has `uses_sampling`.
         min_learning_rate: The cosine schedule ends here.
-        max_grad_norm: The bound on the norm of the whole model's gradient.
         eval_steps: The held-out loss is measured at the first checkpoint after each multiple of this many steps.
         eval_sequences: The most held-out sequences on which it is measured. With 0 it is never measured.
     """
 
-    steps: Annotated[int, Field(ge=1, le=1_000_000)]
-    batch_size: Annotated[int, Field(ge=1, le=4096)] = 8
-    microbatch_size: Annotated[int, Field(ge=1, le=4096)] = 8
+    steps: Steps
+    batch_size: BatchSize = 8
+    microbatch_size: BatchSize = 8
     bits: GradientBits = 8
     activation_bits: ActivationBits | None = None
-    objective: ObjectiveName = DEFAULT_OBJECTIVE
-    objective_args: Annotated[dict[str, float], Field(max_length=16)] = field(default_factory=dict, hash=False)
     sampling: SamplingSection | None = None
     precision: Precision = "fp32"
-    learning_rate: Annotated[float, Field(ge=1e-9, le=10)]
-    min_learning_rate: Annotated[float, Field(ge=0, le=10)] = 0.0
-    warmup_steps: Annotated[int, Field(ge=0, le=1_000_000)] = 0
-    beta1: Annotated[float, Field(ge=0, le=0.999999)] = 0.9
-    beta2: Annotated[float, Field(ge=0, le=0.9999999)] = 0.95
-    eps: Annotated[float, Field(ge=1e-10, le=0.1)] = 1e-8
-    weight_decay: Annotated[float, Field(ge=0, le=10)] = 0.1
-    max_grad_norm: Annotated[float, Field(gt=0, le=1e9)] = 1.0
-    eval_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 10
-    eval_sequences: Annotated[int, Field(ge=0, le=4096)] = 64
+    learning_rate: LearningRate
+    min_learning_rate: MinLearningRate = 0.0
+    warmup_steps: WarmupSteps = 0
+    eval_steps: Steps = 10
+    eval_sequences: Annotated[int, Field(ge=0, le=MAX_BATCH_SIZE)] = 64
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "objective_args", with_default_args(self.objective, self.objective_args))
@@ -236,15 +294,15 @@ class TrainingSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ParallelismSection:
-    """How many workers train: one for each stage of each replica.
+    """The pipeline and data parallelism. Each stage of each replica may run on its own machine.
 
     Attributes:
         stages: The number of pipeline stages, which are ranges of consecutive layers.
         replicas: The number of copies of the model. Each trains on its own batches.
     """
 
-    stages: Annotated[int, Field(ge=1, le=128)] = 1
-    replicas: Annotated[int, Field(ge=1, le=256)] = 1
+    stages: Stages = 1
+    replicas: Replicas = 1
 
 
 @with_config(STRICT)
@@ -278,27 +336,19 @@ class ComputeClass:
 
     @property
     def default_precision(self) -> Precision:
-        """The precision of a job in this class, unless its submitter chooses one."""
+        """The precision of a run in this class, unless the user chooses one."""
         return "bf16" if self.is_gpu else "fp32"
-
-    def is_slashable(self, named_ids: Collection[str], *, test_token: bool) -> bool:
-        """Return whether a false step costs stake on a network. Otherwise its worker is only dropped.
-
-        A class that GPUs can join must be among `named_ids`. With a test token, the portable class need not be.
-        """
-        return self.kind == "cpu" or (self.kind == "portable" and test_token) or self.id in named_ids
 
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StartSection:
-    """The checkpoint from which a job starts: that of an earlier job, or an adapter. Each job counts its steps from 0.
+    """The checkpoint from which a run starts: that of an earlier run, or an adapter. Each run counts its steps from 0.
 
     Attributes:
-        checkpoint: The digest of the checkpoint's manifest, which lists its files. It is empty for a job that starts
-            from the base model.
-        steps: The steps of all earlier jobs. They count in the learning rate schedule. An adapter has none.
-        sequences: The training sequences that those jobs have read.
+        checkpoint: The digest of the checkpoint's manifest. It is empty for a run that starts from the base model.
+        steps: The steps of all earlier runs. They count in the learning rate schedule. An adapter has none.
+        sequences: The training sequences that those runs have read.
     """
 
     checkpoint: OptionalDigest = ""
@@ -311,8 +361,8 @@ class StartSection:
 class TrainSpec:
     """One training run. `seed` decides the initial weights and the order of the data."""
 
-    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._ -]{0,63}$")]
-    seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
+    name: RunName
+    seed: Seed = 0
     model: ModelSection
     data: DataSection
     training: TrainingSection
@@ -327,6 +377,16 @@ class TrainSpec:
     def digest(self) -> str:
         """Return the BLAKE3 digest of `to_bytes`."""
         return blake3(self.to_bytes()).hexdigest()
+
+    def checkpoint_after(self, cursors: Sequence[int], checkpoint: str) -> StartSection:
+        """Return the `start` of a run that continues this one, after each replica has read `cursors` batches."""
+        # It starts after the last batch that any replica has read, so that no batch comes twice in an epoch.
+        batches = max(cursors, default=0) * self.parallelism.replicas
+        return StartSection(
+            checkpoint=checkpoint,
+            steps=self.start.steps + sum(cursors),
+            sequences=self.start.sequences + batches * self.training.batch_size,
+        )
 
     def checked(self) -> TrainSpec:
         """Return the spec as it is read back from JSON.
@@ -393,6 +453,15 @@ class TrainSpec:
         if self.compute_class.tensor_parallel > 1:
             problems.append(f"{objective} samples on one device; choose a compute class without tensor parallelism")
         return problems
+
+
+@lru_cache(maxsize=64)
+def _parse_architecture(text: str) -> Mapping[str, Any]:
+    try:
+        settings = json.loads(text)
+    except (ValueError, RecursionError):
+        return {}
+    return settings if isinstance(settings, dict) else {}
 
 
 @cache

@@ -1,9 +1,9 @@
-"""Estimates of the peak memory of a job's programs, in bytes. They assume that every sequence has the full length.
+"""Estimates of the peak memory of a run, in bytes. They assume that every sequence has the full length.
 
-A worker trains one pipeline stage. A verifier holds all stages, and *audits* steps: it computes them again. The
-estimates tell whether a job fits a machine before it starts. They count the base model, the activations of a pass, and
-*vectors*: fp32 copies of a stage's trained weights, or tensors of that size. *Device* is the GPU, and *host* the main
-memory. `group` is the number of microbatches with which the layers are streamed (see `streaming`), or RESIDENT.
+The `stage_` functions are for a process that trains one pipeline stage. The `replay_` functions are for one that holds
+all stages and follows every replica, and so can replay any step. They count the base model, the activations of a pass,
+and *vectors*: fp32 copies of a stage's trained weights, or tensors of that size. *Device* is the GPU, and *host* the
+main memory. `group` is the number of microbatches with which the layers are streamed (see `streaming`), or RESIDENT.
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ _TILE_COPIES: Final = 8
 _WEIGHTS_PER_SCALE_BYTE: Final = 128
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
 _RECURRENT_COPIES: Final = 24
-# Flat vectors of a worker: the module, its gradient and masks, two checkpoints, and an update on its way.
-_WORKER_VECTORS: Final = 12
-# Flat vectors of a verifier: the module and its masks, the agreed and the next checkpoint, and the file of one.
-_VERIFIER_VECTORS: Final = 12
-# For each replica (copy of the model), a verifier also has a checkpoint, and a step that it may audit later.
+# Flat vectors for training a stage: the module, its gradient and masks, two checkpoints, and an update on its way.
+_STAGE_VECTORS: Final = 12
+# Flat vectors of each stage for replays: the module and its masks, the agreed and the next checkpoint, and the file of one.
+_PIPELINE_VECTORS: Final = 12
+# For each replica (copy of the model), there is also a checkpoint, and a step that may be replayed later.
 _REPLICA_VECTORS: Final = 5
-# An audit needs this many more vectors of the stage that it checks.
-_AUDIT_VECTORS: Final = 4
+# A replay needs this many more vectors of its stage.
+_REPLAY_VECTORS: Final = 4
 # Of all these, a GPU holds the module's weights, the step's gradient and that of one microbatch.
 _DEVICE_VECTORS: Final = 3
 
@@ -82,7 +82,7 @@ def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
 
 
 def kept_pass_bytes(spec: TrainSpec, stage: int) -> int:
-    """Return the size of what a stage keeps of a microbatch between its forward and its backward pass."""
+    """Return the size of the activations that a stage keeps between its forward and its backward pass."""
     if needs_activation_checkpointing(spec, stage):
         return _waiting_bytes(spec, stage, 1)
     return _num_layers(spec, stage) * _layer_bytes(spec, spec.training.precision)
@@ -104,7 +104,7 @@ def group_sizes(spec: TrainSpec) -> list[int]:
 
 
 def streamed_bytes_per_step(spec: TrainSpec) -> int:
-    """Return the bytes of frozen layers that a streaming worker reads in a step, in its largest groups."""
+    """Return the bytes of frozen layers that a streaming stage reads in a step, in its largest groups."""
     stages = spec.parallelism.stages
     num_groups = math.ceil(_num_microbatches(spec) / max(1, *group_sizes(spec)))
     # A stage before the last keeps only one group's forward pass. A reference model runs forward once more.
@@ -113,17 +113,19 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
     return num_groups * num_passes * layer_bytes
 
 
-def worker_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the memory of a worker on a CPU in the largest stage, with its part of the base model."""
+def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the memory of training the largest stage on a CPU, with its part of the base model."""
     stages = spec.parallelism.stages
     return max(
-        _base_bytes(spec, stage, stages, group=group) + _private_worker_bytes(spec, stage, group)
+        _base_bytes(spec, stage, stages, group=group)
+        + _stage_state_bytes(spec, stage, group)
+        + _pass_bytes(spec, stage, "cpu", group=group)
         for stage in range(stages)
     )
 
 
-def worker_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the memory of a worker's GPU in the largest stage."""
+def stage_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the GPU memory of training the largest stage."""
     stages, precision = spec.parallelism.stages, spec.training.precision
     return GPU_RUNTIME_BYTES + max(
         _base_bytes(spec, stage, stages, precision=precision, group=group)
@@ -133,36 +135,30 @@ def worker_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     )
 
 
-def worker_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the main memory of a worker that has a GPU. It does not keep the base model there."""
-    state = max(_worker_state_bytes(spec, stage, group) for stage in range(spec.parallelism.stages))
+def stage_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the main memory of training a stage on a GPU. The base model is not kept there."""
+    state = max(_stage_state_bytes(spec, stage, group) for stage in range(spec.parallelism.stages))
     return state + _pinned_bytes(spec, group)
 
 
-def verifier_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the memory of a verifier on a CPU during its most expensive audit, with the base model."""
-    # An audit holds only two of its vectors during a pass. The later ones reuse the memory of the freed activations.
-    later_vectors = (_AUDIT_VECTORS - 2) * max(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
+def replay_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the memory of the most expensive replay on a CPU, with the base model."""
+    # A replay holds only two of its vectors during a pass. The later ones reuse the memory of the freed activations.
+    later_vectors = (_REPLAY_VECTORS - 2) * max(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
     base = _base_bytes(spec, 0, 1, group=group)
-    return _verifier_state_bytes(spec, group) + base + max(0, _audit_pass_bytes(spec, "cpu", group) - later_vectors)
+    return _replay_state_bytes(spec, group) + base + max(0, _largest_pass_bytes(spec, "cpu", group) - later_vectors)
 
 
-def verifier_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the memory of a verifier's GPU during its most expensive audit."""
+def replay_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the GPU memory of the most expensive replay."""
     vectors = _DEVICE_VECTORS * sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
     base = _base_bytes(spec, 0, 1, precision=spec.training.precision, group=group)
-    return GPU_RUNTIME_BYTES + base + vectors + _audit_pass_bytes(spec, "cuda", group)
+    return GPU_RUNTIME_BYTES + base + vectors + _largest_pass_bytes(spec, "cuda", group)
 
 
-def verifier_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the main memory of a verifier that has a GPU."""
-    return _verifier_state_bytes(spec, group) + _pinned_bytes(spec, group)
-
-
-def local_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the memory of all workers and one verifier on the CPU of one machine, where they share the base model."""
-    replica = sum(_private_worker_bytes(spec, stage, group) for stage in range(spec.parallelism.stages))
-    return verifier_bytes(spec, group) + spec.parallelism.replicas * replica
+def replay_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+    """Return the main memory of replays on a GPU."""
+    return _replay_state_bytes(spec, group) + _pinned_bytes(spec, group)
 
 
 def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: Precision, device_type: str) -> int:
@@ -180,23 +176,19 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + batch
 
 
-def _private_worker_bytes(spec: TrainSpec, stage: int, group: int) -> int:
-    return _worker_state_bytes(spec, stage, group) + _pass_bytes(spec, stage, "cpu", group=group)
-
-
-def _worker_state_bytes(spec: TrainSpec, stage: int, group: int) -> int:
+def _stage_state_bytes(spec: TrainSpec, stage: int, group: int) -> int:
     tensors = 2 * _boundary_bytes(spec) + _waiting_bytes(spec, stage, group)
-    return PROGRAM_BYTES + spec.data.size + _WORKER_VECTORS * _vector_bytes(spec, stage) + tensors
+    return PROGRAM_BYTES + spec.data.size + _STAGE_VECTORS * _vector_bytes(spec, stage) + tensors
 
 
-def _verifier_state_bytes(spec: TrainSpec, group: int) -> int:
+def _replay_state_bytes(spec: TrainSpec, group: int) -> int:
     stages = range(spec.parallelism.stages)
     vectors = [_vector_bytes(spec, stage) for stage in stages]
-    copies = _VERIFIER_VECTORS + _REPLICA_VECTORS * spec.parallelism.replicas
-    # The verifier holds the pipeline's tensors of two steps, and the audit computes those of one stage again.
+    copies = _PIPELINE_VECTORS + _REPLICA_VECTORS * spec.parallelism.replicas
+    # The pipeline's tensors of two steps are held, and a replay computes those of one stage again.
     tensors = (2 * len(stages) + 1) * _boundary_bytes(spec)
     tensors += max(_waiting_bytes(spec, stage, group) for stage in stages)
-    return PROGRAM_BYTES + spec.data.size + copies * sum(vectors) + _AUDIT_VECTORS * max(vectors) + tensors
+    return PROGRAM_BYTES + spec.data.size + copies * sum(vectors) + _REPLAY_VECTORS * max(vectors) + tensors
 
 
 def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
@@ -205,7 +197,7 @@ def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
 
 
 def _pinned_bytes(spec: TrainSpec, group: int) -> int:
-    """Return what streaming to a GPU adds in pinned memory. Torch rounds each block up to a power of two."""
+    """Return the pinned memory of streaming to a GPU. Torch rounds each block up to a power of two."""
     if group == RESIDENT:
         return 0
     layer = 2 * max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
@@ -214,7 +206,7 @@ def _pinned_bytes(spec: TrainSpec, group: int) -> int:
     return layer + group * max(_num_layers(spec, stage) for stage in range(spec.parallelism.stages)) * rounding
 
 
-def _audit_pass_bytes(spec: TrainSpec, device_type: str, group: int) -> int:
+def _largest_pass_bytes(spec: TrainSpec, device_type: str, group: int) -> int:
     stages = range(spec.parallelism.stages)
     return max(_pass_bytes(spec, stage, device_type, group=group) for stage in stages)
 
@@ -282,7 +274,7 @@ def _sampled_row_bytes(model: ModelSection) -> int:
 
 
 def _layer_bytes(spec: TrainSpec, precision: Precision) -> int:
-    """Return what autograd keeps of a microbatch in one layer: the attention mask, and the inputs of its operations."""
+    """Return a microbatch's saved tensors in one layer: the attention mask, and the inputs of its operations."""
     return _microbatch_tokens(spec) * _token_bytes(
         spec.model, precision, portable=spec.compute_class.kind == "portable"
     )
@@ -334,7 +326,7 @@ def _base_bytes(
     return rest + sum(layers if group == RESIDENT else sorted(layers)[-2:])
 
 
-@lru_cache(maxsize=256)  # A quote asks the same for every plan and every listing.
+@lru_cache(maxsize=256)  # Planning asks the same for each candidate.
 def _frozen_bytes(model: ModelSection, stage: int, num_stages: int, *, precision: Precision = "fp32") -> _FrozenBytes:
     """With bf16, all weights but the embedding and those of 4 bits count in that type, as on a GPU."""
     if not model.is_pretrained:

@@ -26,7 +26,7 @@ from sentinel_market.train.engine.base_weights import SCALES_SUFFIX
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.memory import needs_activation_checkpointing, worker_device_bytes
+from sentinel_market.train.engine.memory import needs_activation_checkpointing, stage_device_bytes
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.models.adapters import get_experts
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
@@ -97,7 +97,7 @@ def rank_device_bytes(spec: TrainSpec, num_ranks: int) -> int:
     layer_bytes = model.frozen_layer_bytes(spec.training.precision)
     stage_bytes = model.num_layers // spec.parallelism.stages * layer_bytes
     # Start from a single GPU. Replace its frozen layers by one shard of them, and add the layers that are gathered.
-    return worker_device_bytes(spec) - stage_bytes + stage_bytes // num_ranks + _GATHERED_LAYERS * layer_bytes
+    return stage_device_bytes(spec) - stage_bytes + stage_bytes // num_ranks + _GATHERED_LAYERS * layer_bytes
 
 
 class ShardedStage(StageModel):

@@ -1,31 +1,25 @@
-"""Loads tokenizers, and generates text with a base model or a trained result.
-
-A model directory is untrusted, so `load_tokenizer` validates its files and runs none of its code.
-"""
+"""Generates text with a base model or a trained result."""
 
 from __future__ import annotations
 
 import gc
-import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import torch
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter.receipt import JobSources, read_receipt
 from sentinel_market.train.compute.device import free_device_memory, is_cpu, require_device
-from sentinel_market.train.config.spec import ModelSection, Precision
+from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
+from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.precision import autocast
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import require_base_model
-from sentinel_market.train.models.folder import read_json, require_file
-from sentinel_market.train.models.hub import TOKENIZER_FILES
+from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, FULL_MODEL_FILES, flatten_tensors, read_tensors
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 from sentinel_market.utils.memory import free_memory
@@ -37,66 +31,6 @@ if TYPE_CHECKING:
 _BATCH_TOKENS: Final = 8192
 """The most tokens in a batch of prompts with their answers. A batch has fewer if memory is short."""
 _MAX_LENGTH_RATIO: Final = 1.5
-_PROBE: Final = "the first word"
-"""A working tokenizer must encode and decode this text without loss."""
-
-
-def load_tokenizer(folder: Path, chat_template: str = "") -> PreTrainedTokenizerBase:
-    """Load a folder's tokenizer, and run none of its code. `chat_template` replaces its own. Raises ConfigError."""
-    from transformers import AutoTokenizer
-
-    # Check the files first: transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
-    for pattern in TOKENIZER_FILES:
-        for path in folder.glob(f"{pattern}*"):  # Only a pattern with a wildcard finds broken links.
-            if path.match(pattern) and path.name != "tokenizer.model":
-                require_file(path, str(folder))
-    settings_path = folder / "tokenizer_config.json"
-    if settings_path.exists() and read_json(settings_path, str(folder)).get("auto_map"):
-        raise ConfigError(
-            f"tokenizer_config.json of {folder} has auto_map, which asks for custom code; "
-            "remove that setting if the tokenizer works without its code"
-        )
-    problem = ConfigError(f"{folder} has no tokenizer that can be read; put the model's tokenizer.json there")
-    if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
-        raise problem  # transformers would make an empty tokenizer.
-    try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-        round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
-    except Exception as error:  # The tokenizers library raises plain Exception.
-        raise problem from error
-    if not tokenizer.is_fast:
-        raise problem
-    if _PROBE not in round_trip:
-        raise ConfigError(
-            f"the tokenizer of {folder} loses parts of the text {_PROBE!r} as a {type(tokenizer).__name__}; "
-            "put all of the model's own tokenizer files there, tokenizer_config.json too"
-        )
-    tokenizer.chat_template = chat_template or tokenizer.chat_template
-    if isinstance(tokenizer.chat_template, dict):
-        names = sorted(map(str, tokenizer.chat_template))
-        if "default" not in names or not all(re.fullmatch(r"[\w-]+", name) for name in names):
-            raise ConfigError(
-                f"the chat templates of {folder} are named {names!r:.100}; "
-                "call the usual template default, and use only letters, digits, _ and - in names"
-            )
-    return tokenizer
-
-
-def saved_stop_ids(folder: Path) -> list[int]:
-    """Return the end tokens in a folder's `generation_config.json`. Like transformers, ignore a damaged file."""
-    try:
-        saved = read_json(folder / "generation_config.json", str(folder)).get("eos_token_id")
-    except ConfigError:
-        return []
-    tokens = saved if isinstance(saved, list) else [saved]
-    return [token for token in tokens if type(token) is int and token >= 0]
-
-
-def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int], *, chat: bool) -> dict[str, Any]:
-    """Return settings that decode greedily, up to any of `stop_ids` or the token that ended an answer in training."""
-    encoder = Encoder(tokenizer)
-    ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
-    return {"do_sample": False, "eos_token_id": sorted({*ends, *stop_ids}), "pad_token_id": encoder.end_id}
 
 
 class Answer(NamedTuple):
@@ -125,8 +59,8 @@ def plan_batches(
     return batches
 
 
-def choose_precision(spec: JobSpec, device: str) -> Precision:
-    """Return the precision in which a device generates: that of a job that was trained on a GPU, or else its own."""
+def choose_precision(spec: TrainSpec, device: str) -> Precision:
+    """Return the precision in which a device generates: that of a run that was trained on a GPU, or else its own."""
     if is_cpu(device):
         return "fp32"
     return spec.training.precision if spec.compute_class.is_gpu else "bf16"
@@ -189,7 +123,7 @@ class TextGenerator:
         tokenizer: PreTrainedTokenizerBase,
         weights: torch.Tensor,
         *,
-        source: JobSources,
+        source: RunSources,
         stop_ids: Sequence[int] = (),
         device: str = "cpu",
         precision: Precision = "fp32",
@@ -207,11 +141,11 @@ class TextGenerator:
     @classmethod
     def from_result(cls, folder: Path, *, device: str = "cpu") -> TextGenerator:
         """Return the model in a result's folder. An adapter's base is downloaded if it is missing. Raises UserError."""
-        receipt = read_receipt(folder)
-        model = receipt.model
-        if receipt.merged:
+        record = read_record(folder)
+        model = record.model
+        if record.merged:
             model = replace(model, method="full", quantization="none", target_modules=(), trainable_tokens=())
-        precision = choose_precision(receipt.spec, device)
+        precision = choose_precision(record.spec, device)
         plan_generation(model, [1], 1, device=device, precision=precision)  # Fail before a long download.
         if model.method == "lora":
             require_base_model(model)
@@ -223,7 +157,7 @@ class TextGenerator:
             model,
             load_tokenizer(folder),
             weights,
-            source=receipt.source,
+            source=record.source,
             stop_ids=stop_ids,
             device=device,
             precision=precision,

@@ -1,6 +1,6 @@
-"""Compares what a model answers to held-out prompts before and after its training, and computes task metrics.
+"""Compares a model's answers to held-out prompts before and after its training, and computes task metrics.
 
-The answers are generated greedily on this machine when a job has finished. Start at `evaluate_result`.
+The answers are generated greedily when a run has finished. Start at `evaluate_result`.
 """
 
 from __future__ import annotations
@@ -10,26 +10,28 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 
-from sentinel_market.submitter.quoting.quote import Quote
-from sentinel_market.submitter.receipt import ResultReceipt, TaskMetric, read_receipt
 from sentinel_market.train.config.graders import MAX_REWARD, Grader, cut_for_grading, parse_grader
+from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.prepare import Sample
-from sentinel_market.train.evaluation.generation import Answer, TextGenerator, choose_precision, load_tokenizer
+from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.evaluation.generation import Answer, TextGenerator, choose_precision
 from sentinel_market.train.evaluation.samples import (
     SAMPLES_SHOWN,
+    answer_device,
+    choose_answered,
     choose_varied,
     max_answer_tokens,
-    measured_samples,
     require_answer_memory,
-    shown_samples,
 )
 from sentinel_market.train.models.base_model import missing_disk_bytes, require_base_model, resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.folder import add_evaluation
+from sentinel_market.train.output.record import RunRecord, TaskMetric, read_record
 from sentinel_market.train.output.weights import flatten_tensors, trained_tensors
 from sentinel_market.utils.errors import ConfigError
 
@@ -38,7 +40,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class AnswerComparison:
-    """A held-out prompt with its reference answer, and the model's answers before and after the job.
+    """A held-out prompt with its reference answer, and the model's answers before and after the run.
 
     Attributes:
         cut_off: Which of "before" and "after" reached the limit on their tokens.
@@ -53,60 +55,51 @@ class AnswerComparison:
     scores: dict[str, tuple[float, float]] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Evaluation:
-    """The result of `evaluate_result`: a value for each of `Options.metrics`, and the answers behind them."""
+def evaluate_result(
+    folder: Path, samples: Sequence[Sample], options: TrainOptions, *, start_blobs: Sequence[bytes] = ()
+) -> list[AnswerComparison]:
+    """Answer held-out prompts with the model before and after a run, and score the answers with `options.metrics`.
 
-    metrics: tuple[TaskMetric, ...]
-    comparisons: tuple[AnswerComparison, ...]
-
-
-def evaluate_result(quote: Quote, folder: str | Path) -> Evaluation:
-    """Answer held-out prompts with the model before and after a job, and score the answers with `Options.metrics`.
-
-    With metrics, and in GRPO, the answers go to `samples.jsonl` in the folder, and the metrics to its receipt and card.
+    With metrics, and in GRPO, the answers go to `samples.jsonl` in the folder, and the metrics to its record and card.
 
     Args:
-        quote: The quote from which the job was started.
-        folder: The job's result.
+        folder: The run's result.
+        samples: The held-out examples of its plan.
+        start_blobs: The checkpoint from which it started, if that is not the base model.
 
     Returns:
-        The metrics and the answers. Without metrics there are only a few answers, and none if they would take long.
+        The answers. Without metrics there are only a few, and none if they would take long, need a download of the
+        base model, or not fit the device.
 
     Raises:
         UserError: The base model cannot be downloaded, or the folder cannot be written. The subclass
             InsufficientMemoryError means that the device cannot hold the model for the metrics.
     """
-    folder = Path(folder)
-    options = quote.options
-    if options.metrics:
-        samples = measured_samples(quote.spec.model, quote.samples, options)
-        require_answer_memory(quote.spec, samples, options)
-        comparisons = _compare(quote, folder, samples)
-    else:
-        comparisons = compare_answers(quote, folder, SAMPLES_SHOWN)
-    metrics = tuple(_average(name, comparisons) for name in dict.fromkeys(map(str, map(parse_grader, options.metrics))))
-    if comparisons and (metrics or quote.spec.training.sampling):
-        lines = [json.dumps(asdict(comparison), ensure_ascii=False) + "\n" for comparison in comparisons]
-        add_evaluation(folder, metrics, samples="".join(lines))
-    return Evaluation(metrics=metrics, comparisons=tuple(comparisons))
-
-
-def compare_answers(quote: Quote, folder: Path, count: int) -> list[AnswerComparison]:
-    """Give up to `count` held-out prompts to the model from which the job started, and to the result in `folder`.
-
-    The list is empty if the quote has no samples, for a large model on a CPU, for a base model that would have to be
-    downloaded, and if the device cannot hold the model.
-    """
+    record = read_record(folder)
     try:
-        samples = shown_samples(quote.spec.model, quote.samples, quote.options, count)
-        require_answer_memory(quote.spec, samples, quote.options)
+        samples = choose_answered(record.spec.model, samples, options)
+        require_answer_memory(record.spec, samples, options)
     except ConfigError as error:
+        if options.metrics:
+            raise
         log.info("The sample answers are skipped, because %s.", error)
         return []
-    if not samples or missing_disk_bytes(read_receipt(folder).model):
+    if not samples or (not options.metrics and missing_disk_bytes(record.model)):
         return []
-    return _compare(quote, folder, samples)
+
+    sampling, device = record.spec.training.sampling, answer_device(options)
+    metric_graders = list(map(parse_grader, options.metrics))
+    graders = [*metric_graders, *(sampling.graders if sampling else ())]
+    max_tokens = max_answer_tokens(record.spec, samples, options)
+    answer = partial(_answer, samples=samples, max_tokens=max_tokens, is_graded_in_training=sampling is not None)
+    before = answer(_starting_model(record, start_blobs, device))
+    after = answer(TextGenerator.from_result(folder, device=device))
+    comparisons = [_score(*items, graders=graders) for items in zip(samples, before, after, strict=True)]
+    metrics = tuple(_average(name, comparisons) for name in dict.fromkeys(map(str, metric_graders)))
+    if metrics or sampling:
+        lines = [json.dumps(asdict(comparison), ensure_ascii=False) + "\n" for comparison in comparisons]
+        add_evaluation(folder, metrics, samples="".join(lines))
+    return comparisons
 
 
 def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparison]:
@@ -114,32 +107,25 @@ def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparis
     return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
 
 
-def _compare(quote: Quote, folder: Path, samples: Sequence[Sample]) -> list[AnswerComparison]:
-    sampling = quote.spec.training.sampling
-    graders = [*map(parse_grader, quote.options.metrics), *(sampling.graders if sampling else ())]
-    before = _answer(_starting_model(quote, read_receipt(folder)), samples, quote)
-    after = _answer(TextGenerator.from_result(folder, device=quote.options.local_device), samples, quote)
-    return [_score(sample, *answers, graders=graders) for sample, *answers in zip(samples, before, after, strict=True)]
-
-
-def _starting_model(quote: Quote, receipt: ResultReceipt) -> TextGenerator:
-    """Return the base model, or the checkpoint from which the job started."""
-    model, device = receipt.spec.model, quote.options.local_device
-    tokenizer = load_tokenizer(resolve_model(receipt.model)[1], receipt.source.chat_template)
+def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str) -> TextGenerator:
+    """Return the base model, or the checkpoint from which the run started."""
+    model = record.spec.model
+    tokenizer = load_tokenizer(resolve_model(record.model)[1], record.source.chat_template)
     require_base_model(model)
-    if blobs := quote.start_blobs[:-1]:  # The last one is the manifest.
+    if blobs := start_blobs[:-1]:  # The last one is the manifest.
         stages = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
         weights = flatten_tensors(model, trained_tensors(model, stages))
     else:
-        weights = make_initial_weights(model, 0, 1, receipt.spec.seed)
-    precision = choose_precision(receipt.spec, device)
-    return TextGenerator(model, tokenizer, weights, source=receipt.source, device=device, precision=precision)
+        weights = make_initial_weights(model, 0, 1, record.spec.seed)
+    precision = choose_precision(record.spec, device)
+    return TextGenerator(model, tokenizer, weights, source=record.source, device=device, precision=precision)
 
 
-def _answer(generator: TextGenerator, samples: Sequence[Sample], quote: Quote) -> list[Answer]:
-    max_tokens = max_answer_tokens(quote.spec, samples, quote.options)
+def _answer(
+    generator: TextGenerator, *, samples: Sequence[Sample], max_tokens: int, is_graded_in_training: bool
+) -> list[Answer]:
     answers = generator.generate([sample.prompt_tokens for sample in samples], max_tokens)
-    if quote.spec.training.sampling is None:
+    if not is_graded_in_training:
         return answers
     return [answer._replace(text=cut_for_grading(answer.text, max_tokens)) for answer in answers]
 

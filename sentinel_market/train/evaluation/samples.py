@@ -1,47 +1,51 @@
-"""Plans the answers to held-out prompts, and checks `--metric` before payment. `train.evaluation.metrics` uses it."""
+"""Chooses the held-out prompts that are answered after a run, and checks `--metric` before it starts."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute.device import is_cpu
+from sentinel_market.train.compute.device import choose_device, is_cpu
 from sentinel_market.train.config.graders import parse_grader
-from sentinel_market.train.config.options import Options, given_or
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import format_gigabytes
 
 SAMPLES_SHOWN: Final = 3
 """How many prompts are shown with their answers before and after training."""
-_METRIC_EXAMPLES: Final = 200
 _MAX_TEXT_TOKENS: Final = 64
 """A plain text has no end that a sample should reach."""
 _MAX_WEIGHTS_ON_CPU: Final = 10**9
 """With a larger model, even a few answers keep the user waiting for many minutes."""
 
 
-def is_slow_to_generate(model: ModelSection, options: Options) -> bool:
+def answer_device(options: TrainOptions) -> str:
+    """Return the device that answers prompts. Raises ConfigError if the default is a GPU that torch cannot use."""
+    return options.device or choose_device()
+
+
+def is_slow_to_generate(model: ModelSection, options: TrainOptions) -> bool:
     """Return whether a large model would answer on a CPU."""
-    return is_cpu(options.local_device) and model.num_layers * model.layer_weights > _MAX_WEIGHTS_ON_CPU
+    return is_cpu(answer_device(options)) and model.num_layers * model.layer_weights > _MAX_WEIGHTS_ON_CPU
 
 
-def measured_samples(model: ModelSection, samples: Sequence[Sample], options: Options) -> list[Sample]:
+def measured_samples(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[Sample]:
     """Return the held-out examples on which the metrics are measured."""
     usable = [sample for sample in samples if sample.has_prompt and len(sample.prompt_tokens) < max_seq_len(model)]
-    return usable[: given_or(options.metric_examples, _METRIC_EXAMPLES)]
+    return usable[: options.metric_examples]
 
 
-def shown_samples(model: ModelSection, samples: Sequence[Sample], options: Options, count: int) -> list[Sample]:
-    """Return up to `count` held-out examples to answer without a metric, and none if that would take long."""
+def choose_answered(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[Sample]:
+    """Return the examples of the metrics, or without metrics a few to show, unless answering them would take long."""
+    if options.metrics:
+        return measured_samples(model, samples, options)
     usable = [sample for sample in samples if len(sample.prompt_tokens) < max_seq_len(model)]
     if not usable or is_slow_to_generate(model, options):
         return []
-    return [usable[index] for index in choose_varied([sample.answer for sample in usable], count)]
+    return [usable[index] for index in choose_varied([sample.answer for sample in usable], SAMPLES_SHOWN)]
 
 
 def choose_varied(references: Sequence[str], count: int) -> list[int]:
@@ -50,7 +54,7 @@ def choose_varied(references: Sequence[str], count: int) -> list[int]:
     return sorted(range(len(references)), key=lambda index: first[references[index]] != index)[:count]
 
 
-def max_answer_tokens(spec: JobSpec, samples: Sequence[Sample], options: Options) -> int:
+def max_answer_tokens(spec: TrainSpec, samples: Sequence[Sample], options: TrainOptions) -> int:
     """Return the limit on an answer. An untrained model does not stop, so the default follows from the references."""
     if spec.training.sampling is not None:
         return spec.training.sampling.max_tokens
@@ -59,16 +63,16 @@ def max_answer_tokens(spec: JobSpec, samples: Sequence[Sample], options: Options
     return options.max_tokens or default
 
 
-def require_answer_memory(spec: JobSpec, samples: Sequence[Sample], options: Options) -> int:
+def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: TrainOptions) -> int:
     """Return the bytes that answering these samples takes on the device. Raises the errors of `plan_generation`."""
     if not samples:
         return 0
-    device, lengths = options.local_device, [len(sample.prompt_tokens) for sample in samples]
+    device, lengths = answer_device(options), [len(sample.prompt_tokens) for sample in samples]
     max_tokens, precision = max_answer_tokens(spec, samples, options), choose_precision(spec, device)
     return plan_generation(spec.model, lengths, max_tokens, device=device, precision=precision).device_bytes
 
 
-def check_metrics(model: ModelSection, samples: Sequence[Sample], options: Options, *, local: bool) -> list[str]:
+def check_metrics(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[str]:
     """Return the warnings about the metrics. Raises ConfigError if one of them cannot be measured."""
     if not options.metrics:
         return []
@@ -90,9 +94,6 @@ def check_metrics(model: ModelSection, samples: Sequence[Sample], options: Optio
                 "and end=, or choose another metric"
             )
         warnings.append(f"The metric '{grader}' skips {len(unreadable)} reference answers it cannot read, {example}.")
-    if model.files and not local:
-        size = format_gigabytes(sum(file.size for file in model.files))
-        warnings.append(f"Metrics are computed on this machine, which has to download the base model ({size}).")
     if is_slow_to_generate(model, options):
         warnings.append("On a CPU the metrics of this model can take hours; use --device cuda or --metric-examples.")
     return warnings

@@ -1,8 +1,4 @@
-"""Sends a job's curves to TensorBoard or to Weights & Biases.
-
-This implements `--report-to`. While the command line follows a job, it passes the points from `read_curves` to a
-`CurveReporter`.
-"""
+"""Sends a run's curves to TensorBoard or to Weights & Biases. This implements `--report-to`."""
 
 from __future__ import annotations
 
@@ -14,8 +10,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter.records import HeldOutPoint
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.output.record import HeldOutPoint
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -35,16 +31,18 @@ class _Tracker:
 
 
 def require_trackers(names: Collection[str]) -> None:
-    """Raise ConfigError if the package of a tracker is missing."""
+    """Raise ConfigError if a tracker is unknown, or its package is missing."""
     for name in names:
+        if name not in ("tensorboard", "wandb"):
+            raise ConfigError(f"report_to has {name!r:.60}; it must be tensorboard or wandb")
         if importlib.util.find_spec(name) is None:
             raise ConfigError(f"--report-to {name} needs a package that is not installed; run `pip install {name}`")
 
 
 def read_curves(
-    spec: JobSpec, losses: Mapping[int, float], held_out: Iterable[HeldOutPoint]
+    spec: TrainSpec, losses: Mapping[int, float], held_out: Iterable[HeldOutPoint]
 ) -> dict[CurvePoint, float]:
-    """Return the known losses and accuracies, or GRPO's rewards. Steps include those of earlier jobs."""
+    """Return the known losses and accuracies, or GRPO's rewards. Steps include those of earlier runs."""
     steps_before = spec.start.steps
     points = {("train/loss", steps_before + position + 1): loss for position, loss in losses.items()}
     for measured in held_out:
@@ -67,7 +65,7 @@ class CurveReporter:
         ConfigError: A tracker cannot start.
     """
 
-    def __init__(self, names: Collection[str], spec: JobSpec, *, run_name: str) -> None:
+    def __init__(self, names: Collection[str], spec: TrainSpec, *, run_name: str) -> None:
         self._trackers: dict[str, _Tracker] = {}
         self._written: set[CurvePoint] = set()
         for name in dict.fromkeys(names):
@@ -108,7 +106,7 @@ def _open_tensorboard(run_name: str) -> _Tracker:
     return _Tracker(writer.add_scalar, writer.close)
 
 
-def _open_wandb(spec: JobSpec, run_name: str) -> _Tracker:
+def _open_wandb(spec: TrainSpec, run_name: str) -> _Tracker:
     import wandb
 
     # By default wandb uploads the terminal's output, which shows samples of the data.

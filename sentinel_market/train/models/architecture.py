@@ -111,7 +111,7 @@ def kept_attention_scores(model: ModelSection) -> int:
 
     This builds nothing and never raises, so it is safe on an untrusted spec. Settings that cannot be built may give 0.
     """
-    settings = _read_settings(model)
+    settings = model.settings
     if not _needs_eager_attention(settings):
         return 0
     num_heads = settings.get("num_attention_heads")
@@ -150,16 +150,8 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
 
 def read_size(model: ModelSection, name: str) -> int:
     """Return a size in the model's settings, or 0 if it has none. This is safe on an untrusted spec."""
-    size = _read_settings(model).get(name)
+    size = model.settings.get(name)
     return size if type(size) is int and 0 < size <= _MAX_SIZE else 0
-
-
-def _read_settings(model: ModelSection) -> dict[str, Any]:
-    try:
-        settings = json.loads(model.architecture)
-    except (ValueError, RecursionError):
-        return {}
-    return settings if isinstance(settings, dict) else {}
 
 
 def stored_name(model: ModelSection, name: str) -> str:

@@ -1,9 +1,8 @@
-"""The result of a job: a folder that `transformers` loads, with a receipt by which anybody can check it.
+"""The result of a run: a folder that `transformers` and `peft` load without this package.
 
-- Following a job: `history` reads the chain and the job's messages, with `records`. `incidents` puts it in words.
-- Its money: `books`.
-- Writing the folder: start with `pull`. It uses `folder`, `weights`, `blobs`, `updates`, `card`, `curve` and `receipt`.
-- Checking the folder: start with `verify`. `replay` rebuilds the weights from the signed updates.
-- Using the folder: `generation` answers prompts, and `merge` merges an adapter into its base model. `export` writes
-  GGUF, `push` uploads to the Hub, and `adapter` reads an adapter for another job.
+- Writing it: start at `folder.write_result`, which uses `weights`, `blobs`, `curve` and `card`. `record` is its
+  `run.json`, against which `verify` checks the files.
+- Using it: `merge` merges an adapter into its base model, `export` writes GGUF, and `push` uploads to the Hub.
+  `adapter` reads an adapter for another run.
+- `store` keeps the tokenized data in the home folder, so that a run can be continued.
 """

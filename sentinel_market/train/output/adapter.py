@@ -1,7 +1,7 @@
-"""Reads the LoRA adapter from which a job starts: that of a result, or any plain one that `peft` has saved.
+"""Reads the LoRA adapter from which a run starts: that of a result, or any plain one that `peft` has saved.
 
-The adapter decides the job's rank, alpha, target modules and trainable tokens. Its tensors then have exactly the names
-and shapes that the job trains, and become the job's first checkpoint.
+The adapter decides the run's rank, alpha, target modules and trainable tokens. Its tensors then have exactly the names
+and shapes that the run trains, and become the run's first checkpoint.
 """
 
 from __future__ import annotations
@@ -17,14 +17,19 @@ import torch
 from pydantic import BaseModel, Field, ValidationError
 from torch import Tensor
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import DEFAULT_MAX_BLOB_BYTES
-from sentinel_market.submitter.receipt import RECEIPT_FILE, read_receipt
-from sentinel_market.train.config.spec import MAX_TRAINABLE_TOKENS, ModelSection, describe_errors
+from sentinel_market.train.config.spec import (
+    MAX_TRAINABLE_TOKENS,
+    LoraAlpha,
+    LoraRank,
+    ModelSection,
+    TrainSpec,
+    describe_errors,
+)
 from sentinel_market.train.models import hub
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.folder import read_json
 from sentinel_market.train.output.folder import MERGED_ADAPTER
+from sentinel_market.train.output.record import RECORD_FILE, read_record
 from sentinel_market.train.output.weights import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_FILE,
@@ -44,18 +49,19 @@ _HARMLESS_SETTINGS: Final = (
 )
 # The other ways to initialize, such as PiSSA and LoftQ, also change the base model.
 _PLAIN_INITIALIZATIONS: Final = (True, "gaussian", "orthogonal", "eva")
+_MAX_DOWNLOAD_BYTES: Final = 8 * 10**9
 _MERGE_FIRST: Final = "merge it into its base model with merge_and_unload of peft, and name that folder as the model"
 
 _TokenIds = Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=MAX_TRAINABLE_TOKENS)]
 
 
 class AdapterConfig(BaseModel, frozen=True):
-    """The settings of `adapter_config.json` that a job takes over."""
+    """The settings of `adapter_config.json` that a run takes over."""
 
     base_model_name_or_path: str | None = None
     revision: str | None = None
-    r: Annotated[int, Field(ge=1, le=1024)]
-    lora_alpha: Annotated[int, Field(ge=1, le=4096)]
+    r: LoraRank
+    lora_alpha: LoraAlpha
     trainable_token_indices: _TokenIds | dict[str, _TokenIds] | None = None
 
 
@@ -64,23 +70,23 @@ class Adapter:
     """A LoRA adapter in memory.
 
     Attributes:
-        name: Its absolute folder, `NAME@COMMIT` on the Hub, or `job NUMBER`.
+        name: Its origin, such as its absolute folder, or `NAME@COMMIT` on the Hub.
         tensors: fp32, by their names in a file of `peft`.
-        spec: The job that has trained it, if that is known. An untrusted directory can claim any.
-        chat_template: The template that its job had in place of the model's, or "".
-        warnings: What the user should know about its training.
+        spec: The run that has trained it, if that is known. An untrusted directory can claim any.
+        chat_template: The template that its run had in place of the model's, or "".
+        warnings: Sentences about its training that the user should read.
     """
 
     name: str
     config: AdapterConfig
     tensors: Mapping[str, Tensor] = field(repr=False)
-    spec: JobSpec | None = field(default=None, repr=False)
+    spec: TrainSpec | None = field(default=None, repr=False)
     chat_template: str = ""
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def from_weights(cls, name: str, spec: JobSpec, weights: Sequence[Tensor]) -> Adapter:
-        """Return the adapter in the flat vectors of a job's stages."""
+    def from_weights(cls, name: str, spec: TrainSpec, weights: Sequence[Tensor]) -> Adapter:
+        """Return the adapter in the flat vectors of a run's stages."""
         config = AdapterConfig(**adapter_config(spec.model))
         return cls(name=name, config=config, tensors=trained_tensors(spec.model, weights), spec=spec)
 
@@ -97,13 +103,18 @@ def read_adapter(name: str) -> Adapter:
         name = str(folder.resolve())
     elif folder.is_file():
         raise ConfigError(f"{name} is a file; give --adapter the folder that has {ADAPTER_CONFIG_FILE}")
+    elif name.isdecimal():
+        raise ConfigError(
+            f"the adapter {name} is on a network, and this run is not; "
+            f"write it to a folder with `sentinel job pull {name} FOLDER`, and use --adapter FOLDER"
+        )
     else:
         repository, _, revision = name.partition("@")
         section = ModelSection(name=repository, revision=revision)
-        folder = hub.download_files(section, [ADAPTER_CONFIG_FILE, ADAPTER_FILE], max_bytes=DEFAULT_MAX_BLOB_BYTES)
+        folder = hub.download_files(section, [ADAPTER_CONFIG_FILE, ADAPTER_FILE], max_bytes=_MAX_DOWNLOAD_BYTES)
         name = f"{repository}@{folder.name}"  # A snapshot is named after its commit.
-    receipt = read_receipt(folder) if (folder / RECEIPT_FILE).exists() else None
-    if receipt is not None and receipt.merged:
+    record = read_record(folder) if (folder / RECORD_FILE).exists() else None
+    if record is not None and record.merged:
         folder = folder / MERGED_ADAPTER
     if not (folder / ADAPTER_CONFIG_FILE).is_file():
         raise ConfigError(f"{name} has no {ADAPTER_CONFIG_FILE}; if it is a whole model, name it as the model")
@@ -119,9 +130,9 @@ def read_adapter(name: str) -> Adapter:
         name=name,
         config=config,
         tensors={key: tensor.float() for key, tensor in tensors.items()},
-        spec=receipt.spec if receipt else None,
-        chat_template=receipt.source.chat_template if receipt else "",
-        warnings=tuple(receipt.warnings()) if receipt else (),
+        spec=record.spec if record else None,
+        chat_template=record.source.chat_template if record else "",
+        warnings=record.warnings if record else (),
     )
 
 
@@ -132,7 +143,7 @@ def _parse_config(settings: Mapping[str, Any], name: str) -> AdapterConfig:
         is_known = key in _HARMLESS_SETTINGS or key in AdapterConfig.model_fields
         if value and not (value in allowed[key] if key in allowed else is_known):
             feature = escape_controls(f"{key:.60}={value!r:.60}")
-            raise ConfigError(f"the adapter {name} has {feature}, and a job trains only plain LoRA; {_MERGE_FIRST}")
+            raise ConfigError(f"the adapter {name} has {feature}, and a run trains only plain LoRA; {_MERGE_FIRST}")
     try:
         return AdapterConfig.model_validate(settings)
     except ValidationError as error:
@@ -166,11 +177,11 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
         model = with_architecture(model, json.loads(model.architecture))
         shapes = trained_shapes(model)
     except ConfigError:
-        raise ConfigError(f"{misfit}, on which a job cannot adapt all of {list(targets)!a:.200}; {way_out}") from None
+        raise ConfigError(f"{misfit}, on which a run cannot adapt all of {list(targets)!a:.200}; {way_out}") from None
     for key in sorted(shapes.keys() | adapter.tensors.keys()):
         own, needed = tuple(adapter.tensors[key].shape) if key in adapter.tensors else None, shapes.get(key)
         if own != needed:
-            difference = f"its {key!a:.120} is {own or 'missing'}, where a job has {needed or 'no such tensor'}"
+            difference = f"its {key!a:.120} is {own or 'missing'}, where a run has {needed or 'no such tensor'}"
             raise ConfigError(f"{misfit}: {difference}; {way_out}")
     return model
 

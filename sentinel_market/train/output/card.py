@@ -1,4 +1,4 @@
-"""Writes a result's model card, a `README.md` in the format of the Hugging Face Hub, from its receipt."""
+"""Writes a result's model card, a `README.md` in the format of the Hugging Face Hub, from its record."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ import re
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.rounds import audited_share
-from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, ResultReceipt
 from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.models.adapters import get_experts
 from sentinel_market.train.models.architecture import get_meta_model
 from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources
 from sentinel_market.train.output.weights import loads_with_wrapper
 from sentinel_market.utils.text import escape_controls
 
@@ -24,7 +22,7 @@ _TEMPLATE: Final = """\
 ---
 # {name}
 
-Trained with Sentinel Market {origin}.{licence}
+Trained with Sentinel Market.{licence}
 
 {warnings}
 
@@ -50,7 +48,7 @@ print(model({prompt!r}, generation_config=settings))
 |---|---|
 {table}
 
-In the folder that the job wrote, `sentinel model verify .` checks these files against `receipt.json`{chain}.
+In the folder that training wrote, `sentinel model verify .` checks these files.
 """
 _LOADING: Final = 'model = pipeline("text-generation", ".", dtype="float32"{arguments})'
 _MULTIMODAL_LOADING: Final = """\
@@ -78,27 +76,25 @@ _EXPERTS_NOTE: Final = (
 _BEST_NOTE: Final = f"The folder `{BEST_FOLDER}` has an earlier checkpoint, with the best measured held-out result."
 
 
-def model_card(receipt: ResultReceipt) -> str:
+def model_card(record: RunRecord) -> str:
     """Return Markdown that says how to use the model, with the figures of its run."""
-    model = receipt.spec.model
-    is_adapter = model.method == "lora" and not receipt.merged
+    model = record.spec.model
+    is_adapter = model.method == "lora" and not record.merged
 
     metadata = [f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
     if model.is_on_hub:
         metadata.append(f"base_model: {json.dumps(model.name)}")
-    rows = _settings(receipt) | _outcomes(receipt)
+    rows = _settings(record) | _outcomes(record) | record.provenance
     card = _TEMPLATE.format(
         metadata="\n".join(metadata),
-        name=receipt.spec.name,
-        origin="in a local run" if receipt.local else f"in job {receipt.job_number}",
-        chain="" if receipt.local else " and the chain",
+        name=record.spec.name,
         licence=_LICENCE_NOTE if model.is_pretrained else "",
-        warnings="\n\n".join(f"**Warning.** {warning}" for warning in receipt.warnings()),
+        warnings="\n\n".join(f"**Warning.** {warning}" for warning in record.warnings),
         **_loading_fields(model, is_adapter=is_adapter),
-        prompt=_example_prompt(receipt.source),
+        prompt=_example_prompt(record.source),
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
-        curve="reward" if receipt.has_rewards else "loss",
-        best_note=_BEST_NOTE if receipt.has_best else "",
+        curve="reward" if record.has_rewards else "loss",
+        best_note=_BEST_NOTE if record.has_best else "",
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
     )
     return re.sub(r"\n{3,}", "\n\n", card)  # An empty note leaves no gap.
@@ -124,15 +120,15 @@ def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
     return {"imports": ", ".join(sorted(imports)), "loading": loading, "packages": packages, "quantization_note": note}
 
 
-def _example_prompt(source: JobSources) -> str | list[dict[str, str]]:
+def _example_prompt(source: RunSources) -> str | list[dict[str, str]]:
     if not source.chat:
         return "The start of a text"
     question = {"role": "user", "content": "Your question"}
     return [{"role": "system", "content": source.system}, question] if source.system else [question]
 
 
-def _settings(receipt: ResultReceipt) -> dict[str, object]:
-    spec, model = receipt.spec, receipt.spec.model
+def _settings(record: RunRecord) -> dict[str, object]:
+    spec, model = record.spec, record.spec.model
     uses_pairs = OBJECTIVES[spec.training.objective].uses_pairs
     rows: dict[str, object] = {
         "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
@@ -145,11 +141,11 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
         rows["target modules"] = ", ".join(model.target_modules)
     if model.trainable_tokens:
         rows["ids of the trained tokens"] = ", ".join(map(str, model.trainable_tokens))
-    if adapter := receipt.source.adapter:
+    if adapter := record.source.adapter:
         rows["started from the adapter"] = Path(adapter).name if Path(adapter).is_absolute() else adapter
     if spec.start.steps:
-        rows["steps of earlier jobs"] = spec.start.steps
-    rows["steps"] = f"{receipt.steps} of {spec.training.steps}"
+        rows["steps of earlier runs"] = spec.start.steps
+    rows["steps"] = f"{record.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
     if sampling := spec.training.sampling:
         rows["graders"] = ", ".join(_as_code(str(grader)) for grader in sampling.graders)
@@ -161,14 +157,6 @@ def _settings(receipt: ResultReceipt) -> dict[str, object]:
     rows["precision"] = spec.training.precision
     if spec.parallelism.stages > 1 and spec.training.activation_bits:
         rows["activations between stages"] = f"{spec.training.activation_bits} bits"
-    # A listing has supplied the name, so it must not be read as Markdown.
-    rows["compute class"] = re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class))
-    if receipt.local:
-        rows["audits"] = "none"
-    elif spec.audits_every_step:
-        rows["audits"] = "every step, replayed bit for bit"
-    else:
-        rows["audits"] = f"about {max(1, round(100 * audited_share(spec)))} % of the steps, replayed bit for bit"
     return rows
 
 
@@ -177,28 +165,25 @@ def _as_code(text: str) -> str:
     return "`" + re.sub(r"[`|]", " ", escape_controls(text)) + "`"
 
 
-def _describe_trained_part(spec: JobSpec) -> str:
+def _describe_trained_part(spec: TrainSpec) -> str:
     if spec.model.method == "lora":
         base = "" if spec.model.quantization == "none" else f", on the base in {spec.model.quantization.upper()}"
         return f"LoRA of rank {spec.model.lora_rank}{base}"
     return "all weights but the embedding" if has_frozen_embedding(spec) else "all weights"
 
 
-def _outcomes(receipt: ResultReceipt) -> dict[str, str]:
+def _outcomes(record: RunRecord) -> dict[str, str]:
     losses = {
-        "loss in the first step": receipt.first_loss,
-        "loss in the last step": receipt.last_loss,
-        "held-out loss before": receipt.initial_held_out_loss,
-        "held-out loss after": receipt.held_out_loss,
+        "loss in the first step": record.first_loss,
+        "loss in the last step": record.last_loss,
+        "held-out loss before": record.initial_held_out_loss,
+        "held-out loss after": record.held_out_loss,
     }
     known = {name: loss for name, loss in losses.items() if loss is not None}
-    if receipt.has_rewards:
+    if record.has_rewards:
         known = {name.replace("loss", "reward"): 1 - loss for name, loss in known.items()}
     rows = {name: f"{value:.4f}" for name, value in known.items()}
-    if receipt.accuracy is not None and not receipt.has_rewards:
-        rows["held-out pairs ranked correctly"] = f"{100 * receipt.accuracy:.0f} %"
-    rows |= {f"metric {_as_code(metric.grader)}": str(metric) for metric in receipt.metrics}
-    steps_by_account = receipt.steps_by_account()
-    for account, steps in steps_by_account.items():
-        rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
+    if record.accuracy is not None and not record.has_rewards:
+        rows["held-out pairs ranked correctly"] = f"{100 * record.accuracy:.0f} %"
+    rows |= {f"metric {_as_code(metric.grader)}": str(metric) for metric in record.metrics}
     return rows

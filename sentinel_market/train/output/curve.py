@@ -1,8 +1,8 @@
-"""Formats the loss curve of a job as CSV and as SVG, for `loss.csv` and `loss.svg` in a result folder.
+"""Formats the loss curve of a run as CSV and as SVG, for `loss.csv` and `loss.svg` in a result folder.
 
 `losses` maps the number of steps that came before a step to its training loss. Both files number as the terminal does:
 the first step from the base model is step 1, and a held-out loss at step n was measured after that step.
-`name` says what the values are, which in GRPO is a reward.
+`name` labels the values, which in GRPO are rewards.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Final
 
-from sentinel_market.submitter.records import HeldOutPoint
+from sentinel_market.train.output.record import HeldOutPoint
 
 # The size of the chart and its four margins, in pixels.
 _WIDTH, _HEIGHT = 860, 300
@@ -83,7 +83,7 @@ def curve_svg(
 def _number_steps(
     losses: Mapping[int, float], held_out: Sequence[HeldOutPoint], steps_before: int
 ) -> tuple[dict[int, float], list[HeldOutPoint]]:
-    """Return both curves by the steps since the base model. `steps_before` are those of earlier jobs."""
+    """Return both curves by the steps since the base model. `steps_before` are those of earlier runs."""
     return (
         {steps_before + position + 1: loss for position, loss in losses.items()},
         [replace(point, steps=steps_before + point.steps) for point in held_out],

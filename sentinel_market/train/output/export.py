@@ -14,13 +14,13 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.submitter.receipt import JobSources, read_receipt
 from sentinel_market.train.data.errors import DropRowError
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.folder import staging_folder
 from sentinel_market.train.output.merge import merge_result, require_outside, require_unchanged
+from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -50,7 +50,7 @@ def export_gguf(
         ConfigError: The converter is missing or fails, the result was changed, or `out` is in use.
         HubUnreachableError: The base must be downloaded, and the Hub does not answer.
     """
-    receipt = read_receipt(folder)
+    record = read_record(folder)
     script = converter or shutil.which(CONVERTER)
     if script is None or not Path(script).is_file():
         raise ConfigError(
@@ -58,14 +58,14 @@ def export_gguf(
             f"and name their script with --converter llama.cpp/{CONVERTER}"
         )
     require_outside(folder, out)
-    modelfile = make_modelfile(load_tokenizer(folder), receipt.source)
+    modelfile = make_modelfile(load_tokenizer(folder), record.source)
     with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as merged:
-        if receipt.model.method == "lora" and not receipt.merged:
+        if record.model.method == "lora" and not record.merged:
             merge_result(folder, Path(merged), base)
             folder = Path(merged)
         else:
             require_unchanged(folder)  # The converter may run code that a changed folder names.
-        options = ["--outfile", staging / GGUF_FILE, "--outtype", weight_type, "--model-name", receipt.spec.name]
+        options = ["--outfile", staging / GGUF_FILE, "--outtype", weight_type, "--model-name", record.spec.name]
         _run_converter([script, folder.resolve(), *options])
         if not (staging / GGUF_FILE).is_file():
             raise ConfigError(f"{script} wrote no GGUF file; name {CONVERTER} of llama.cpp with --converter")
@@ -84,7 +84,7 @@ def _run_converter(arguments: list[object]) -> None:
     raise ConfigError(f"llama.cpp's converter failed ({reason}); {way_out}")
 
 
-def make_modelfile(tokenizer: PreTrainedTokenizerBase, source: JobSources) -> str:
+def make_modelfile(tokenizer: PreTrainedTokenizerBase, source: RunSources) -> str:
     """Return a Modelfile under which Ollama writes the prompts of the training data, and decodes chats greedily.
 
     Raises:

@@ -1,6 +1,6 @@
 """Writes the files of a result directory, which `transformers` and `peft` load without this package.
 
-`pull` and `merge` write into a `staging_folder`, so no file appears before all are complete. The receipt comes last.
+All files go into a `staging_folder`, so none appears before all are complete. `run.json` comes last.
 """
 
 from __future__ import annotations
@@ -17,23 +17,27 @@ from typing import TYPE_CHECKING, Final
 from safetensors import SafetensorError
 from torch import Tensor
 
-from sentinel_market.submitter.receipt import (
-    RECEIPT_FILE,
-    SAMPLES_FILE,
-    FileFingerprint,
-    ResultReceipt,
-    TaskMetric,
-    describe_code,
-    list_result_files,
-    read_receipt,
-)
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.tokenization.chat_template import PLAIN_TEMPLATE
-from sentinel_market.train.evaluation.generation import generation_config, load_tokenizer, saved_stop_ids
+from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.models.architecture import require_valid_architecture, with_architecture
-from sentinel_market.train.models.base_model import identify_weights, resolve_model
+from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
+from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.train.output.blobs import read_checkpoints
 from sentinel_market.train.output.card import model_card
-from sentinel_market.train.output.weights import write_adapter, write_full_model, write_json
+from sentinel_market.train.output.curve import curve_csv, curve_svg
+from sentinel_market.train.output.record import (
+    RECORD_FILE,
+    SAMPLES_FILE,
+    RunRecord,
+    RunSources,
+    TaskMetric,
+    digest_file,
+    list_result_files,
+    list_versions,
+    read_record,
+)
+from sentinel_market.train.output.weights import trained_tensors, write_adapter, write_full_model, write_json
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -70,7 +74,7 @@ def find_unused_folder(preferred: Path) -> Path:
 
 @contextmanager
 def staging_folder(folder: Path) -> Iterator[Path]:
-    """Give a temporary folder to write into. Its files move to `folder` when all are written, the receipt last.
+    """Give a temporary folder to write into. Its files move to `folder` when all are written, the record last.
 
     Raises:
         ConfigError: The folder is in use, or cannot be written.
@@ -89,36 +93,55 @@ def _staging(folder: Path) -> Iterator[Path]:
     """Like `staging_folder`, but the folder must exist, and its files of the same names are replaced."""
     with tempfile.TemporaryDirectory(dir=folder, prefix=_UNFINISHED) as name:
         yield Path(name)
-        for path in sorted(Path(name).iterdir(), key=lambda path: path.name == RECEIPT_FILE):
+        for path in sorted(Path(name).iterdir(), key=lambda path: path.name == RECORD_FILE):
             path.replace(folder / path.name)
 
 
-def write_model(folder: Path, receipt: ResultReceipt, trained: Mapping[str, Tensor]) -> None:
-    """Write the weights, the card, and last a receipt that lists every file of the folder.
+def write_result(folder: Path, record: RunRecord, losses: Mapping[int, float], *, base_folder: Path) -> None:
+    """Write the files of a result into a folder that has the blobs of its checkpoint.
+
+    Args:
+        losses: The training loss of each step, by the number of this run's steps before it.
+        base_folder: The folder of the base model's tokenizer, from `prepare_base`.
+    """
+    name, held_out = "loss", record.held_out
+    if record.has_rewards:
+        name, losses = "reward", {position: 1 - loss for position, loss in losses.items()}
+        held_out = tuple(replace(point, loss=1 - point.loss, accuracy=None) for point in held_out)
+    for suffix, format_curve in (("csv", curve_csv), ("svg", curve_svg)):
+        curve = format_curve(losses, held_out, steps_before=record.spec.start.steps, name=name)
+        (folder / f"{name}.{suffix}").write_text(curve, encoding="utf-8")
+    write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.chat_template)
+    weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, record.spec, record.checkpoint)]
+    write_model(folder, record, trained_tensors(record.spec.model, weights))
+
+
+def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) -> None:
+    """Write the weights, the card, and last a record that lists every file of the folder.
 
     Args:
         trained: The trained tensors, by their names in a file.
     """
-    model = receipt.model
+    model = record.model
     if model.method == "lora":
-        write_adapter(folder / MERGED_ADAPTER if receipt.merged else folder, model, trained)
-    if receipt.merged or model.method == "full":
+        write_adapter(folder / MERGED_ADAPTER if record.merged else folder, model, trained)
+    if record.merged or model.method == "full":
         write_full_model(folder, model, trained)
-    (folder / CARD_FILE).write_text(model_card(receipt), encoding="utf-8")
-    files = {name: FileFingerprint.from_path(path) for name, path in list_result_files(folder).items()}
-    (folder / RECEIPT_FILE).write_bytes(receipt.model_copy(update={"files": files, "code": describe_code()}).to_bytes())
+    (folder / CARD_FILE).write_text(model_card(record), encoding="utf-8")
+    files = {name: digest_file(path) for name, path in list_result_files(folder).items()}
+    (folder / RECORD_FILE).write_bytes(record.model_copy(update={"files": files, "code": list_versions()}).to_bytes())
 
 
 def add_evaluation(folder: Path, metrics: tuple[TaskMetric, ...], *, samples: str) -> None:
-    """Add task metrics to a result's card and receipt, and write its samples. Raises ConfigError."""
-    receipt = read_receipt(folder).model_copy(update={"metrics": metrics})
-    files = dict(receipt.files)
+    """Add task metrics to a result's card and record, and write its samples. Raises ConfigError."""
+    record = read_record(folder).model_copy(update={"metrics": metrics})
+    files = dict(record.files)
     try:
         with _staging(folder) as staging:
-            for name, text in ((SAMPLES_FILE, samples), (CARD_FILE, model_card(receipt))):
+            for name, text in ((SAMPLES_FILE, samples), (CARD_FILE, model_card(record))):
                 (staging / name).write_text(text, encoding="utf-8")
-                files[name] = FileFingerprint.from_path(staging / name)
-            (staging / RECEIPT_FILE).write_bytes(receipt.model_copy(update={"files": files}).to_bytes())
+                files[name] = digest_file(staging / name)
+            (staging / RECORD_FILE).write_bytes(record.model_copy(update={"files": files}).to_bytes())
     except OSError as error:
         raise ConfigError(f"the model is in {folder}, but its samples cannot be written ({error.strerror})") from None
 
@@ -160,10 +183,25 @@ def _save_tokenizer(folder: Path, tokenizer: PreTrainedTokenizerBase, base_folde
     write_json(settings_path, settings)
 
 
-def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSection, Path]:
-    """Find the job's base model on the Hub or in a folder. A folder's weights go into the store; none are downloaded.
+def prepare_base(spec: TrainSpec, source: RunSources, *, merge: bool) -> tuple[RunSources, Path]:
+    """Find the base model of a result, and download its weights if the result needs them. Raises UserError.
 
-    The name is untrusted, so a folder is used only if it has the job's configuration and weights.
+    Returns:
+        The source with the name that the model has on this machine, and the folder of its tokenizer.
+    """
+    named = spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model or spec.model.name)
+    # A folder can also stand in for a model of the Hub.
+    base = Path(source.model) if source.model and Path(source.model).is_dir() else None
+    model, base_folder = find_base(named, base)
+    if (merge and model.method == "lora") or has_frozen_embedding(spec):
+        require_base_model(model)
+    return replace(source, model=model.name), base_folder
+
+
+def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSection, Path]:
+    """Find the run's base model on the Hub or in a folder. A folder's weights go into the store; none are downloaded.
+
+    The name is untrusted, so a folder is used only if it has the run's configuration and weights.
     Raises ConfigError, HubUnreachableError.
 
     Args:
@@ -173,13 +211,13 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
         The model with the name that it has on this machine, and the folder of its tokenizer.
     """
     require_valid_architecture(model)
-    way_out = "name a copy of the job's model with --base FOLDER"
+    way_out = "name a copy of the run's model with --base FOLDER"
     named = replace(model, name=str(base), revision="") if base else model
     if not named.revision and not Path(named.name).is_dir():
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")
     local, folder = resolve_model(named)
     if local.architecture != with_architecture(model, json.loads(model.architecture)).architecture:
-        raise ConfigError(f"{named.name} has a different config.json from the job's model; {way_out}")
+        raise ConfigError(f"{named.name} has a different config.json from the run's model; {way_out}")
     if identify_weights(local).digest != model.digest:
-        raise ConfigError(f"{named.name} has different weights from the job's model; {way_out}")
+        raise ConfigError(f"{named.name} has different weights from the run's model; {way_out}")
     return (model if model.is_on_hub else local), folder

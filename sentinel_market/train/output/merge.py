@@ -1,6 +1,6 @@
 """Merges the LoRA adapter of a result folder into its base model. This is `sentinel model merge`.
 
-The output is a new result folder with the full model and its own receipt, so it can be verified like the original.
+The output is a new result folder with the full model and its own record, so it can be verified like the original.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from sentinel_market.submitter.receipt import ResultReceipt, read_receipt
-from sentinel_market.submitter.verify import find_changes
 from sentinel_market.train.models.base_model import missing_disk_bytes, require_base_model
 from sentinel_market.train.output.folder import CARD_FILE, find_base, require_empty_folder, staging_folder, write_model
+from sentinel_market.train.output.record import RunRecord, read_record
+from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, read_tensors
 from sentinel_market.utils.errors import ConfigError
 
 
-def merge_result(folder: Path, out: Path, base: Path | None = None) -> ResultReceipt:
+def merge_result(folder: Path, out: Path, base: Path | None = None) -> RunRecord:
     """Write the merged model of an adapter's result into `out`. It needs neither the chain nor a coordinator.
 
     Args:
@@ -27,12 +27,12 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> ResultRec
         base: A folder with the base model. It is needed only if that is neither stored here nor on the Hub.
 
     Raises:
-        ConfigError: The result has no adapter or was changed, `out` is in use, or the base is not the job's.
+        ConfigError: The result has no adapter or was changed, `out` is in use, or the base is not the run's.
         HubUnreachableError: The base must be downloaded, and the Hub does not answer.
     """
-    receipt = read_receipt(folder)
-    model = receipt.model
-    if receipt.merged:
+    record = read_record(folder)
+    model = record.model
+    if record.merged:
         raise ConfigError(f"{folder} is already merged; use it as it is")
     if model.method != "lora":
         raise ConfigError(f"{folder} has no adapter, because all its weights were trained; use it as it is")
@@ -42,13 +42,13 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> ResultRec
     if base or (not model.is_on_hub and missing_disk_bytes(model)):
         model, _ = find_base(model, base)
     require_base_model(model)
-    merged = receipt.model_copy(update={"merged": True, "source": replace(receipt.source, model=model.name)})
+    merged = record.model_copy(update={"merged": True, "source": replace(record.source, model=model.name)})
     with staging_folder(out) as staging:
-        for name in receipt.files.keys() - {ADAPTER_FILE, ADAPTER_CONFIG_FILE, CARD_FILE}:
+        for name in record.files.keys() - {ADAPTER_FILE, ADAPTER_CONFIG_FILE, CARD_FILE}:
             (staging / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(folder / name, staging / name)
         write_model(staging, merged, read_tensors(folder, ADAPTER_FILE))
-    return read_receipt(out)
+    return read_record(out)
 
 
 def require_outside(folder: Path, out: Path) -> None:
@@ -58,9 +58,9 @@ def require_outside(folder: Path, out: Path) -> None:
 
 
 def require_unchanged(folder: Path) -> None:
-    """Raise ConfigError if a result differs from its receipt."""
+    """Raise ConfigError if a result differs from its record."""
     if find_changes(folder):
         raise ConfigError(
-            f"{folder} was modified after its job; `sentinel model verify {folder}` lists the changes, "
+            f"{folder} was modified after its run; `sentinel model verify {folder}` lists the changes, "
             "so undo them in a copy, and use that"
         )

@@ -1,6 +1,6 @@
 """Uploads a result or its GGUF export to the Hugging Face Hub. This is `sentinel model push`.
 
-Only the model is uploaded, because the receipt has local paths and the other files may contain training data.
+Only the model is uploaded, because the record has local paths and the other files may contain training data.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.models.hub import TOKENIZER_FILES, HubUnreachableError
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE
 from sentinel_market.train.output.folder import CARD_FILE
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
@@ -26,7 +26,7 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
     """Upload the model of a folder, and return the URL of its repository.
 
     Args:
-        folder: A result, whose files replace those in the repository, or what `export_gguf` has written.
+        folder: A result, whose files replace those in the repository, or the output of `export_gguf`.
         repository: `OWNER/NAME`. It is created if it is missing.
         public: Whether a new repository is public, and whether an existing one may be. That stays as it is.
 
@@ -39,8 +39,8 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
 
     is_export = (folder / GGUF_FILE).is_file() and (folder / MODELFILE).is_file()
     if not is_export:
-        receipt = read_receipt(folder)
-        if receipt.model.method == "lora" and not receipt.merged and not receipt.model.is_on_hub:
+        record = read_record(folder)
+        if record.model.method == "lora" and not record.merged and not record.model.is_on_hub:
             raise ConfigError(
                 f"the base model of {folder} is a folder, so nobody could load the adapter from the Hub; "
                 f"run `sentinel model merge {folder} NEW_FOLDER`, and push that"

@@ -1,33 +1,32 @@
-"""What it means for a quote that its job starts from an adapter: the settings, the first checkpoint, the reference."""
+"""Plans a run that starts from an adapter: its LoRA settings, its first checkpoint and its reference model."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
 
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.manifest import with_manifest
 from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
-from sentinel_market.train.config.options import Options
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.output.adapter import Adapter
-from sentinel_market.train.output.store import JobStore
+from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 
-def inherit_options(options: Options, adapter: Adapter, model_name: str, own_jobs: JobStore | None) -> Options:
+def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, store: RunStore | None) -> TrainOptions:
     """Return the options with the revision and the form of the adapter's base model, unless they give others.
 
-    Only the user's own jobs pass on a revision, because anybody can add one to a repository with a pull request.
+    Only the user's own runs pass on a revision, because anybody can add one to a repository with a pull request.
     """
     if adapter.spec is None:
         return options
     base = adapter.spec.model
-    is_own = own_jobs is not None and own_jobs.read_source(adapter.spec.digest()) is not None
+    is_own = store is not None and store.read_source(adapter.spec) is not None
     if options.revision is None and is_own and base.is_on_hub and base.name == model_name:
         options = replace(options, revision=base.revision)
     if options.quantization is None and base.quantization == "nf4":
@@ -35,7 +34,7 @@ def inherit_options(options: Options, adapter: Adapter, model_name: str, own_job
     return options
 
 
-def require_same_settings(asked: ModelSection, fitted: ModelSection, options: Options) -> None:
+def require_same_settings(asked: ModelSection, fitted: ModelSection, options: TrainOptions) -> None:
     """Raise ConfigError if the options ask for a model that differs from the one that the adapter fits."""
     for name in ("method", "lora_rank", "lora_alpha", "target_modules", "trainable_tokens"):
         if getattr(options, name) is not None and getattr(asked, name) != getattr(fitted, name):
@@ -43,12 +42,12 @@ def require_same_settings(asked: ModelSection, fitted: ModelSection, options: Op
 
 
 def list_warnings(
-    adapter: Adapter, fitted: ModelSection, options: Options, *, untrained_tokens: tuple[int, ...]
+    adapter: Adapter, fitted: ModelSection, options: TrainOptions, *, untrained_tokens: tuple[int, ...]
 ) -> tuple[str, ...]:
-    """Return what may be wrong with an adapter that has the right shapes.
+    """Return the warnings about an adapter that has the right shapes.
 
     Args:
-        untrained_tokens: The tokens that the job would train without the adapter.
+        untrained_tokens: The tokens that the run would train without the adapter.
     """
     warnings = [f"About the adapter: {warning}" for warning in adapter.warnings]
     base, revision = adapter.config.base_model_name_or_path or "", adapter.config.revision
@@ -63,7 +62,7 @@ def list_warnings(
         )
     if options.revision is None and base == fitted.name and revision and revision != fitted.revision:
         warnings.append(
-            f"The adapter names the revision {revision!a:.100} of its base model, which this job does not use. If "
+            f"The adapter names the revision {revision!a:.100} of its base model, which this run does not use. If "
             "you trust that revision, pass it with --revision."
         )
     if missing := set(untrained_tokens) - set(fitted.trainable_tokens):
@@ -81,7 +80,7 @@ def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, object
     return replace(corpus, reference_adapter=flatten_tensors(model, adapter.tensors))
 
 
-def make_start_blobs(spec: JobSpec, adapter: Adapter) -> tuple[bytes, ...]:
+def make_start_blobs(spec: TrainSpec, adapter: Adapter) -> tuple[bytes, ...]:
     """Return the first checkpoint, with a fresh optimizer: the blob of each stage, and then the manifest."""
     stages = spec.parallelism.stages
     weights = (flatten_tensors(spec.model, adapter.tensors, stage, stages) for stage in range(stages))

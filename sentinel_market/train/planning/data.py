@@ -1,8 +1,4 @@
-"""Tokenizes the submitter's data for a model. No weights are downloaded.
-
-`make_quote` calls `prepare_data`, and the planner gets the data's size from `measure_shape`. `rebuild_data` tokenizes
-the data of an earlier job again, so that the job can be continued without a saved copy.
-"""
+"""Tokenizes a dataset for a model, and tokenizes that of an earlier run again if no copy was kept."""
 
 from __future__ import annotations
 
@@ -12,23 +8,22 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter.quoting.request import DataShape
-from sentinel_market.submitter.receipt import JobSources
 from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
-from sentinel_market.train.config.spec import ModelSection, SamplingSection
+from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.loading.sources import Data, get_data_name
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.splitting import parse_share
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.data.vocabulary import make_vocabulary
-from sentinel_market.train.evaluation.generation import load_tokenizer
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.output.adapter import read_adapter
+from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.weights import flatten_tensors
+from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -86,22 +81,22 @@ def prepare_data(
     return prepared
 
 
-def rebuild_data(spec: JobSpec, source: JobSources) -> bytes:
-    """Return the file of tokens of an earlier job from its sources. Raises ConfigError if they have changed."""
+def rebuild_data(spec: TrainSpec, source: RunSources) -> bytes:
+    """Return the file of tokens of an earlier run from its sources. Raises ConfigError if they have changed."""
     reference = None
     if source.adapter and OBJECTIVES[spec.training.objective].uses_reference_model:
         try:
             reference = flatten_tensors(spec.model, read_adapter(source.adapter).tensors)
         except ConfigError:
             raise ConfigError(
-                f"the earlier job's reference model, the adapter of {escape_controls(source.adapter)}, is not on this "
-                "machine; continue where the job was posted, or by its number"
+                f"the earlier run's reference model, the adapter of {escape_controls(source.adapter)}, is not on this "
+                "machine; continue where the run was started"
             ) from None
     return prepare_again(spec, source, reference_adapter=reference).corpus.to_bytes()
 
 
-def prepare_again(spec: JobSpec, source: JobSources, *, reference_adapter: Tensor | None) -> PreparedData:
-    """Like `rebuild_data`, but also return the held-out samples. `reference_adapter` is that of the job's corpus."""
+def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Tensor | None) -> PreparedData:
+    """Like `rebuild_data`, but also return the held-out samples. `reference_adapter` is that of the run's corpus."""
     model, folder = resolve_model(spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model))
     try:
         prepared = prepare_data(
@@ -121,8 +116,8 @@ def prepare_again(spec: JobSpec, source: JobSources, *, reference_adapter: Tenso
         problem = str(error)
     if problem:
         raise ConfigError(
-            f"the data of the earlier job is not on this machine ({escape_controls(problem)}); "
-            "put it back, or continue where the job was posted"
+            f"the data of the earlier run is not on this machine ({escape_controls(problem)}); "
+            "put it back, or continue where the run was started"
         )
     return prepared
 

@@ -1,76 +1,168 @@
-"""Describes this machine for a job whose parties all run on it."""
+"""Plans a run for this machine."""
 
 from __future__ import annotations
 
-from functools import cache
-from typing import Final
+import math
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from itertools import product
 
 import torch
 
-from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import measure_portable_flops, measure_speeds
-from sentinel_market.protocol.costs.hardware import JobMachines
-from sentinel_market.protocol.listing import MAX_BYTES, MAX_RATE, Machine
-from sentinel_market.submitter.quoting.bids import is_requested
 from sentinel_market.train.compute.classes import class_settings, identify_class, portable_class
-from sentinel_market.train.compute.device import Devices, free_device_memory
-from sentinel_market.train.config.options import PORTABLE, Options
-from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.compute.device import choose_device, free_device_memory, require_device
+from sentinel_market.train.config.hardware import MAX_RATE, Hardware
+from sentinel_market.train.config.options import PORTABLE, TrainOptions, given_or
+from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
+from sentinel_market.train.engine.memory import RESIDENT
+from sentinel_market.train.engine.placement import MemoryPlan, choose_memory_plan, list_memory_plans
 from sentinel_market.train.engine.self_test import require_implementation
+from sentinel_market.train.planning import summary
+from sentinel_market.train.planning.fitting import draft_specs, find_memory_shortage, fit_workload
+from sentinel_market.train.planning.hyperparameters import check_precision, plan_training
+from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
+from sentinel_market.train.planning.prepare import complete_plan
+from sentinel_market.train.planning.speed import measure_disk_speed, measure_portable_flops, measure_speeds
+from sentinel_market.train.planning.workload import Workload, count_evaluations, disk_seconds
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.text import format_duration, format_gigabytes
 
-_speeds_by_device: Final[dict[str, tuple[int, int]]] = {}
+
+@dataclass(frozen=True, kw_only=True)
+class LocalPlan(TrainPlan):
+    """A run on this machine. Print it to read its summary.
+
+    Attributes:
+        memory: The fastest way to hold the model in the memory that was free.
+        seconds: The estimated duration.
+    """
+
+    device: str
+    memory: MemoryPlan
+    seconds: int
+
+    def __str__(self) -> str:
+        model = self.spec.model
+        download = f"Its weights ({format_gigabytes(sum(file.size for file in model.files))}) will be downloaded"
+        machine = [f"It runs on {self.device} in {self.spec.training.precision}."]
+        machine.append(f"It needs {summary.format_memory(self.memory)}.")
+        if self.memory.group != RESIDENT:
+            machine.append("The layers do not fit, so they are streamed, which does not change the result.")
+        if self.answer_bytes and self.memory.device_bytes:
+            machine.append(f"Answering held-out prompts afterwards needs {format_gigabytes(self.answer_bytes)} there.")
+        additions = {
+            "Model": [f"{download} unless they are cached."] if model.is_on_hub else [],
+            "Data": ["Your data stays on this machine."],
+            "Machine": machine,
+            "Time": [f"About {format_duration(self.seconds)} on this machine."],
+        }
+        return summary.summarize(self, additions)
 
 
-def local_class(options: Options, num_slots: int, *, in_process: bool) -> ComputeClass:
-    """Return the job's compute class, in which the slots share the threads of the CPU.
+def local_device(options: TrainOptions) -> str:
+    """Return the device that the options name, or else the default one. Raises ConfigError if it does not work."""
+    device = options.device or choose_device()
+    require_device(device)
+    return device
 
-    Args:
-        in_process: Whether this process computes. Otherwise it is the class of a program's child process.
+
+def plan_locally(run: PreparedRun) -> LocalPlan:
+    """Choose the spec for this machine, which is measured once a process.
 
     Raises:
-        ConfigError: The options name a class that this machine lacks.
+        UserError: The run does not fit the free memory, or its options contradict each other.
     """
-    if options.compute_class == PORTABLE:
-        require_implementation(options.local_device)
-        return portable_class()
-    if in_process:
-        own = _identify_own_class(options.local_device, torch.get_num_threads())
-    else:
-        own = native_class(Devices(options.local_device), threads=max(1, torch.get_num_threads() // num_slots))
-    if not is_requested(own, options):
-        raise ConfigError(
-            f"this machine has the compute class {own}, and not {options.compute_class!r:.120}; "
-            "use --compute-class native or portable"
-        )
-    return own
+    device = local_device(run.request.options)
+    compute_class = _choose_class(run.request.options, device)
+    hardware = measure_hardware(device, portable=compute_class.kind == "portable")
+    spec, memory = _choose_spec(run.request, compute_class, hardware)
+    if memory.group != RESIDENT:  # Few runs need this measurement.
+        hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})
+    workload = _fit(spec, hardware)
+    plan = complete_plan(replace(run, warnings=(*run.warnings, *check_precision(workload))), spec)
+    return LocalPlan(**vars(plan), device=device, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
+
+
+def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
+    """Return the memory plans of one process that trains all stages."""
+    return list_memory_plans(spec, on_gpu=on_gpu, all_stages=spec.parallelism.stages > 1)
+
+
+def measure_hardware(device: str, *, portable: bool) -> Hardware:
+    """Return this machine with its free memory. The disk counts as infinitely fast."""
+    fp32_flops, half_flops = _measure_speeds_once(device)
+    return Hardware(
+        device="this machine",
+        gpu_bytes=free_device_memory(device) or 0,
+        host_bytes=free_memory(),
+        fp32_flops=fp32_flops,
+        half_flops=half_flops,
+        portable_flops=measure_portable_flops(device) if portable else 0,
+        disk_speed=MAX_RATE,
+    )
 
 
 @cache
-def _identify_own_class(device: str, threads: int) -> ComputeClass:
+def _measure_speeds_once(device: str) -> tuple[int, int]:
+    return measure_speeds(device)
+
+
+def _choose_class(options: TrainOptions, device: str) -> ComputeClass:
+    if options.compute_class == PORTABLE:
+        require_implementation(device)
+        return portable_class()
+    native = _identify_class_once(device, torch.get_num_threads())
+    if not options.allows_class(native):
+        raise ConfigError(
+            f"this machine has the compute class {native}, and not {options.compute_class!r:.120}; "
+            "use --compute-class native or portable"
+        )
+    return native
+
+
+@cache
+def _identify_class_once(device: str, threads: int) -> ComputeClass:
     with class_settings(threads):
         return identify_class(device)
 
 
-def local_machines(device: str, num_slots: int, *, portable: bool, disk_speed: int = MAX_RATE) -> JobMachines:
-    """Return this machine with its free memory, and a slot's share of its speed. That is measured once a process.
-
-    Args:
-        portable: Whether the job is in the portable class. Otherwise that speed is not measured, and is 0.
-    """
-    if device not in _speeds_by_device:
-        _speeds_by_device[device] = measure_speeds(device)
-    fp32_flops, half_flops = _speeds_by_device[device]
-    share = Machine(
-        device="this machine",
-        gpu_bytes=free_device_memory(device) or 0,
-        host_bytes=free_memory(),
-        disk_bytes=MAX_BYTES,
-        fp32_flops=fp32_flops // num_slots,
-        half_flops=half_flops // num_slots,
-        portable_flops=measure_portable_flops(device) // num_slots if portable else 0,
-        uplink=MAX_RATE,
-        disk_speed=disk_speed,
+def _choose_spec(
+    request: TrainRequest, compute_class: ComputeClass, hardware: Hardware
+) -> tuple[TrainSpec, MemoryPlan]:
+    """Return the first draft that fits. Streaming computes each layer twice, so smaller microbatches come first."""
+    options = request.options
+    workload = Workload(
+        model=request.model,
+        parallelism=ParallelismSection(stages=given_or(options.stages, 1)),
+        mean_length=request.shape.mean_length,
+        hardware=hardware,
+        precision=options.precision or compute_class.default_precision,
+        objective=options.objective,
+        sampling=request.sampling,
+        portable=compute_class.kind == "portable",
     )
-    return JobMachines(local=True, worker=share, verifier=share)
+
+    def write(fitted: Workload) -> TrainSpec:
+        return request.to_spec(plan_training(fitted, request.shape, options), fitted.parallelism, compute_class)
+
+    specs = list(draft_specs(workload, options, write=write, fit=partial(_fit, hardware=hardware)))
+    for may_stream, spec in product((False, True), specs):
+        plans = list_local_plans(spec, on_gpu=hardware.has_gpu)[: None if may_stream else 1]
+        memory = choose_memory_plan(plans, host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes)
+        if (shortage := find_memory_shortage(spec, memory, hardware)) is None:
+            return spec, memory
+    assert shortage is not None
+    raise ConfigError(f"this machine has {shortage.reason}; {shortage.way_out}")
+
+
+def _fit(spec: TrainSpec, hardware: Hardware) -> Workload:
+    return fit_workload(spec, hardware, all_stages=spec.parallelism.stages > 1)
+
+
+def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
+    training = spec.training
+    stage_seconds = max(workload.compute_seconds(training.batch_size), disk_seconds(workload.streaming))
+    stepping = spec.parallelism.stages * training.steps * (stage_seconds + workload.optimizer_seconds())
+    evaluation = workload.evaluation_seconds(training, workload.hardware, stage_seconds=stage_seconds)
+    return stepping + count_evaluations(training) * evaluation

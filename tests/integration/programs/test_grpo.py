@@ -13,9 +13,9 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import FindingMessage, HeldOutLossMessage
 from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.progress import SampleReader
 from sentinel_market.train.config.graders import MAX_REWARD, Grader, grade
 from sentinel_market.train.config.spec import PPM, ModelSection
-from sentinel_market.train.evaluation.rewards import SampleReader
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
 from tests.support.localnet import Party
 from tests.support.market import Market, make_spec

@@ -20,7 +20,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaT
 
 from sentinel_market.network.testnet.process import HOST, find_free_port
 from sentinel_market.submitter import Client, Options
-from sentinel_market.train.evaluation.generation import load_tokenizer
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf
 from tests.integration.services.servers import ROOT, run_server
 

@@ -25,13 +25,14 @@ from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.receipt import BEST_FOLDER, JobSources, read_receipt
+from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.blobs import read_start
+from sentinel_market.train.output.record import BEST_FOLDER, RunSources
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 from sentinel_market.utils.text import short_address
@@ -188,7 +189,7 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
 def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     script: ScriptedJob, base: ModelSection, tmp_path: Path
 ) -> None:
-    history, market, source = script.history, script.market, JobSources(model=base.name)
+    history, market, source = script.history, script.market, RunSources(model=base.name)
     script.update(0, 5)
     script.update(1, 4)
     script.held_out(script.verifiers[0], 2, 0, 1)
@@ -234,7 +235,7 @@ def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: M
         script.held_out(script.verifiers[0], record, steps, loss)
     script.history.refresh()
     folder = tmp_path / "result"
-    receipt = pull_result(script.history, folder, source=JobSources(model=base.name))
+    receipt = pull_result(script.history, folder, source=RunSources(model=base.name))
     best = read_receipt(folder / BEST_FOLDER)
     assert (receipt.best_record, receipt.held_out_loss, best.steps, best.held_out_loss) == (3, 4.0, 2, 3.0)
     assert [digest_blob(read_start(folder, best=choice)[1][-1]) for choice in (True, False)] == script.checkpoints[1:]
@@ -254,4 +255,4 @@ def test_no_best_checkpoint_is_claimed_without_reason(
         script.held_out(script.verifiers[0], index + 2, 2 * index, loss)
     script.history.refresh()
 
-    assert pull_result(script.history, tmp_path / "result", source=JobSources(model=base.name)).best_record is None
+    assert pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name)).best_record is None

@@ -16,13 +16,15 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.receipt import RECEIPT_FILE, JobSources, read_receipt
+from sentinel_market.submitter.receipt import RECEIPT_FILE, read_receipt
 from sentinel_market.submitter.replay import replay_result
 from sentinel_market.submitter.updates import UPDATES_FILE
-from sentinel_market.submitter.verify import find_changes, verify_result
+from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.output.blobs import read_start
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import ConfigError
 from tests.support.jobs_on_chain import accept_job
 from tests.support.market import Market, make_spec
@@ -71,7 +73,7 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     assert (list(history.losses), history.steps_seen, describe_incidents(history)) == (list(range(10)), 10, [])
     assert [vote.record for vote in history.votes] == list(range(1, history.job.rounds + 1))
 
-    receipt = pull_result(history, folder, source=JobSources(model=base.name), with_updates=True)
+    receipt = pull_result(history, folder, source=RunSources(model=base.name), with_updates=True)
     assert (receipt.steps, list(receipt.records)) == (10, market.records(history.job.id))
     assert (receipt.last_loss, receipt.held_out_loss) == (history.losses[9], history.held_out[-1].loss)
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
@@ -128,7 +130,7 @@ def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
     market.start_verifier(verifier)
     folder = tmp_path / "result"
     receipt = pull_result(
-        follow(market, job_id), folder, source=JobSources(model=base.name), merge=True, with_updates=True
+        follow(market, job_id), folder, source=RunSources(model=base.name), merge=True, with_updates=True
     )
     assert sorted(receipt.steps_by_account().values()) == [7, 7, 8, 8]
 
@@ -148,7 +150,7 @@ def test_the_submitters_audit_finds_a_false_step_that_was_recorded(
     verifier = market.start_verifier()
     market.start_worker(trainer=QuietCheat)
     job_id = market.post(make_spec(base, steps=3, num_audits=0), [verifier.party])
-    pull_result(follow(market, job_id), tmp_path / "result", source=JobSources(model=base.name), with_updates=True)
+    pull_result(follow(market, job_id), tmp_path / "result", source=RunSources(model=base.name), with_updates=True)
     assert verify_result(tmp_path / "result", market.chain, replay=True).problems == ()
     (problem,) = verify_result(tmp_path / "result", market.chain, num_audits=3).problems
     assert problem.startswith("step 3 fails its audit")
@@ -182,7 +184,7 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     ):
         assert words in notes
 
-    source = JobSources(model=base.name)
+    source = RunSources(model=base.name)
     assert pull_result(history, tmp_path / "last", source=source).unaudited == (unaudited,)
     assert "**Warning.** " + unaudited.describe(1, 1) in (tmp_path / "last" / "README.md").read_text()
     assert unaudited.describe(1, 1) in verify_result(tmp_path / "last", market.chain).sentences

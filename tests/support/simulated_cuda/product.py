@@ -52,7 +52,7 @@ def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_e
 
 
 PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
-    "sentinel_market.node.measurement": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
+    "sentinel_market.train.planning.speed": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
     "sentinel_market.train.models.store": partial(
         _replace_without_values,
         add_base_model=lambda _folder, expected_digest="": expected_digest or "0" * 64,

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.submitter.quoting.quote import make_quote, with_base_digest
+from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.submitter.quoting.request import LOCAL_RULES
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -23,6 +23,7 @@ from sentinel_market.train.output.store import JobStore
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
 from sentinel_market.train.planning.adapter import inherit_options, list_warnings
 from sentinel_market.train.planning.data import rebuild_data
+from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import write_model, write_peft_adapter

@@ -11,8 +11,8 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Options, Quote, read_options
 from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation
 from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.inputs import job_batch, read_corpus
-from sentinel_market.train.evaluation.generation import load_tokenizer
 from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.tiny_model import tiny_model

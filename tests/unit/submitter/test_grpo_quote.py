@@ -109,14 +109,12 @@ def test_price_and_timeout_count_the_longest_completion(tmp_path: Path) -> None:
     assert long.terms.opening_price > 3 * short.terms.opening_price
     assert long.spec.rounds.step_seconds > 3 * short.spec.rounds.step_seconds
     workload = long.workload
-    assert workload.compute_seconds(32) > (workload.num_passes + 1) * workload.pass_seconds(
-        32, workload.machines.worker
-    )
+    assert workload.compute_seconds(32) > (workload.num_passes + 1) * workload.pass_seconds(32, workload.worker)
 
 
 def test_short_prompts_do_not_hide_the_cost_of_sampling_beside_a_long_one(base: Path) -> None:
     workload = quote(base).workload
-    machine = workload.machines.worker
+    machine = workload.worker
     assert replace(workload, mean_length=1).sampling_seconds(4, 32, machine) == workload.sampling_seconds(
         4, 32, machine
     )

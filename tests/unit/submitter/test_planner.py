@@ -13,14 +13,15 @@ from lab.bench.price_table import CONFIGS, make_job_request
 from lab.harness.machines import MACHINES
 from sentinel_market.protocol.costs.workload import Workload, working_seconds
 from sentinel_market.submitter import Quote
+from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
-from sentinel_market.submitter.quoting.request import DataShape, JobPlan
+from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.submitter.quoting.rounds import plan_rounds
-from sentinel_market.train.config.options import Options
 from sentinel_market.train.config.spec import TrainingSection
-from sentinel_market.train.engine.memory import local_bytes, mapped_bytes, verifier_bytes, worker_device_bytes
+from sentinel_market.train.engine.memory import local_bytes, mapped_bytes, replay_bytes, stage_device_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
+from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.submitter.support import VERIFIERS, network, quote, sparse_model, summary_text
 
@@ -41,7 +42,7 @@ def quote_texts(model: Path, **options: Any) -> Quote:
 
 def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Path]) -> None:
     quoted = quote_texts(models["8B"], rules=network("24gb"), verifiers=VERIFIERS)
-    assert quoted.spec.training.precision == "bf16" and worker_device_bytes(quoted.spec) < 24e9
+    assert quoted.spec.training.precision == "bf16" and stage_device_bytes(quoted.spec) < 24e9
     assert max(map(len, str(quoted).splitlines())) <= 80
     assert "on its GPU and" in summary_text(quoted)
 
@@ -81,10 +82,10 @@ def test_a_model_is_streamed_from_a_fast_disk_and_split_on_a_slow_one() -> None:
         return plan_job(make_job_request("Llama-3.1-8B", machine))
 
     streamed = plan_8b(disk_speed=10**10)
-    assert streamed.spec.parallelism.stages == 1 and streamed.workload.worker_streaming
+    assert streamed.spec.parallelism.stages == 1 and streamed.workload.streaming
     for uplink, activation_bits in ((2 * 10**7, 4), (10**10, None)):
         split = plan_8b(disk_speed=2 * 10**8, uplink=uplink)
-        assert split.spec.parallelism.stages > 1 and not split.workload.worker_streaming
+        assert split.spec.parallelism.stages > 1 and not split.workload.streaming
         assert split.spec.training.activation_bits == activation_bits
 
 
@@ -114,7 +115,7 @@ def test_a_local_quote_shows_private_memory_apart_from_the_base(models: dict[str
     (shown,) = re.findall(pattern, summary_text(quoted))
     worker, verifier, base = (float(size) * 1e9 for size in shown)
     assert 0 <= base - mapped_bytes(quoted.spec) < 1e8
-    assert 0 <= verifier + base - verifier_bytes(quoted.spec) < 2e8
+    assert 0 <= verifier + base - replay_bytes(quoted.spec) < 2e8
     assert 0 <= worker + verifier + base - local_bytes(quoted.spec) < 3e8
     assert quote(local=True).terms.opening_price == 10**15
 

@@ -13,12 +13,13 @@ from sentinel_market.protocol.costs.fees import planned_storage_bytes
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.workload import computing_share
 from sentinel_market.submitter import Options
-from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation, with_base_digest
+from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation
 from sentinel_market.submitter.quoting.request import LOCAL_RULES
 from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
 from sentinel_market.train.engine.memory import local_bytes
 from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import UserError
 from sentinel_market.utils.text import format_gigabytes
 from tests.unit.submitter.support import NETWORK, ROWS, VERIFIERS, network, quote, sparse_model, summary_text
@@ -187,6 +188,6 @@ def test_a_continued_job_still_audits_every_step() -> None:
 
 def test_the_timeout_allows_for_the_download_of_a_checkpoint(base: Path) -> None:
     slow = quote(base, rules=network(uplink=10**6))
-    download_seconds = 8 * slow.workload.checkpoint_bytes / downlink(slow.workload.machines.worker)
+    download_seconds = 8 * slow.workload.checkpoint_bytes / downlink(slow.workload.worker)
     assert download_seconds > 10
     assert slow.spec.rounds.timeout_seconds >= quote(base, local=True).spec.rounds.timeout_seconds + download_seconds

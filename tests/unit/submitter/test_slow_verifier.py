@@ -12,12 +12,13 @@ from lab.harness.machines import MACHINES
 from sentinel_market.node import estimates
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs import rates
-from sentinel_market.protocol.costs.workload import count_audits, count_evaluations, round_checking_seconds
+from sentinel_market.protocol.costs.workload import count_audits, round_checking_seconds
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.quote import _check_periods
 from sentinel_market.submitter.quoting.request import JobPlan
+from sentinel_market.train.planning.workload import count_evaluations
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.submitter.support import listing
 

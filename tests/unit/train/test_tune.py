@@ -14,16 +14,17 @@ import pytest
 import torch
 
 from sentinel_market.node import rank
-from sentinel_market.submitter import Client, DivergedError, Options, Quote, ResultReceipt
-from sentinel_market.submitter.receipt import BEST_FOLDER, RECEIPT_FILE, read_receipt
-from sentinel_market.submitter.verify import find_changes
+from sentinel_market.submitter import Client, Options, Quote, ResultReceipt
+from sentinel_market.submitter.receipt import RECEIPT_FILE, read_receipt
 from sentinel_market.train import loop as local_run
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.step import Metrics
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.generation import TextGenerator
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.train.output.record import BEST_FOLDER
+from sentinel_market.train.output.verify import find_changes
+from sentinel_market.utils.errors import ConfigError, DivergedError
 from tests.support.command_line import CommandLine
 from tests.support.models import write_model
 from tests.unit.submitter.support import chat_rows, write_rows

@@ -63,5 +63,5 @@ def test_the_estimate_of_a_gpu_is_above_its_peak(num_layers: int | None, group: 
     tokens = torch.zeros(1, 2048, dtype=torch.int64)
     stage.run_microbatches([Microbatch(tokens, tokens)], training_config(spec), tokens.numel())
     stage.accumulated_gradient()
-    peak, estimate = torch.cuda.max_memory_allocated() + CONTEXT_BYTES, memory.worker_device_bytes(spec, group)
+    peak, estimate = torch.cuda.max_memory_allocated() + CONTEXT_BYTES, memory.stage_device_bytes(spec, group)
     assert 0.6 * estimate < peak <= estimate

@@ -9,18 +9,18 @@ import pytest
 import torch
 
 from lab.bench.price_table import CONFIGS
-from sentinel_market.node.rank import make_stage
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter.receipt import JobSources
 from sentinel_market.train.config.graders import Grader
 from sentinel_market.train.config.spec import ComputeClass, ModelSection, SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.evaluation.generation import TextGenerator, plan_generation
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.layout import flat_size
+from sentinel_market.train.output.record import RunSources
 from tests.support.models import ALL_CONFIGS, make_job_spec
 from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
 from tests.support.simulated_cuda.state import CONTEXT_BYTES
@@ -102,7 +102,7 @@ def soak(*values: Any) -> Any:
 def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[str, Any], group: int) -> None:
     spec = make_spec(name, kind, **settings)
     run_step(spec, group)
-    assert_tight_bound(memory.worker_device_bytes(spec, group))
+    assert_tight_bound(memory.stage_device_bytes(spec, group))
 
 
 @pytest.mark.soak
@@ -111,9 +111,9 @@ def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[s
 @on_gpu(Gpu(memory_gib=24, has_values=False))
 def test_8b_at_2048_tokens_fits_24_gb_without_streaming(kind: str) -> None:
     spec = make_spec("whole llama", kind)
-    assert memory.worker_device_bytes(spec) < 24e9
+    assert memory.stage_device_bytes(spec) < 24e9
     run_step(spec)
-    assert_tight_bound(memory.worker_device_bytes(spec))
+    assert_tight_bound(memory.stage_device_bytes(spec))
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_8b_at_2048_tokens_fits_24_gb_without_streaming(kind: str) -> None:
 def test_generation_stays_within_its_estimate(name: str, precision: Any, lengths: list[int]) -> None:
     model = make_spec(name, precision).model
     options: dict[str, Any] = {"device": "cuda", "precision": precision}
-    weights, source = torch.zeros(flat_size(model, 0, 1)), JobSources(model=name)
+    weights, source = torch.zeros(flat_size(model, 0, 1)), RunSources(model=name)
     TextGenerator(model, byte_tokenizer(), weights, source=source, **options).generate([[1] * n for n in lengths], 2)
     assert_tight_bound(plan_generation(model, lengths, 2, **options).device_bytes)
 

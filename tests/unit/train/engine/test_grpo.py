@@ -284,7 +284,7 @@ def test_the_memory_estimate_counts_the_cache_and_offers_no_streaming(lora: Mode
     assert memory.group_sizes(many) == [memory.RESIDENT]
     longer = replace(many, model=replace(lora, seq_len=32))
     key_bytes = 4 * 4096 * 16 * lora.num_layers * lora.dim // 2  # The model has half as many key heads as query heads.
-    assert memory.worker_bytes(few) < memory.worker_bytes(many) < memory.worker_bytes(longer) - 2 * key_bytes
+    assert memory.stage_bytes(few) < memory.stage_bytes(many) < memory.stage_bytes(longer) - 2 * key_bytes
 
 
 @pytest.mark.parametrize(

@@ -33,10 +33,10 @@ def make_large_spec(name: str, *, method: str = "lora", stages: int = 1, seq_len
 @pytest.mark.parametrize(("name", "parameters"), [("1B", 1_235_814_400), ("8B", 8_030_261_248)])
 def test_one_machine_holds_the_base_once(name: str, parameters: int) -> None:
     spec = make_large_spec(name)
-    base, worker, verifier = memory.mapped_bytes(spec), memory.worker_bytes(spec), memory.verifier_bytes(spec)
+    base, worker, verifier = memory.mapped_bytes(spec), memory.stage_bytes(spec), memory.replay_bytes(spec)
     assert base == 4 * parameters < worker < verifier
     assert memory.local_bytes(spec) == worker + verifier - base
-    assert memory.worker_bytes(make_large_spec(name, stages=4)) < 0.7 * worker
+    assert memory.stage_bytes(make_large_spec(name, stages=4)) < 0.7 * worker
 
 
 @pytest.mark.parametrize("seq_len", [64, 256, 512, 640, 1024, 2048, 4096])

@@ -19,12 +19,12 @@ import pytest
 import torch
 
 from sentinel_market.node.job_process import list_classes
-from sentinel_market.node.measurement import measure_portable_flops
 from sentinel_market.train.compute import fusion, products
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.engine import self_test
 from sentinel_market.train.engine.self_test import SelfTest, run_self_test, worst_case_codes
+from sentinel_market.train.planning.speed import measure_portable_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
 from sentinel_market.utils.isolation import fork_launcher
 from tests.support.simulated_cuda import Gpu, call_on_gpu

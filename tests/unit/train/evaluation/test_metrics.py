@@ -10,8 +10,8 @@ import pytest
 
 from sentinel_market.submitter import Client, Options, evaluate_result
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import find_changes
 from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown
+from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.submitter.support import ROWS, quote, write_rows

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 import torch
+from sentinel_market.cli.job_output import ProgressPrinter
 
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.cli.job_output import ProgressPrinter
 from sentinel_market.submitter import JobProgress
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import find_changes
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
 from sentinel_market.train.evaluation.rewards import choose_group, warn_of_flat_rewards
+from sentinel_market.train.output.verify import find_changes
 from tests.support.command_line import CommandLine
 from tests.support.models import write_model
 from tests.unit.submitter.support import chat_rows, write_rows

@@ -14,9 +14,10 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from sentinel_market.submitter import Options
-from sentinel_market.submitter.quoting.quote import Quote, make_quote, with_base_digest
+from sentinel_market.submitter.quoting.quote import Quote, make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.planning.prepare import with_base_digest
 from tests.unit.submitter.support import network
 
 Edit = Callable[[Path], object]

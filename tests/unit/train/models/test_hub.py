@@ -22,10 +22,9 @@ from safetensors.torch import load_file, save_file
 
 from sentinel_market.node import rank
 from sentinel_market.node.policy import JobPolicy, ModelPolicy
-from sentinel_market.submitter.quoting.quote import with_base_digest
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.evaluation.generation import load_tokenizer
 from sentinel_market.train.models.base_model import (
     missing_disk_bytes,
     read_stored_rows,
@@ -44,6 +43,7 @@ from sentinel_market.train.models.store import (
     tensor_path,
 )
 from sentinel_market.train.output.folder import find_base
+from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from tests.support.quantized import write_wide_model
 from tests.unit.protocol.support import make_spec

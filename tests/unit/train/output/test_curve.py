@@ -6,8 +6,8 @@ import csv
 
 import pytest
 
-from sentinel_market.submitter.records import HeldOutPoint
 from sentinel_market.train.output.curve import curve_csv
+from sentinel_market.train.output.record import HeldOutPoint
 
 
 @pytest.mark.parametrize("steps_before", [0, 20])

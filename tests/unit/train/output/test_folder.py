@@ -17,28 +17,22 @@ from safetensors.torch import load_file, save_file
 
 from sentinel_market.cli.main import cli
 from sentinel_market.protocol.market import GAP, Domain, LeaseId, RoundRecord, Work
-from sentinel_market.submitter.receipt import (
-    RECEIPT_FILE,
-    FileFingerprint,
-    JobSources,
-    ResultReceipt,
-    UpdateSigner,
-    list_result_files,
-    read_receipt,
-)
-from sentinel_market.submitter.verify import find_changes
+from sentinel_market.submitter.receipt import RECEIPT_FILE, FileFingerprint, ResultReceipt, UpdateSigner, read_receipt
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection, StartSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.evaluation.generation import TextGenerator, load_tokenizer
+from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output import weights
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_start, start_after, write_blob
 from sentinel_market.train.output.folder import add_evaluation, find_base, staging_folder, write_model, write_tokenizer
 from sentinel_market.train.output.merge import merge_result
+from sentinel_market.train.output.record import RunSources, list_result_files
+from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from tests.support import models
@@ -125,7 +119,7 @@ def make_result(home: Path, family: str, method: str, merge: bool, *, quantized:
         job_number=1,
         domain=Domain(chain_id=1, market=ADDRESS, court=ADDRESS),
         spec=make_job_spec(model, stages=2),
-        source=JobSources(model=str(home / "base"), chat=True, system="Be\nbrief"),
+        source=RunSources(model=str(home / "base"), chat=True, system="Be\nbrief"),
         verifiers=(ADDRESS,),
         records=(record,),
         signers=tuple(UpdateSigner(worker=worker, account=f"0x{worker.slot:040}", key=ADDRESS) for worker in WORKERS),
@@ -305,7 +299,7 @@ def test_a_folder_that_the_job_names_must_hold_its_model(results: dict[str, Samp
         (tmp_path / "changed", "have the digest"),
         (results["merged"].folder.with_name("base"), "config.json"),
     ):
-        foreign = sample.receipt.model_copy(update={"source": JobSources(model=str(named))})
+        foreign = sample.receipt.model_copy(update={"source": RunSources(model=str(named))})
         with pytest.raises(ConfigError, match=sentence):
             replace(sample, receipt=foreign).write(tmp_path / "out")
     replace(sample, receipt=foreign).write(tmp_path / "out", base=base)

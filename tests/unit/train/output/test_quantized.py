@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.submitter.verify import find_changes
 from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.output.merge import merge_result
+from sentinel_market.train.output.verify import find_changes
 from tests.unit.train.output.test_folder import make_result
 
 TOKENS = torch.arange(16)[None]

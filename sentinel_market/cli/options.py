@@ -1,0 +1,125 @@
+"""Derives the flags of `sentinel tune` and `sentinel job continue` from the declared options, and parses them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from sentinel_market.train.config.fields import COMMON, Option, list_options, read_config, validate_values
+from sentinel_market.train.config.options import TrainOptions
+
+_TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
+_LIST_SUFFIX: Final = ",..."
+
+
+class OptionFlag(click.Option):
+    """The flag of a declared option. Its value is None unless the user gives it."""
+
+    def __init__(self, option: Option) -> None:
+        self.option = option
+        schema = option.schema
+        kind = schema.get("type", "")
+        super().__init__(
+            [option.flag, option.name],
+            type=click.Choice(schema["enum"]) if "enum" in schema else _TYPES.get(kind),
+            is_flag=kind == "boolean" or None,
+            multiple=kind in ("array", "object") or option.metavar.endswith(_LIST_SUFFIX),
+            default=None,
+            metavar=option.metavar or None,
+            help=option.help,
+            callback=lambda _context, _flag, value: self._parse(value) if self.multiple else value,
+        )
+
+    def _parse(self, texts: tuple[str, ...]) -> Any:
+        """Join the values of a flag that may be repeated. The single item `none` gives an empty list."""
+        kind = self.option.schema["type"]
+        if not texts:
+            return None
+        if kind == "string":
+            return ",".join(texts)
+        if kind == "object":
+            return dict(map(_parse_assignment, texts))
+        if self.option.metavar.endswith(_LIST_SUFFIX):
+            texts = tuple(item.strip() for text in texts for item in text.split(","))
+        return () if texts == ("none",) else texts
+
+
+class TrainCommand(click.Command):
+    """A command with a flag for each option. Its help lists them in groups, the common ones first."""
+
+    is_continuation = False
+    """Whether the command continues a run, and so has no flags for the options that cannot change."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse a command line. One with only the trainer's flags does not import the market for its flags."""
+        known = {name for flag in (*self.params, *self._trainer_flags) for name in flag.opts}
+        ctx.meta["is_trainer_only"] = all(word.partition("=")[0] in known for word in args if word.startswith("-"))
+        return super().parse_args(ctx, args)
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """Return the command's own parameters, and the flags of the options."""
+        market_flags = [] if ctx.meta.get("is_trainer_only") else self._market_flags
+        return [*self._trainer_flags, *super().get_params(ctx), *market_flags]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write a section for each group. The command's own flags are among the common ones."""
+        groups: dict[str, list[tuple[str, str]]] = {}
+        for flag in self.get_params(ctx):
+            if record := flag.get_help_record(ctx):
+                groups.setdefault(flag.option.group if isinstance(flag, OptionFlag) else COMMON, []).append(record)
+        for title, records in groups.items():
+            with formatter.section(title):
+                formatter.write_dl(records)
+
+    @cached_property
+    def _trainer_flags(self) -> list[OptionFlag]:
+        return self._make_flags(list_options(TrainOptions).values())
+
+    @cached_property
+    def _market_flags(self) -> list[OptionFlag]:
+        from sentinel_market.submitter.options import Options
+
+        shared = list_options(TrainOptions)
+        return self._make_flags(option for name, option in list_options(Options).items() if name not in shared)
+
+    def _make_flags(self, options: Iterable[Option]) -> list[OptionFlag]:
+        return [OptionFlag(option) for option in options if not (self.is_continuation and option.inherit == "fixed")]
+
+
+class ContinueCommand(TrainCommand):
+    """A `TrainCommand` that continues a run."""
+
+    is_continuation = True
+
+
+def collect_values(flags: Mapping[str, Any], config: Path | None, options_class: type[TrainOptions]) -> dict[str, Any]:
+    """Return the options that the user has given. A flag overrides the file of `--config`. Raises ConfigError."""
+    given = validate_values(options_class, {name: value for name, value in flags.items() if value is not None})
+    from_file = read_config(config, options_class) if config else {}
+    if "epochs" in given:
+        from_file.pop("steps", None)  # Otherwise the file's steps would override the flag.
+    if "objective_args" in given:
+        given["objective_args"] = from_file.get("objective_args", {}) | given["objective_args"]
+    return from_file | given
+
+
+def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
+    """Return the words of a command line that give some options their present values."""
+    declared, given = list_options(type(options)), options.given()
+    words = []
+    for name in filter(given.__contains__, names):
+        for item in given[name] if isinstance(given[name], list | tuple) else [given[name]]:
+            words += [declared[name].flag, str(item)]
+    return words
+
+
+def _parse_assignment(text: str) -> tuple[str, float]:
+    name, _, number = text.partition("=")
+    try:
+        return name, float(number)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a name and a number; write it like beta=0.2") from None

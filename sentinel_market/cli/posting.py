@@ -1,0 +1,98 @@
+"""The dialogue of a job on a network: it shows the quote, asks, and calls `submitter.tune`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sentinel_market.cli.common import CommandContext
+from sentinel_market.cli.prompts import confirm, ensure_identity
+from sentinel_market.cli.run_flags import RunFlags
+from sentinel_market.cli.tuning import open_terminal, plan_json, result_json
+from sentinel_market.network.identity import choose_submitter
+from sentinel_market.submitter.client import Client
+from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
+from sentinel_market.submitter.tune import train_on_network
+from sentinel_market.train.tune import choose_folder, evaluate, require_outputs
+
+
+def unlocked_client(context: CommandContext, key: str) -> Client:
+    """Return a client of the joined network that has the password of the identity `key`. It may ask the user."""
+    client = Client(key, context.settings)
+    client.use_password(context.get_password(client.identity.name))
+    return client
+
+
+def tune_on_network(
+    context: CommandContext, model: str, data: str, *, values: Mapping[str, Any], run: RunFlags
+) -> None:
+    """Quote a new job, ask, post it, and follow it to its result."""
+    require_outputs(run.out, run.report_to)
+    options = Options(**values)
+    downloads_adapter = (options.adapter or "").isdecimal()  # The quote then needs the key.
+    with unlocked_client(context, run.key) if downloads_adapter else Client(run.key, context.settings) as client:
+        _confirm_and_post(context, client, client.quote(model, data, options), run)
+
+
+def continue_on_network(
+    context: CommandContext, earlier: EarlierJob, changes: Mapping[str, Any], *, run: RunFlags
+) -> None:
+    """Quote a job that continues a checkpoint, ask, post it, and follow it to its result."""
+    require_outputs(run.out, run.report_to)
+    with Client(run.key, context.settings) as client:
+        _confirm_and_post(context, client, client.quote_continuation(earlier, **changes), run)
+
+
+def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) -> EarlierJob:
+    """Return the checkpoint of a job that is named by its number or by its result folder."""
+    if not job.isdecimal():
+        return Client(key, context.settings).read_checkpoint(job, best=best)
+    _ = context.reader  # A missing network is reported before a missing key.
+    with unlocked_client(context, key) as client:
+        history = client.history(int(job))
+        for steps in history.unaudited:
+            open_terminal(context).print_paragraph(steps.describe(history.job.number, history.job.terms.replicas))
+        return client.fetch_checkpoint(int(job))
+
+
+def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> None:
+    terminal, folder = open_terminal(context), choose_folder(quote, run.out)
+    terminal.show_plan(quote, folder)
+    if run.plan_only or not _ask_to_start(context, client, quote, run):
+        context.print_result(_quote_json(quote), "Nothing was started and nothing was paid.")
+        return
+    client.use_password(context.get_password(client.identity.name))
+    number = train_on_network(
+        client,
+        quote,
+        folder,
+        terminal=terminal,
+        merge=run.merge,
+        report_to=run.report_to,
+        resume_flags=run.format_for_resume(quote.request.options, folder),
+    )
+    payment = {"job": number, "cost": str(client.cost(number))} if context.as_json else {}
+    result = evaluate(quote, folder, terminal)
+    if context.as_json:
+        context.print_result(result_json(result) | payment, "")
+
+
+def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:
+    """Make sure that a key can pay, and return whether the user agrees."""
+    if not run.key or run.network is not None:  # Without a join line, a key that was named has to exist.
+        ensure_identity(context, run.key or choose_submitter(context.keystore))
+    client.request_funds(quote)
+    client.require_startable(quote)
+    return run.yes or confirm("Start?", otherwise="nothing was started and nothing was paid")
+
+
+def _quote_json(quote: Quote) -> dict[str, Any]:
+    return plan_json(quote) | {
+        "device": quote.workload.worker.device,
+        "verifier_device": quote.workload.verifier.device,
+        "seconds": quote.seconds,
+        "cost": str(quote.cost),
+        "budget": str(quote.budget),
+        "verifiers": quote.terms.verifiers,
+    }

@@ -1,0 +1,66 @@
+"""The flags of `sentinel tune` and `sentinel job continue` that control the command, and not the training."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import click
+
+from sentinel_market.cli.common import add_options
+from sentinel_market.cli.options import format_flags
+from sentinel_market.train.config.options import TrainOptions
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+_PATH: Final = click.Path(path_type=Path)
+_REPEATED_ON_RESUME: Final = ("device", "budget", "metrics", "metric_examples", "max_tokens")
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunFlags:
+    """The values of the flags in `add_run_flags`. `local` is also set if no network is joined."""
+
+    out: Path | None
+    merge: bool
+    plan_only: bool
+    yes: bool
+    report_to: tuple[str, ...]
+    network: str | None
+    local: bool
+    key: str
+
+    def format_for_resume(self, options: TrainOptions, out: Path) -> str:
+        """Return the flags with which `sentinel job continue` repeats the choices that a run does not inherit."""
+        words = ["--out", str(out), *(["--merge"] if self.merge else []), *format_flags(options, _REPEATED_ON_RESUME)]
+        for tracker in self.report_to:
+            words += ["--report-to", tracker]
+        return shlex.join(words)
+
+
+def add_run_flags(function: Function) -> Function:
+    """Add the flags that both commands have."""
+    flags = (
+        click.option("--out", type=_PATH, help="Output directory, which must be new or empty. Default: MODEL-tuned."),
+        click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
+        click.option("--config", type=_PATH, metavar="FILE", help="TOML file with options, which flags override."),
+        click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),
+        click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt."),
+        click.option(
+            "--report-to",
+            type=click.Choice(["tensorboard", "wandb"]),
+            multiple=True,
+            help="Log training and validation curves to this tracker. TensorBoard logs go to runs/.",
+        ),
+        click.option(
+            "--network", metavar="LINE", help="Join line of the network to train on, which later commands remember."
+        ),
+        click.option(
+            "--local", is_flag=True, help="Train on this machine. This is the default until you join a network."
+        ),
+        click.option("--key", default="", metavar="NAME", help="Key to pay with on a network, if you have several."),
+    )
+    return add_options(function, flags)

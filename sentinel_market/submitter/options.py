@@ -1,0 +1,170 @@
+"""The options of a job on a network: those of the trainer, and those of the market."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Annotated, Final
+
+from pydantic import BeforeValidator, Field
+
+from sentinel_market.protocol import job
+from sentinel_market.train.config.fields import option
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import Replicas, Steps
+from sentinel_market.utils.errors import ConfigError
+
+MAX_VERIFIERS: Final = 7
+_PARTIES: Final = "Workers and verifiers (on a network)"
+_PRICES: Final = "Prices (on a network)"
+_ROUNDS: Final = "Rounds and timeouts (on a network)"
+
+
+def _format_number(value: object) -> object:
+    return format(Decimal(repr(value)), "f") if type(value) in (int, float) else value
+
+
+Amount = Annotated[
+    str,
+    Field(pattern=r"^[0-9]{1,39}(\.[0-9]{1,39})?$", description="an amount such as 12.5"),
+    BeforeValidator(_format_number),
+]
+"""A decimal string in the network's currency. A number is converted to one."""
+_Addresses = Annotated[
+    Sequence[Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]],
+    Field(description="a list of addresses, each of 0x and 40 hex digits"),
+]
+_NumVerifiers = Annotated[int, Field(ge=1, le=MAX_VERIFIERS)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options(TrainOptions):
+    """The options of a job. The quote chooses each value that is None, to suit the machines that are online.
+
+    docs/reference/options.md lists them. Prices are for one step.
+
+    Raises:
+        ConfigError: A value has the wrong type, is out of range, or contradicts another.
+    """
+
+    replicas: Replicas = option(
+        1, "Number of data-parallel replicas (local SGD), each with one worker per stage.", group=_PARTIES
+    )
+    allowed_workers: _Addresses = option(
+        (),
+        "Restrict the job and its data to these workers. Default: any worker.",
+        group=_PARTIES,
+        inherit="never",
+        flag="--allow-workers",
+        metavar="ADDRESS,...",
+    )
+    verifiers: _Addresses = option(
+        (),
+        "Admitted verifiers that check the job. Default: chosen by compute class, price and load.",
+        group=_PARTIES,
+        inherit="never",
+        flag="--verifier",
+        metavar="ADDRESS,...",
+    )
+    num_verifiers: _NumVerifiers | None = option(
+        None, "Number of verifiers. Default: 1.", group=_PARTIES, inherit="given"
+    )
+    threshold: _NumVerifiers | None = option(
+        None, "Number of verifiers that must sign a round. Default: a majority.", group=_PARTIES, inherit="given"
+    )
+    audit: job.AuditMode = option(
+        "sample", "Replay every step, which doubles the compute, or only flagged and drawn ones.", group=_PARTIES
+    )
+    num_audits: job.NumAudits | None = option(
+        None,
+        "Random audits per slot, up to a quarter of its steps. Each round has at least one. Default: 20, or fewer "
+        "with a slow verifier.",
+        group=_PARTIES,
+        inherit="given",
+    )
+
+    budget: Amount | None = option(
+        None,
+        "Maximum total cost, which may lower the highest price. Default: what the job needs.",
+        group=_PRICES,
+        inherit="never",
+        metavar="AMOUNT",
+    )
+    opening_price: Amount | None = option(
+        None,
+        "Price of a step at which the auction of a slot opens. Default: what the cheapest suitable workers ask.",
+        group=_PRICES,
+        inherit="never",
+        metavar="AMOUNT",
+    )
+    highest_price: Amount | None = option(
+        None,
+        "Price at which the auction ends. Default: at least twice the workers' price.",
+        group=_PRICES,
+        inherit="never",
+        metavar="AMOUNT",
+    )
+    auction_seconds: Annotated[int, Field(ge=0, le=1_000_000)] | None = option(
+        None, "Time from the opening to the highest price. Default: 600.", group=_PRICES, inherit="never"
+    )
+    verifier_price: Amount | None = option(
+        None,
+        "Pay of each verifier for a step. Default: what the most expensive of them asks, with its gas.",
+        group=_PRICES,
+        inherit="never",
+        metavar="AMOUNT",
+    )
+    stake: Amount | None = option(
+        None,
+        "Stake that a slot reserves. Default: the slot's pay, and at least the network's minimum.",
+        group=_PRICES,
+        inherit="never",
+        metavar="AMOUNT",
+    )
+
+    deadline_hours: Annotated[float, Field(gt=0, le=1_000_000)] | None = option(
+        None,
+        "Time after which the job is closed. Default: ten times the estimate, and at least 24.",
+        group=_ROUNDS,
+        inherit="never",
+    )
+    round_steps: job.RoundSteps | None = option(
+        None, "Steps per replica in a round. Default: amortizes its gas and audit.", group=_ROUNDS, inherit="given"
+    )
+    round_seconds: job.RoundSeconds | None = option(
+        None,
+        "Time limit of a round, after which its completed steps are paid. Default: fits its steps, and at least 300.",
+        group=_ROUNDS,
+        inherit="given",
+    )
+    step_seconds: job.Timeout | None = option(
+        None,
+        "Time that a worker may take for a step. Default: ten times the estimate, and at least 30.",
+        group=_ROUNDS,
+        inherit="given",
+    )
+    timeout_seconds: job.Timeout | None = option(
+        None,
+        "Total delay after which a worker is dropped. Default: 120, plus twice the time to catch up with the job.",
+        group=_ROUNDS,
+        inherit="given",
+    )
+    checkpoint_steps: Steps | None = option(
+        None,
+        "Steps between checkpoint uploads. Default: they take about 5 % of the verifier's time.",
+        group=_ROUNDS,
+        inherit="given",
+    )
+    keep_history: bool = option(
+        False,
+        "Pay to keep all updates until a day after the end, for `job pull --with-updates` and `--record`.",
+        group=_ROUNDS,
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
+            raise ConfigError(
+                f"num_verifiers is {self.num_verifiers}, but verifiers names {len(self.verifiers)}; remove it"
+            )

@@ -1,0 +1,31 @@
+"""The submitter's copies of the jobs that it has posted, from which it uploads them again if they get lost."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.train.output.store import RunStore
+from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.version import PROTOCOL_VERSION
+
+
+class JobStore(RunStore):
+    """A `RunStore` that also has job files. An empty `FINGERPRINT.DIGEST.request` ties each to `Quote.fingerprint`."""
+
+    def save_job(self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str) -> None:
+        """Keep a job that is about to be posted."""
+        self.save(spec.train_spec, source, data)
+        write_atomically(self.folder / spec.digest(), spec.to_bytes())
+        write_atomically(self.folder / f"{fingerprint}.{spec.digest()}.request", b"")
+
+    def find_specs(self, fingerprint: str) -> list[JobSpec]:
+        """Return the job files that were saved for a request. Damaged and outdated ones are left out."""
+        job_files = (self.read(path.name.split(".")[1]) for path in self.folder.glob(f"{fingerprint}.*.request"))
+        specs = []
+        for job_file in filter(None, job_files):
+            with suppress(JobSpecError):
+                specs.append(JobSpec.from_bytes(job_file))
+        return [spec for spec in specs if spec.version == PROTOCOL_VERSION]

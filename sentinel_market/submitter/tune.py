@@ -1,0 +1,116 @@
+"""A job on a network from its quote to its result, for `sentinel_market.tune` and `sentinel tune`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
+from getpass import getpass
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.network.identity import choose_submitter, lock_key_creation, write_first_password
+from sentinel_market.network.join import join_network
+from sentinel_market.network.keys import Keystore
+from sentinel_market.submitter.client import Client, JobRefusedError
+from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.quote import Quote
+from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.evaluation.trackers import CurveReporter
+from sentinel_market.train.terminal import ProgressPrinter, Terminal
+from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, require_outputs
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, SentinelError
+from sentinel_market.utils.settings import Settings, load_settings
+
+
+def tune_on_network(
+    model: str | Path,
+    data: Data,
+    values: Mapping[str, Any],
+    *,
+    network: str | bool,
+    key: str,
+    out: str | Path | None,
+    merge: bool,
+    report_to: Collection[str],
+) -> TuneResult:
+    """Join, quote, pay, follow and evaluate without a question. See `sentinel_market.tune`."""
+    options, settings, terminal = Options.from_values(values), load_settings(), Terminal()
+    require_outputs(out, report_to)
+    if options.budget is None:
+        raise ConfigError('a job on a network is paid without a confirmation; limit its cost, as with budget="5"')
+    if isinstance(network, str):
+        join_network(settings, network)
+    with Client(key, settings) as client:
+        quote = client.quote(model, data, options)
+        folder = choose_folder(quote, out)
+        terminal.show_plan(quote, folder)
+        if not key:
+            _ensure_submitter(settings)
+        client.request_funds(quote)
+        train_on_network(client, quote, folder, terminal=terminal, merge=merge, report_to=report_to)
+    return evaluate(quote, folder, terminal)
+
+
+def train_on_network(
+    client: Client,
+    quote: Quote,
+    folder: Path,
+    *,
+    terminal: Terminal,
+    merge: bool = False,
+    report_to: Collection[str] = (),
+    resume_flags: str = "",
+) -> int:
+    """Post a job, follow it, and write its result. Return its number. After Ctrl-C the job goes on.
+
+    Args:
+        resume_flags: The flags for the `sentinel job continue` that is advised if the job ends early.
+
+    Raises:
+        SentinelError: See `Client.post`, `Client.follow` and `Client.result`.
+    """
+    with closing(CurveReporter(report_to, quote.spec, run_name=folder.name)) as curves:
+        number = client.post(quote, wait=False)
+        key = f"--key {client.identity.name}"
+        pull_flags = f"--merge {key}" if merge else key
+        pull = f"  get the model:  sentinel job pull {number} {shlex.quote(str(folder))} {pull_flags}"
+        try:
+            terminal.print(f"Job {number} is posted. Watch it in a browser: {client.coordinator.url}/#/job/{number}")
+            with ProgressPrinter(terminal) as printer:
+                for progress in client.follow(number):
+                    printer.show(progress)
+                    if report_to:
+                        with suppress(RecoverableError):
+                            curves.report(client.read_curves(number))
+            client.result(number, folder, merge=merge)
+        except KeyboardInterrupt:
+            terminal.print(f"\nJob {number} keeps running in the background.")
+            terminal.print(f"  follow it:      sentinel job watch {number} {key}\n{pull}")
+            terminal.print(f"  stop it:        sentinel job close {number} {key}")
+            raise
+        except JobRefusedError:
+            raise
+        except SentinelError as error:
+            terminal.print(f"\nIf job {number} has a checkpoint:\n{pull}")
+            if not isinstance(error, DivergedError):
+                terminal.print(f"  resume it:      sentinel job continue {number} {f'{resume_flags} {key}'.strip()}")
+            raise
+        finally:
+            with suppress(RecoverableError):
+                for sentence in client.describe_pending_refunds():
+                    terminal.print_paragraph(sentence)
+    with suppress(RecoverableError):  # The result matters more.
+        terminal.print(f"It cost {show_amount(client.cost(number))}.")
+    return number
+
+
+def _ensure_submitter(settings: Settings) -> None:
+    """Create the key that pays, if the home has none. A new home gets a random password."""
+    keystore = Keystore(settings.keys_dir)
+    name = choose_submitter(keystore)
+    if not keystore.has(name):
+        with lock_key_creation(settings):
+            is_random = write_first_password(settings)
+            keystore.complete(name, settings.password.read() or getpass(f"Password of {name}: "), light=is_random)

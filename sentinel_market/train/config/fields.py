@@ -1,0 +1,180 @@
+"""Declare an option once, and derive its validation, its flag, its help and its reference entry from that.
+
+An option is a dataclass field whose default is `option(...)`. Its annotation gives its type and its range:
+
+    weight_decay: Annotated[float, Field(ge=0, le=10)] = option(0.1, "AdamW's weight decay.", group=OPTIMIZER)
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any, Final, Literal, get_type_hints
+
+from pydantic import ConfigDict, TypeAdapter, ValidationError
+
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import decode_text, escape_controls
+
+# The sections of `--help` and of the reference page.
+COMMON: Final = "Common options"
+DATA: Final = "Data"
+MODEL: Final = "Model and LoRA"
+OPTIMIZER: Final = "Optimizer"
+GRPO: Final = "GRPO"
+EVALUATION: Final = "Evaluation"
+COMPUTE: Final = "Device and parallelism"
+GROUPS: Final = (COMMON, DATA, MODEL, OPTIMIZER, GRPO, EVALUATION, COMPUTE)
+
+Inheritance = Literal["fixed", "resolved", "given", "never"]
+"""How a run that continues another gets an option.
+
+With `resolved` it inherits the value in the earlier spec, and with `fixed` it cannot even override that. With `given`
+it inherits only a value that the user gave, because the default depends on the steps or on the machine.
+"""
+
+_MAX_FILE_BYTES: Final = 1 << 20
+_NOUNS: Final = {
+    "integer": "an integer",
+    "number": "a number",
+    "string": "a string",
+    "boolean": "true or false",
+    "array": "a list of strings",
+    "object": "a table of numbers",
+}
+
+
+def option(
+    default: Any,
+    description: str,
+    *,
+    group: str,
+    inherit: Inheritance = "resolved",
+    flag: str = "",
+    metavar: str = "",
+) -> Any:
+    """Declare a dataclass field as an option.
+
+    Args:
+        default: None if the planner chooses the value. The description then explains the choice.
+        group: The heading under which the option is listed.
+        flag: The command-line flag, if it is not the field's name with dashes.
+        metavar: The placeholder in the help. If it ends in `,...`, the flag takes comma-separated items.
+    """
+    metadata = {
+        "option": {"description": description, "group": group, "inherit": inherit, "flag": flag, "metavar": metavar}
+    }
+    if isinstance(default, dict):
+        return dataclasses.field(default_factory=default.copy, hash=False, metadata=metadata)
+    return dataclasses.field(default=default, metadata=metadata)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Option:
+    """A declared option, with the arguments of `option` and a validator for its annotation."""
+
+    name: str
+    default: Any
+    description: str
+    group: str
+    inherit: Inheritance
+    flag: str
+    metavar: str
+    validator: TypeAdapter[Any]
+
+    @cached_property
+    def schema(self) -> Mapping[str, Any]:
+        """The JSON schema of the values other than None."""
+        schema = self.validator.json_schema()
+        return dict(schema.get("anyOf", [schema])[0])
+
+    @property
+    def help(self) -> str:
+        """The description, with the default if that is a constant."""
+        has_default = self.default not in (None, "", (), {}) and self.default is not False
+        return f"{self.description} Default: {self.default}." if has_default else self.description
+
+    @property
+    def allowed(self) -> str:
+        """The allowed values in words, such as "an integer from 1 to 1,024"."""
+        schema = self.schema
+        if "enum" in schema:
+            return f"one of {', '.join(map(str, schema['enum']))}"
+        noun = str(schema.get("description") or _NOUNS.get(schema.get("type", ""), "any value"))
+        if "maximum" not in schema:
+            return noun
+        if "minimum" not in schema:
+            return f"{noun} above {schema['exclusiveMinimum']:,} and up to {schema['maximum']:,}"
+        return f"{noun} from {schema['minimum']:,} to {schema['maximum']:,}"
+
+    def validate(self, value: Any) -> Any:
+        """Return a value in its normal form. Raises ConfigError with the name, the value and the allowed range."""
+        try:
+            return self.validator.validate_python(value)
+        except ValidationError:
+            raise ConfigError(escape_controls(f"{self.name} is {value!r:.80}; it must be {self.allowed}")) from None
+
+
+@cache
+def list_options(options_class: type) -> Mapping[str, Option]:
+    """Return the options of a dataclass by name, in the order of the help."""
+    hints = get_type_hints(options_class, include_extras=True)
+    config = ConfigDict(strict=True, allow_inf_nan=False)
+    options = []
+    for field in dataclasses.fields(options_class):
+        declaration = dict(field.metadata["option"])
+        declaration["flag"] = declaration["flag"] or "--" + field.name.replace("_", "-")
+        default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        validator = TypeAdapter(hints[field.name], config=config)
+        options.append(Option(name=field.name, default=default, validator=validator, **declaration))
+    options.sort(key=lambda item: GROUPS.index(item.group) if item.group in GROUPS else len(GROUPS))
+    return {item.name: item for item in options}
+
+
+def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of some options in their normal form. Raises ConfigError for a wrong name or value."""
+    options = list_options(options_class)
+    for name in values:
+        if name not in options:
+            shown = escape_controls(name[:80])
+            if similar := difflib.get_close_matches(name, options, n=1, cutoff=0.85):
+                raise ConfigError(f"there is no option {shown}; did you mean {similar[0]}?")
+            raise ConfigError(f"{shown} is not an option of this run; remove it, or see `sentinel tune --help`")
+    return {name: options[name].validate(value) for name, value in values.items()}
+
+
+def read_config(path: Path, options_class: type) -> dict[str, Any]:
+    """Read the values of some options from the top-level keys of a TOML file.
+
+    Raises:
+        ConfigError: The file cannot be read, or has an unknown key or a wrong value.
+    """
+    values = _read_toml(path)
+    for name, value in values.items():
+        if isinstance(value, dict) and name not in list_options(options_class):
+            table = escape_controls(name[:80])
+            raise ConfigError(f"{path} has the table [{table}]; write all options at the top, without tables")
+    try:
+        return validate_values(options_class, values)
+    except ConfigError as error:
+        raise ConfigError(f"in {path}, {error}") from None
+
+
+def _read_toml(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            content = file.read(_MAX_FILE_BYTES + 1)
+        if len(content) > _MAX_FILE_BYTES:
+            raise ConfigError(f"{path} is too large for a config file; pass a TOML file")
+        return tomllib.loads(decode_text(content))
+    except OSError as error:
+        raise ConfigError(f"cannot read {path} ({error.strerror}); pass a TOML file") from None
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path} is not UTF-8 text at byte {error.start}; save it as UTF-8") from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(escape_controls(f"{path} is not TOML ({error!s:.200}); write lines like steps = 9")) from None

@@ -1,0 +1,77 @@
+"""Loads a model's tokenizer and its stop tokens. The folder is untrusted, so none of its code is run."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.models.folder import read_json, require_file
+from sentinel_market.train.models.hub import TOKENIZER_FILES
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_PROBE: Final = "the first word"
+"""A working tokenizer must encode and decode this text without loss."""
+
+
+def load_tokenizer(folder: Path, chat_template: str = "") -> PreTrainedTokenizerBase:
+    """Load a folder's tokenizer, and run none of its code. `chat_template` replaces its own. Raises ConfigError."""
+    from transformers import AutoTokenizer
+
+    # Check the files first: transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
+    for pattern in TOKENIZER_FILES:
+        for path in folder.glob(f"{pattern}*"):  # Only a pattern with a wildcard finds broken links.
+            if path.match(pattern) and path.name != "tokenizer.model":
+                require_file(path, str(folder))
+    settings_path = folder / "tokenizer_config.json"
+    if settings_path.exists() and read_json(settings_path, str(folder)).get("auto_map"):
+        raise ConfigError(
+            f"tokenizer_config.json of {folder} has auto_map, which asks for custom code; "
+            "remove that setting if the tokenizer works without its code"
+        )
+    problem = ConfigError(f"{folder} has no tokenizer that can be read; put the model's tokenizer.json there")
+    if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
+        raise problem  # transformers would make an empty tokenizer.
+    try:
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
+    except Exception as error:  # The tokenizers library raises plain Exception.
+        raise problem from error
+    if not tokenizer.is_fast:
+        raise problem
+    if _PROBE not in round_trip:
+        raise ConfigError(
+            f"the tokenizer of {folder} loses parts of the text {_PROBE!r} as a {type(tokenizer).__name__}; "
+            "put all of the model's own tokenizer files there, tokenizer_config.json too"
+        )
+    tokenizer.chat_template = chat_template or tokenizer.chat_template
+    if isinstance(tokenizer.chat_template, dict):
+        names = sorted(map(str, tokenizer.chat_template))
+        if "default" not in names or not all(re.fullmatch(r"[\w-]+", name) for name in names):
+            raise ConfigError(
+                f"the chat templates of {folder} are named {names!r:.100}; "
+                "call the usual template default, and use only letters, digits, _ and - in names"
+            )
+    return tokenizer
+
+
+def saved_stop_ids(folder: Path) -> list[int]:
+    """Return the end tokens in a folder's `generation_config.json`. Like transformers, ignore a damaged file."""
+    try:
+        saved = read_json(folder / "generation_config.json", str(folder)).get("eos_token_id")
+    except ConfigError:
+        return []
+    tokens = saved if isinstance(saved, list) else [saved]
+    return [token for token in tokens if type(token) is int and token >= 0]
+
+
+def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int], *, chat: bool) -> dict[str, Any]:
+    """Return settings that decode greedily, up to any of `stop_ids` or the token that ended an answer in training."""
+    encoder = Encoder(tokenizer)
+    ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
+    return {"do_sample": False, "eos_token_id": sorted({*ends, *stop_ids}), "pad_token_id": encoder.end_id}

@@ -1,0 +1,214 @@
+"""`run.json`, the record of a result: its spec, its losses and metrics, and the digest of each file."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, replace
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from blake3 import blake3
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.version import __version__
+
+RECORD_FILE: Final = "run.json"
+BEST_FOLDER: Final = "best"
+"""This subfolder is a complete result too. It is there if an earlier checkpoint had the lowest held-out loss."""
+SAMPLES_FILE: Final = "samples.jsonl"
+"""Held-out prompts, with the answers of the model before and after training."""
+_READ_BYTES: Final = 1 << 20
+_NOTABLE_MAJORITY: Final = 0.1
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSources:
+    """The local names of a run's model and data, which its spec leaves out.
+
+    Attributes:
+        model: The model's folder, or its name on the Hub.
+        data: The path or Hub name of the examples.
+        map: The column mapping.
+        held_out: The path of separate held-out examples, or the share that was held out.
+        chat: Whether the examples went through the chat template.
+        chat_template: The Jinja text that has replaced the model's chat template, if any.
+        system: The system message that most chats share.
+        adapter: The adapter from which the training started.
+        options: The options that a continued run needs in the form in which they were given.
+    """
+
+    model: str = ""
+    data: str = ""
+    map: str = ""
+    held_out: str = ""
+    chat: bool = False
+    chat_template: str = ""
+    system: str = ""
+    adapter: str = ""
+    options: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class HeldOutPoint:
+    """The evaluation of a checkpoint on the held-out data.
+
+    Attributes:
+        steps: The steps of this run that are in the checkpoint.
+        checkpoint: The digest that names the checkpoint.
+        loss: The held-out loss in nats.
+        accuracy: In DPO, the share of the held-out pairs that are ranked correctly.
+    """
+
+    steps: int
+    checkpoint: str
+    loss: float
+    accuracy: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskMetric:
+    """The mean score of a grader on held-out examples, from 0 to 1, before and after the run.
+
+    Attributes:
+        majority: The share of the examples that have the most common reference answer, or 0 if none is repeated
+            or the grader reads none.
+    """
+
+    grader: str
+    examples: int
+    before: float
+    after: float
+    majority: float = 0.0
+
+    def __str__(self) -> str:
+        text = f"{100 * self.before:.1f} % before, {100 * self.after:.1f} % after, on {self.examples} held-out examples"
+        # A model that always gives that answer would reach this accuracy.
+        return f"{text} (majority class: {100 * self.majority:.1f} %)" if self.majority >= _NOTABLE_MAJORITY else text
+
+
+class RunRecord(BaseModel):
+    """The content of `run.json`. Nobody signs it.
+
+    Attributes:
+        version: The version of this format.
+        end: The folder's checkpoint, as the `start` of a run that continues from it.
+        first_loss: The training loss of the first step in nats, if it is known.
+        last_loss: The training loss of the last step in nats, if it is known.
+        held_out: The held-out losses, oldest first.
+        best_steps: The steps of the checkpoint in the subfolder `best`, if there is one.
+        merged: Whether the adapter is merged into the base model.
+        provenance: More rows for the table of the model card, by title.
+        warnings: The sentences that a user must read before using the model.
+        code: The versions of this package and of the libraries that compute.
+        files: The BLAKE3 digest of each other file, by its path in the folder.
+        checksum: The BLAKE3 digest of all other fields.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    version: Literal[1] = 1
+    spec: TrainSpec
+    source: RunSources
+    end: StartSection
+    first_loss: float | None = None
+    last_loss: float | None = None
+    held_out: tuple[HeldOutPoint, ...] = ()
+    metrics: tuple[TaskMetric, ...] = ()
+    best_steps: int | None = None
+    merged: bool = False
+    provenance: dict[str, str] = {}
+    warnings: tuple[str, ...] = ()
+    code: dict[str, str] = {}
+    files: dict[str, Digest] = {}
+    checksum: Digest = "0" * 64
+
+    @property
+    def steps(self) -> int:
+        """The steps of this run that are in the checkpoint."""
+        return self.end.steps - self.spec.start.steps
+
+    @property
+    def checkpoint(self) -> str:
+        """The digest of the checkpoint's manifest, which lists the file of each stage."""
+        return self.end.checkpoint
+
+    @property
+    def has_best(self) -> bool:
+        """Whether the subfolder `best` has an earlier checkpoint with the lowest held-out loss."""
+        return self.best_steps is not None
+
+    @property
+    def model(self) -> ModelSection:
+        """The model. If it is not on the Hub, its name is the path of its folder."""
+        model = self.spec.model
+        return model if model.is_on_hub else replace(model, name=self.source.model or model.name)
+
+    @property
+    def initial_held_out_loss(self) -> float | None:
+        """The held-out loss before the run's first step, if it was measured."""
+        return next((point.loss for point in self.held_out if point.steps == 0), None)
+
+    @property
+    def held_out_loss(self) -> float | None:
+        """The held-out loss of the folder's checkpoint, if it was measured."""
+        return next((point.loss for point in self.held_out if point.checkpoint == self.checkpoint), None)
+
+    @property
+    def accuracy(self) -> float | None:
+        """In DPO, the share of the held-out pairs that the folder's checkpoint ranks correctly, if measured."""
+        return next((point.accuracy for point in self.held_out if point.checkpoint == self.checkpoint), None)
+
+    @property
+    def has_rewards(self) -> bool:
+        """Whether the run sampled and graded completions. Each of its losses is then 1 minus a mean reward."""
+        return self.spec.training.sampling is not None
+
+    def to_bytes(self) -> bytes:
+        """Return the content of `run.json`. Its checksum shows damage to the record itself."""
+        content = self.model_dump(mode="json", exclude={"checksum"})
+        content["checksum"] = blake3(json.dumps(content).encode()).hexdigest()
+        return json.dumps(content, indent=1).encode() + b"\n"
+
+
+def read_record(folder: Path) -> RunRecord:
+    """Read the record of a result. Raises ConfigError, or JobSpecError for a spec that contradicts itself."""
+    path = folder / RECORD_FILE
+    if not path.is_file():
+        raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")
+    try:
+        record = RunRecord.model_validate_json(path.read_bytes())
+    except ValidationError as error:
+        if any(problem["loc"] == ("version",) for problem in error.errors()):
+            raise ConfigError(
+                f"{path} was written by a different version of this program; use the one that wrote it"
+            ) from None
+        reason = escape_controls(error.errors()[0]["msg"][:200])
+        raise ConfigError(f"{path} is damaged ({reason}); get the folder again") from None
+    record.spec.checked()
+    if not 0 <= record.steps <= record.spec.training.steps:
+        raise ConfigError(f"{path} is damaged (it claims {record.steps} steps); get the folder again")
+    return record
+
+
+def list_result_files(folder: Path) -> dict[str, Path]:
+    """Return all files but the record, by their path below the folder."""
+    paths = (path for path in sorted(folder.rglob("*")) if path.is_symlink() or not path.is_dir())
+    return {path.relative_to(folder).as_posix(): path for path in paths if path != folder / RECORD_FILE}
+
+
+def digest_file(path: Path) -> str:
+    """Return the BLAKE3 digest of a file of any size."""
+    hasher = blake3()
+    with path.open("rb") as file:
+        while block := file.read(_READ_BYTES):
+            hasher.update(block)
+    return hasher.hexdigest()
+
+
+def list_versions() -> dict[str, str]:
+    """Return the versions of this package and of the libraries that compute."""
+    return {"sentinel-market": __version__, **{name: version(name) for name in ("torch", "transformers", "peft")}}

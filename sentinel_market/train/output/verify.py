@@ -1,0 +1,125 @@
+"""Checks a result's files against `run.json`, and its weights against the checkpoint that the record names."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from torch import Tensor
+
+from sentinel_market.train.models.base_model import require_base_model
+from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.train.output import weights
+from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_checkpoints
+from sentinel_market.train.output.folder import MERGED_ADAPTER
+from sentinel_market.train.output.record import (
+    BEST_FOLDER,
+    RECORD_FILE,
+    RunRecord,
+    digest_file,
+    list_result_files,
+    read_record,
+)
+from sentinel_market.utils.errors import MalformedError, UserError
+
+_NOT_IN_CHECKPOINT: Final = re.compile(
+    r"README\.md|(loss|reward)\.(csv|svg)|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
+    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
+)
+"""The files that a result may have besides its weights. Any other could change what `transformers` loads."""
+
+
+def find_changes(folder: Path) -> list[str]:
+    """Return one sentence for each difference between a result and its record.
+
+    Raises:
+        UserError: The record cannot be read, or the comparison needs a base model that is not available.
+    """
+    record = read_record(folder)
+    if changed_files := list(_compare_files(folder, record)):
+        return changed_files
+    if record.merged or has_frozen_embedding(record.spec):  # Then some weights come from the base model.
+        require_base_model(record.model)
+    try:
+        return [*_compare_weights(folder, record), *_check_best_folder(folder, record)]
+    except (UserError, MalformedError) as error:
+        return [str(error)]
+
+
+def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
+    if (folder / RECORD_FILE).read_bytes() != record.to_bytes():
+        yield f"{RECORD_FILE} was changed"
+    present = list_result_files(folder)
+    yield from (f"{name} was added" for name in present if name not in record.files)
+    for name, digest in record.files.items():
+        if name not in present or not present[name].is_file():
+            yield f"{name} is missing"
+        elif digest_file(present[name]) != digest:
+            yield f"{name} was changed"
+
+
+def _check_best_folder(folder: Path, record: RunRecord) -> Iterator[str]:
+    """Check the subfolder with the checkpoint of the lowest held-out loss, which is a result of its own."""
+    if not record.has_best:
+        return
+    best = read_record(folder / BEST_FOLDER)
+    if best.has_best or (best.spec, best.steps) != (record.spec, record.best_steps):
+        yield f"{BEST_FOLDER} is not the checkpoint of step {record.best_steps}"
+    else:
+        yield from (f"{BEST_FOLDER}: {change}" for change in find_changes(folder / BEST_FOLDER))
+
+
+def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
+    """Yield each difference between the model's files and the recorded checkpoint."""
+    model = record.model
+    checkpoints = read_checkpoints(folder, record.spec, record.checkpoint)
+    trained = weights.trained_tensors(model, [checkpoint.weights for checkpoint in checkpoints])
+    checked: set[Path] = set()
+    if model.method == "lora":
+        adapter = folder / MERGED_ADAPTER if record.merged else folder
+        checked |= {adapter / weights.ADAPTER_FILE, adapter / weights.ADAPTER_CONFIG_FILE}
+        yield from _compare_tensors(weights.read_tensors(adapter, weights.ADAPTER_FILE), trained.items())
+        folder_key = "" if model.is_on_hub else "base_model_name_or_path"
+        yield from _compare_settings(adapter / weights.ADAPTER_CONFIG_FILE, weights.adapter_config(model), folder_key)
+    if record.merged or model.method == "full":
+        checked |= {*folder.glob(weights.FULL_MODEL_FILES), folder / weights.INDEX_FILE, folder / "config.json"}
+        yield from _compare_tensors(
+            weights.read_tensors(folder, weights.FULL_MODEL_FILES), weights.full_model_tensors(model, trained)
+        )
+        yield from _compare_settings(folder / "config.json", weights.full_model_config(model))
+        if (folder / weights.INDEX_FILE).exists():
+            files = [path.name for path in folder.glob(weights.FULL_MODEL_FILES)]
+            weight_map = {name: file for file in files for name in weights.read_tensors(folder, file)}
+            yield from _compare_settings(folder / weights.INDEX_FILE, {"metadata": {}, "weight_map": weight_map})
+    for name, path in list_result_files(folder).items():
+        is_in_best = record.has_best and name.startswith(f"{BEST_FOLDER}/")
+        if path not in checked and not is_in_best and not _NOT_IN_CHECKPOINT.fullmatch(name):
+            yield f"{name} was added"
+
+
+def _compare_tensors(tensors: dict[str, Tensor], expected: Iterable[tuple[str, Tensor]]) -> Iterator[str]:
+    for name, expected_tensor in expected:
+        tensor = tensors.pop(name, None)
+        if tensor is None or tensor.dtype != expected_tensor.dtype or not tensor.equal(expected_tensor):
+            yield f"the tensor {name} does not follow from the base and the recorded checkpoint"
+    yield from (f"the tensor {name} was added" for name in tensors)
+
+
+def _compare_settings(path: Path, expected: Mapping[str, Any], folder_key: str = "") -> Iterator[str]:
+    """Yield the settings of a JSON file that differ. The value of `folder_key` may be any absolute path."""
+    try:
+        settings = dict(json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError, RecursionError):
+        yield f"{path.name} cannot be read"
+        return
+    for key in sorted({*settings, *expected}, key=str):
+        if folder_key and key == folder_key:
+            # The base's folder differs between machines. But peft could take a relative path for a model on the Hub.
+            matches = Path(str(settings.get(key))).is_absolute()
+        else:
+            matches = settings.get(key, ...) == expected.get(key, ...)
+        if not matches:
+            yield f"{path.name}: {key} is not as the run has it"

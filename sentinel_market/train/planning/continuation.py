@@ -1,0 +1,145 @@
+"""Prepares a run that continues from the checkpoint of an earlier one.
+
+The weights, the optimizer state and the position in the data are kept. The learning rate follows the schedule that a
+single run with the steps of both would have. Each option's `inherit` says whether it is kept too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.train.config.fields import list_options, validate_values
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import StartSection, TrainSpec
+from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.output.blobs import read_checkpoint_blobs
+from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
+from sentinel_market.train.output.store import RunStore
+from sentinel_market.train.planning.data import measure_shape, prepare_again, rebuild_data
+from sentinel_market.train.planning.plan import DataShape, PreparedRun
+from sentinel_market.train.planning.prepare import list_inheritable, make_request
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
+
+
+@dataclass(frozen=True, kw_only=True)
+class EarlierRun:
+    """A checkpoint of an earlier run.
+
+    Attributes:
+        source: The local names of its model and its data.
+        data: Its tokenized data.
+        start: The digest of the checkpoint, and the steps and sequences that led to it.
+        blobs: The weights and the optimizer state of each stage, followed by the checkpoint's manifest.
+    """
+
+    spec: TrainSpec
+    source: RunSources
+    data: bytes = field(repr=False)
+    start: StartSection
+    blobs: tuple[bytes, ...] = field(repr=False)
+
+
+def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
+    """Read the checkpoint of a result folder. Data that the store lacks is tokenized again.
+
+    Args:
+        best: Take the checkpoint with the lowest held-out loss instead of the last one.
+
+    Raises:
+        ConfigError: The folder is damaged, or the run's data is missing or has changed.
+    """
+    if best and read_record(folder).has_best:
+        folder = folder / BEST_FOLDER
+    record = read_record(folder)
+    blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
+    source = store.read_source(record.spec) or record.source
+    data = store.read(record.spec.data.digest) or rebuild_data(record.spec, source)
+    return EarlierRun(spec=record.spec, source=source, data=data, start=record.end, blobs=tuple(blobs))
+
+
+def prepare_continuation(
+    earlier: EarlierRun, changes: Mapping[str, Any], options_class: type[TrainOptions] = TrainOptions
+) -> PreparedRun:
+    """Prepare the run that continues `earlier`. By default it does the steps that were left.
+
+    Args:
+        changes: The options that differ from those of the earlier run.
+
+    Raises:
+        ConfigError: No steps remain, or an option is wrong or cannot change.
+    """
+    spec, sampling = earlier.spec, earlier.spec.training.sampling
+    changes = validate_values(options_class, changes)
+    corpus = read_corpus(spec, earlier.data)
+    inherited = _inherit_values(earlier, measure_shape(corpus, spec.training.objective), options_class)
+    for name, value in changes.items():
+        is_fixed = list_options(options_class)[name].inherit == "fixed" or (sampling and name == "max_tokens")
+        if is_fixed and _as_list(value) not in (_as_list(inherited.get(name)), earlier.source.options.get(name)):
+            raise ConfigError(
+                escape_controls(f"{name} cannot become {value!r:.80} in a continued run; remove it, ")
+                + "or start a new run with --adapter"
+            )
+    if "objective_args" in changes:
+        changes["objective_args"] = spec.training.objective_args | changes["objective_args"]
+    if "learning_rate" in changes:
+        del inherited["min_learning_rate"]
+    options = options_class(**inherited | _plan_schedule(earlier, changes) | changes)
+
+    samples = []
+    if options.metrics:
+        samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).held_out
+    request = make_request(spec.model, corpus, earlier.data, options=options, sampling=sampling)
+    return PreparedRun(
+        request=replace(request, start=earlier.start),
+        source=replace(earlier.source, options=list_inheritable(options) | _fixed_values(earlier, options_class)),
+        data=earlier.data,
+        start_blobs=earlier.blobs,
+        samples=tuple(samples),
+    )
+
+
+def _inherit_values(earlier: EarlierRun, shape: DataShape, options_class: type[TrainOptions]) -> dict[str, Any]:
+    """Return the earlier run's options that this run inherits, as far as `options_class` has them."""
+    resolved = _flatten(earlier.spec)
+    resolved["batch_size"] = shape.examples_in(earlier.spec.training.batch_size)
+    resolved["graders"] = tuple(map(str, resolved.get("graders", ())))
+    inherited = {}
+    for name, declared in list_options(options_class).items():
+        values = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}
+        # Some resolved values are no valid option, such as token ids or 0 sequences. They follow from model and data.
+        with suppress(KeyError, ConfigError):
+            inherited[name] = declared.validate(values[declared.inherit][name])
+    return inherited
+
+
+def _fixed_values(earlier: EarlierRun, options_class: type[TrainOptions]) -> dict[str, Any]:
+    """Return the fixed options as the user first gave them, so that the same config file suits every continuation."""
+    fixed = {name for name, declared in list_options(options_class).items() if declared.inherit == "fixed"}
+    return {name: value for name, value in earlier.source.options.items() if name in fixed}
+
+
+def _flatten(section: Any) -> dict[str, Any]:
+    """Return the fields of a spec and of its sections by name. In a conflict, the outer field wins."""
+    own = {item.name: getattr(section, item.name) for item in fields(section)}
+    nested = [_flatten(value) for value in own.values() if is_dataclass(value)]
+    return {name: value for values in (*nested, own) for name, value in values.items()}
+
+
+def _as_list(value: Any) -> Any:
+    return list(value) if isinstance(value, tuple) else value
+
+
+def _plan_schedule(earlier: EarlierRun, changes: Mapping[str, Any]) -> dict[str, int]:
+    """Return the steps and the warmup, which must fit into the steps of both runs."""
+    training, steps_done = earlier.spec.training, earlier.start.steps
+    if "epochs" in changes and not changes.get("steps"):  # It is only known that the new run has a step.
+        return {"warmup_steps": min(training.warmup_steps, steps_done + 1)}
+    steps = changes.get("steps") or earlier.spec.start.steps + training.steps - steps_done
+    if steps == 0:
+        raise ConfigError(f"the run has completed all {training.steps} steps; use --steps to train for longer")
+    return {"steps": steps, "warmup_steps": min(training.warmup_steps, steps_done + steps)}

@@ -1,0 +1,89 @@
+"""Fits a run to a machine's memory, by smaller microbatches and by layer streaming."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import NamedTuple, TypeVar
+
+from sentinel_market.train.config.hardware import Hardware
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.engine.memory import needs_activation_checkpointing, streamed_bytes_per_step
+from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
+from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
+from sentinel_market.train.planning.workload import Streaming, Workload, stored_base_bytes
+from sentinel_market.utils.text import format_gigabytes
+
+W = TypeVar("W", bound=Workload)
+
+
+class Obstacle(NamedTuple):
+    """The reason why a machine cannot take a run, and the user's way out."""
+
+    reason: str
+    way_out: str
+
+
+def draft_specs(
+    workload: W, options: TrainOptions, *, write: Callable[[W], TrainSpec], fit: Callable[[TrainSpec], W]
+) -> Iterator[TrainSpec]:
+    """Yield specs with ever smaller microbatches. A size that the options give is kept.
+
+    Args:
+        write: Chooses the hyperparameters for a workload.
+        fit: Returns the workload of a spec on the same machines.
+    """
+    size = options.microbatch_size or choose_microbatch_size(workload)
+    while size:
+        # Only a first draft tells whether layers are recomputed or streamed, which changes the time of a step.
+        draft = write(replace(workload, microbatch_size=size))
+        spec = write(replace(fit(draft), microbatch_size=size))
+        size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
+        # On a CPU, a smaller microbatch is faster than recomputing. A stage that streams recomputes anyway.
+        if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, stage=0):
+            yield spec
+
+
+def fit_workload(spec: TrainSpec, hardware: Hardware, *, all_stages: bool) -> Workload:
+    """Return the workload of a spec on a machine that holds its largest stage, or all stages."""
+    streaming = _find_streaming(spec, hardware, all_stages=all_stages)
+    return Workload(
+        model=spec.model,
+        parallelism=spec.parallelism,
+        mean_length=spec.data.mean_length or spec.model.seq_len,
+        hardware=hardware,
+        precision=spec.training.precision,
+        objective=spec.training.objective,
+        sampling=spec.training.sampling,
+        microbatch_size=spec.training.microbatch_size,
+        activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
+        portable=spec.compute_class.kind == "portable",
+        streaming=streaming,
+    )
+
+
+def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) -> Obstacle | None:
+    """Return the kind of memory of which a machine has too little, or None if the plan fits."""
+    smaller = "--lora-rank" if spec.model.method == "lora" else "--batch-size"
+    if spec.training.microbatch_size > 1:
+        smaller = "--microbatch-size"
+    lora = "--method lora, " if spec.model.method == "full" and spec.model.is_pretrained else ""
+    way_out = f"use {lora}a smaller --seq-len or {smaller}, or a smaller model"
+    if need.device_bytes > hardware.gpu_bytes:
+        return Obstacle(f"less than {format_gigabytes(need.device_bytes)} of free GPU memory", way_out)
+    if need.host_bytes > hardware.host_bytes:
+        return Obstacle(f"less than {format_gigabytes(need.host_bytes)} of free main memory", way_out)
+    return None
+
+
+def _find_streaming(spec: TrainSpec, hardware: Hardware, *, all_stages: bool) -> Streaming | None:
+    """Return how a machine streams its share of the base model, or None if it holds it or the run cannot stream."""
+    resident, *streamed = list_memory_plans(spec, on_gpu=hardware.has_gpu, all_stages=all_stages)
+    if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
+        return None
+    # Beside a GPU, the layers may stay in the page cache. Half of the memory that the run leaves is counted for that.
+    stored_bytes = stored_base_bytes(spec.model, 1 if all_stages else spec.parallelism.stages)
+    is_cached = hardware.has_gpu and 2 * stored_bytes < hardware.host_bytes - resident.host_bytes
+    disk_seconds = 0.0 if is_cached else streamed_bytes_per_step(spec) / hardware.disk_speed
+    return Streaming(group=streamed[0].group, disk_seconds=disk_seconds)

@@ -1,0 +1,121 @@
+"""The inputs and the output of the planner."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.train.config.options import TrainOptions, given_or
+from sentinel_market.train.config.spec import (
+    ComputeClass,
+    DataSection,
+    ModelSection,
+    ParallelismSection,
+    SamplingSection,
+    StartSection,
+    TrainingSection,
+    TrainSpec,
+)
+from sentinel_market.train.data.prepare import Sample
+from sentinel_market.train.data.report import DataReport
+from sentinel_market.train.output.adapter import Adapter
+from sentinel_market.train.output.record import RunSources
+
+PENDING_DIGEST: Final = "0" * 64
+"""The placeholder for the digest of a model in a local folder, until its weights have been read."""
+_MAX_NAME_LENGTH: Final = 64
+_NAME_SUFFIX: Final = "-tuned"
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataShape:
+    """The size of the tokenized data.
+
+    Attributes:
+        sequences: The number of training sequences.
+        examples: The number of examples in them. Several short examples can be packed into one sequence.
+        mean_length: The mean number of tokens in a sequence, without its padding.
+    """
+
+    sequences: int
+    examples: int
+    mean_length: int
+    held_out_sequences: int
+
+    def examples_in(self, sequences: int) -> int:
+        """Return how many examples this many sequences hold on average."""
+        return round(sequences * self.examples / self.sequences)
+
+    def sequences_for(self, examples: int) -> int:
+        """Return the number of sequences that comes closest to this many examples. It undoes `examples_in`."""
+        return max(1, round(examples * self.sequences / self.examples))
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainRequest:
+    """The parts of a spec that are known before a machine is chosen, and the options for the rest.
+
+    Attributes:
+        start: The checkpoint of the run that this one continues. It is empty for a new run.
+    """
+
+    model: ModelSection
+    data: DataSection
+    shape: DataShape
+    options: TrainOptions
+    start: StartSection = field(default_factory=StartSection)
+    sampling: SamplingSection | None = None
+
+    def to_spec(
+        self, training: TrainingSection, parallelism: ParallelismSection, compute_class: ComputeClass
+    ) -> TrainSpec:
+        """Return the spec with the planner's choices. Raises JobSpecError if they contradict each other."""
+        model_name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(self.model.name).name).strip(".-") or "model"
+        return TrainSpec(
+            name=given_or(self.options.name, model_name[: _MAX_NAME_LENGTH - len(_NAME_SUFFIX)] + _NAME_SUFFIX),
+            seed=self.options.seed,
+            model=self.model,
+            data=self.data,
+            training=training,
+            compute_class=compute_class,
+            parallelism=parallelism,
+            start=self.start,
+        ).checked()
+
+
+@dataclass(frozen=True, kw_only=True)
+class PreparedRun:
+    """A checked model with its tokenized data.
+
+    Attributes:
+        source: The local names of the model and the data, which a spec leaves out.
+        data: The tokenized data, as a `Corpus` file.
+        start_blobs: The checkpoint from which the run starts, with its manifest last.
+        adapter: The adapter from which the run starts, if any.
+        report: The report on the data. It is None if the data is that of an earlier run.
+        samples: Held-out prompts with their answers. A continued run has them only for its metrics.
+    """
+
+    request: TrainRequest
+    source: RunSources
+    data: bytes = field(repr=False)
+    start_blobs: tuple[bytes, ...] = field(default=(), repr=False)
+    adapter: Adapter | None = field(default=None, repr=False)
+    report: DataReport | None = field(default=None, repr=False)
+    samples: tuple[Sample, ...] = field(default=(), repr=False)
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainPlan(PreparedRun):
+    """A run that is ready to train.
+
+    Attributes:
+        spec: For a model in a local folder, its digest is a placeholder until `prepare.with_base_digest` reads it.
+        answer_bytes: The device memory for answering held-out prompts afterwards, or 0 if none is answered.
+    """
+
+    spec: TrainSpec
+    answer_bytes: int = 0

@@ -1,0 +1,201 @@
+"""The parts of planning that do not depend on the machine: checking the model, and tokenizing the data."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from sentinel_market.train.config.fields import list_options
+from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.options import TrainOptions, given_or
+from sentinel_market.train.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.data.splitting import parse_share
+from sentinel_market.train.data.tokenization.template_option import read_template_option
+from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
+from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model, unread_weights
+from sentinel_market.train.models.checks import require_trainable
+from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.train.output.store import RunStore
+from sentinel_market.train.planning import adapter as adapters
+from sentinel_market.train.planning.data import absolute_name, held_out_name, measure_shape, prepare_data
+from sentinel_market.train.planning.plan import PENDING_DIGEST, PreparedRun, TrainPlan, TrainRequest
+from sentinel_market.train.planning.sampling import plan_sampling
+from sentinel_market.train.planning.tokens import choose_trainable_tokens
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
+
+Spec = TypeVar("Spec", bound=TrainSpec)
+
+
+def prepare_run(
+    model_name: str, data: Data, options: TrainOptions, *, adapter: Adapter | None = None, store: RunStore | None = None
+) -> PreparedRun:
+    """Check the model and tokenize the data. No weights of the base model are downloaded.
+
+    Args:
+        adapter: The adapter that `options.adapter` names, if the caller has read it already.
+        store: The runs that this machine has started. Their adapters pass on the revision of the base model.
+
+    Raises:
+        UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
+    """
+    parse_share(options.held_out)  # A wrong fraction is reported before the first download.
+    if adapter is None and options.adapter:
+        adapter = read_adapter(options.adapter)
+    if adapter is not None:
+        options = adapters.inherit_options(options, adapter, model_name, store)
+    model, folder = resolve_model(ModelSection(name=model_name, revision=options.revision or "", method="full"))
+    pretrained = has_weights(model)
+    model = _apply_model_options(model, options, name=model_name, pretrained=pretrained)
+    warnings = _check_unread_weights(model)
+    model = replace(model, digest=model.digest or (PENDING_DIGEST if pretrained else ""))
+    require_trainable(model, given_or(options.stages, 1))
+
+    tokenizer = load_tokenizer(folder)
+    inherited_template = adapter.chat_template if adapter else ""
+    if chat_template := read_template_option(options.chat_template, tokenizer) or inherited_template:
+        tokenizer.chat_template = chat_template
+    sampling = plan_sampling(model, tokenizer, options, folder=folder)
+    prepared = prepare_data(
+        model,
+        tokenizer,
+        data,
+        held_out=options.held_out,
+        mapping=options.map,
+        seed=options.seed,
+        objective=options.objective,
+        sampling=sampling,
+    )
+    corpus = prepared.corpus
+    tokens = choose_trainable_tokens(model, tokenizer, corpus, options.trainable_tokens)
+    model = replace(model, trainable_tokens=tokens)
+    if adapter is not None:
+        fitted = fit_model(model, adapter)
+        adapters.require_same_settings(model, fitted, options)
+        warnings += adapters.list_warnings(adapter, fitted, options, untrained_tokens=tokens)
+        model = fitted
+        corpus = adapters.with_reference(corpus, model, adapter, options.objective)
+
+    source = RunSources(
+        model=model.name,
+        data=absolute_name(data),
+        map=options.map,
+        held_out=held_out_name(options.held_out),
+        chat=prepared.chat,
+        chat_template=chat_template,
+        system=prepared.system,
+        adapter=adapter.name if adapter else "",
+        options=list_inheritable(options),
+    )
+    model = replace(model, name=model.name if model.is_on_hub else Path(model.name).name, seq_len=corpus.seq_len)
+    data_file = corpus.to_bytes()
+    return PreparedRun(
+        request=make_request(model, corpus, data_file, options=options, sampling=sampling),
+        source=source,
+        data=data_file,
+        adapter=adapter,
+        report=prepared.report,
+        samples=tuple(prepared.held_out),
+        warnings=(*warnings, *prepared.report.warnings()),
+    )
+
+
+def make_request(
+    model: ModelSection, corpus: Corpus, data_file: bytes, *, options: TrainOptions, sampling: SamplingSection | None
+) -> TrainRequest:
+    """Return the planner's input for a corpus, whose bytes are `data_file`."""
+    shape = measure_shape(corpus, options.objective)
+    data = DataSection(digest=digest_blob(data_file), size=len(data_file), mean_length=shape.mean_length)
+    return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling)
+
+
+def list_inheritable(options: TrainOptions) -> dict[str, Any]:
+    """Return the given options that a continued run needs besides the spec. Data in memory is left out."""
+    declared = list_options(type(options))
+    values = {name: value for name, value in options.given().items() if declared[name].inherit in ("fixed", "given")}
+    if not isinstance(options.held_out, str | int | float):
+        del values["held_out"]
+    return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
+
+
+def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
+    """Return the plan of a chosen spec, with its first checkpoint and all warnings.
+
+    Raises:
+        ConfigError: The model cannot be trained with this spec, or the metrics cannot be measured.
+    """
+    require_trainable_job(spec)
+    options = run.request.options
+    if run.adapter is not None:  # Its files depend on the number of stages.
+        run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
+        spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
+    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options), *_check_batch_size(run.request, spec)]
+    try:
+        answer_bytes = require_answer_memory(spec, choose_answered(spec.model, run.samples, options), options)
+    except InsufficientMemoryError as error:
+        answer_bytes = 0
+        warnings.append(f"The {'metrics' if options.metrics else 'sample answers'} will be skipped, because {error}.")
+    return TrainPlan(**vars(replace(run, warnings=tuple(warnings))), spec=spec, answer_bytes=answer_bytes)
+
+
+def with_base_digest(spec: Spec, source: RunSources) -> Spec:
+    """Return the spec with its model's digest. A model in a local folder is copied into the store for that."""
+    if spec.model.digest != PENDING_DIGEST:
+        return spec
+    stored = identify_weights(replace(spec.model, name=source.model, digest=""))
+    return replace(spec, model=replace(spec.model, digest=stored.digest))
+
+
+def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: str, pretrained: bool) -> ModelSection:
+    """Return the model with the options' method, LoRA settings and `seq_len`. A `seq_len` of 0 is chosen later."""
+    if OBJECTIVES[options.objective].needs_whole_model and not pretrained:
+        raise ConfigError(
+            f"{name} has no weights, and the objective {options.objective} needs them; use a pretrained model"
+        )
+    if (options.method == "lora" or options.adapter) and not pretrained:
+        raise ConfigError(f"{name} has no weights to adapt; to train it from random weights, use --method full")
+    if not pretrained and (options.target_modules or options.trainable_tokens or options.quantization == "nf4"):
+        raise ConfigError(
+            f"{name} has no weights, which --quantization, --target-modules and --trainable-tokens need; remove "
+            "them, or use a pretrained model"
+        )
+    if model.quantized_files and options.quantization not in (None, model.quantization):
+        raise ConfigError(f"{name} is published in {model.quantization}, which cannot change; remove --quantization")
+    rank = given_or(options.lora_rank, model.lora_rank)
+    model = replace(
+        model,
+        method=options.method or ("lora" if pretrained else "full"),
+        quantization=options.quantization or model.quantization,
+        lora_rank=rank,
+        lora_alpha=given_or(options.lora_alpha, 2 * rank),
+        target_modules=tuple(sorted(set(options.target_modules or ()))),
+        seq_len=given_or(options.seq_len, 0),
+    )
+    return with_architecture(model, json.loads(model.architecture))
+
+
+def _check_batch_size(request: TrainRequest, spec: TrainSpec) -> tuple[str, ...]:
+    """Return a warning if whole sequences miss the number of examples that was asked for by more than a quarter."""
+    wanted, actual = request.options.batch_size, request.shape.examples_in(spec.training.batch_size)
+    if wanted is None or 4 * abs(actual - wanted) <= wanted:
+        return ()
+    return (
+        f"A step has about {actual} examples, not {wanted}, because a sequence holds about "
+        f"{request.shape.examples_in(1)}. A shorter --seq-len holds fewer.",
+    )
+
+
+def _check_unread_weights(model: ModelSection) -> tuple[str, ...]:
+    """Return a warning if the model's files have weights that are not used."""
+    if not (unread := unread_weights(model)):
+        return ()
+    more = f" and {len(unread) - 3} more" if len(unread) > 3 else ""
+    return (f"Weights ignored, as in transformers: {', '.join(unread[:3])}{more}.",)

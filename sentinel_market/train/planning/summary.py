@@ -1,0 +1,98 @@
+"""Writes the summary of a plan. It is a plain string, so it reads the same in a terminal, a notebook and a log."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.engine.placement import MemoryPlan
+from sentinel_market.train.models.architecture import get_meta_model
+from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.train.planning.plan import DataShape, TrainPlan
+from sentinel_market.utils.text import escape_controls, format_count, format_gigabytes
+
+LABEL_COLUMNS: Final = 10
+_TEXT_COLUMNS: Final = 70
+
+
+def summarize(plan: TrainPlan, additions: Mapping[str, Sequence[str]]) -> str:
+    """Return labelled paragraphs within 80 columns: the model, the data, the training, and last the warnings.
+
+    Args:
+        additions: More sentences by label. A new label adds a paragraph.
+    """
+    report = plan.report
+    sections = {
+        "Model": _wrap(_describe_model(plan)),
+        "Data": _wrap(report.sentences() if report else ["The same data as in the earlier run."]),
+        "Example": report.example_lines(_TEXT_COLUMNS) if report else [],
+        "Training": _wrap(_describe_training(plan.spec, plan.request.shape)),
+    }
+    for label, sentences in {**additions, "Warning": plan.warnings}.items():
+        sections[label] = [*sections.get(label, ()), *_wrap(sentences)]
+    rows = []
+    for label, lines in sections.items():
+        rows += [label.ljust(LABEL_COLUMNS) + line for line in lines[:1]]
+        rows += [" " * LABEL_COLUMNS + line for line in lines[1:]]
+    return "\n".join(rows)
+
+
+def format_memory(memory: MemoryPlan) -> str:
+    """Return a phrase such as "9.1 GB on its GPU and 2.0 GB of main memory"."""
+    on_gpu = f"{format_gigabytes(memory.device_bytes)} on its GPU and " if memory.device_bytes else ""
+    return f"{on_gpu}{format_gigabytes(memory.host_bytes)} of main memory"
+
+
+def _describe_model(plan: TrainPlan) -> list[str]:
+    spec, model = plan.spec, plan.spec.model
+    parameters = get_meta_model(model).named_parameters()
+    num_parameters = sum(weight.numel() for key, weight in parameters if ".lora_" not in key)
+    trained = f"LoRA adapters of rank {model.lora_rank}" if model.method == "lora" else "all weights"
+    sentences = [
+        f"{plan.source.model or model.name}, {num_parameters / 1e6:,.1f} million parameters",
+        f"Trains {trained}."
+        if model.is_pretrained or spec.start.steps
+        else f"Trains {trained}, from a random initialization.",
+    ]
+    if model.target_modules:
+        sentences.append(f"Target modules: {', '.join(model.target_modules)}.")
+    if model.quantization != "none":
+        sentences.append(f"The frozen base model is quantized to 4 bits ({model.quantization}).")
+    if model.trainable_tokens:
+        ids = ", ".join(map(str, model.trainable_tokens))
+        sentences.append(f"Also trains the embeddings of the tokens {ids}; see --trainable-tokens.")
+    if has_frozen_embedding(spec):
+        sentences.append("The embedding stays frozen: it is tied to the output, which is in another stage.")
+    if plan.adapter is not None:
+        sentences.append(f"It starts from the adapter of {plan.adapter.name}.")
+    return sentences
+
+
+def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
+    training = spec.training
+    examples = format_count(shape.examples_in(training.batch_size), "example")
+    if shape.examples_in(training.batch_size) > training.batch_size:
+        examples = f"about {examples}, packed into {format_count(training.batch_size, 'sequence')}"
+    if sampling := training.sampling:
+        examples = f"{format_count(training.rows_per_step, 'prompt')} with {sampling.group_size} completions each"
+    epochs = training.steps * training.rows_per_step / shape.sequences
+    read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
+    sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
+    if training.objective != DEFAULT_OBJECTIVE:
+        sentences.append(f"The objective is {training.describe_objective()}.")
+    if sampling:
+        sentences.append(f"Graders: {'; '.join(map(str, sampling.graders))}.")
+        sentences.append(f"Estimates assume that every completion reaches --max-tokens ({sampling.max_tokens}).")
+    if OBJECTIVES[training.objective].uses_pairs:
+        sentences.append("Each example is one pair.")
+    if spec.start.steps:
+        sentences.append(f"It resumes from the checkpoint after step {spec.start.steps:,}.")
+    return sentences
+
+
+def _wrap(sentences: Sequence[str]) -> list[str]:
+    paragraphs = (textwrap.wrap(escape_controls(text), _TEXT_COLUMNS, break_on_hyphens=False) for text in sentences)
+    return [line for paragraph in paragraphs for line in paragraph]

@@ -1,0 +1,206 @@
+"""Estimates how long a machine computes a step. All functions are pure, and need no torch.
+
+The times follow from FLOP counts and from the speeds that the machine has measured. The figures for GPUs are
+calculated, and were never measured on one.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.train.config.hardware import Hardware
+from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
+from sentinel_market.train.config.spec import (
+    ModelSection,
+    ParallelismSection,
+    Precision,
+    SamplingSection,
+    TrainingSection,
+    layers_per_stage,
+)
+
+_LAYER_LAUNCH_SECONDS: Final = 1.5e-3
+"""Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
+_PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
+"""The same in the portable class, which has more kernels."""
+_EXPERT_LAUNCH_SHARE: Final = 0.1
+"""Each expert adds this share of that time, because they run one after another."""
+_MAX_EXPERTS: Final = 10**6
+_DECODING_FLOPS_ON_CPU: Final = 40
+"""Decoding a weight of 4 bits takes as long as this many FLOPs."""
+_DECODING_FLOPS_ON_GPU: Final = 1300
+"""Decoding moves 16 bytes, and a GPU computes about 80 FLOPs in bf16 while it moves one."""
+_WEIGHT_READING_TOKENS_ON_CPU: Final = 24
+"""A pass reads all weights from memory, which takes as long as computing this many tokens. That limits sampling."""
+_WEIGHT_READING_TOKENS_ON_GPU: Final = 80
+_OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
+"""Quantizing, AdamW and digests run on one CPU thread. This is measured."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Streaming:
+    """The layer streaming of a stage whose frozen layers do not fit the memory.
+
+    Attributes:
+        group: The microbatches that go through a layer together.
+        disk_seconds: How long it reads layers in a step. That is 0 if its main memory can cache them.
+    """
+
+    group: int
+    disk_seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """The model, its data and the machine, which decide the cost of a step of any size.
+
+    Attributes:
+        mean_length: The mean number of tokens in a sequence, without its padding. With `sampling` it is a prompt.
+        hardware: The machine that trains a stage.
+        sampling: The settings of an objective that samples. Every completion counts with its greatest length.
+        microbatch_size: The number of sequences in one forward pass.
+        activation_checkpointing: Whether a backward pass computes each layer again.
+        portable: Whether the run computes in the portable class.
+        streaming: None if the machine holds all layers.
+    """
+
+    model: ModelSection
+    parallelism: ParallelismSection
+    mean_length: int
+    hardware: Hardware
+    precision: Precision
+    objective: ObjectiveName
+    sampling: SamplingSection | None = None
+    microbatch_size: int = 1
+    activation_checkpointing: bool = False
+    portable: bool = False
+    streaming: Streaming | None = None
+
+    @property
+    def trained_length(self) -> int:
+        """The tokens of a usual sequence in the training pass."""
+        return self.mean_length + (self.sampling.max_tokens if self.sampling else 0)
+
+    @property
+    def forward_flops(self) -> int:
+        """The FLOPs of the forward pass of a usual sequence, in all stages together."""
+        return forward_flops(self.model, self.trained_length)
+
+    @property
+    def num_passes(self) -> int:
+        """The cost of a step in forward passes. Activation checkpointing and DPO's reference model each add one."""
+        # LoRA computes no gradients of the frozen weights, which halves the backward pass.
+        backward = 1 if self.model.method == "lora" else 2
+        recomputed = 1 if self.activation_checkpointing else 0
+        reference = 1 if OBJECTIVES[self.objective].uses_reference_model else 0
+        return 1 + backward + recomputed + reference
+
+    @property
+    def num_trained(self) -> int:
+        """The parameters that the largest stage trains."""
+        return self.model.trained_in_stage(self.parallelism.stages)
+
+    @property
+    def _layer_launch_seconds(self) -> float:
+        return _PORTABLE_LAYER_LAUNCH_SECONDS if self.portable else _LAYER_LAUNCH_SECONDS
+
+    def flops(self, machine: Hardware) -> int:
+        """Return a machine's FLOP/s in the run's compute class and precision."""
+        return machine.flops(self.precision, portable=self.portable)
+
+    def decoding_seconds(self, machine: Hardware) -> float:
+        """Return how long the pass of a microbatch decodes weights of 4 bits, however few tokens it has."""
+        if self.model.quantization == "none":
+            return 0.0
+        if machine.has_gpu:
+            decoding = _DECODING_FLOPS_ON_GPU / machine.half_flops
+        else:
+            decoding = _DECODING_FLOPS_ON_CPU / machine.fp32_flops
+        return self.model.num_layers * self.model.layer_weights * decoding
+
+    def launch_seconds(self, machine: Hardware) -> float:
+        """Return how long Python needs to start the pass of a microbatch. A GPU computes meanwhile."""
+        if not machine.has_gpu:
+            return 0.0
+        settings = self.model.settings
+        stated = settings.get("num_experts") or settings.get("num_local_experts")
+        num_experts = stated if type(stated) is int and 0 < stated <= _MAX_EXPERTS else 0  # It may be unvalidated.
+        return self.model.num_layers * self._layer_launch_seconds * (1 + num_experts * _EXPERT_LAUNCH_SHARE)
+
+    def pass_seconds(self, num_sequences: int, machine: Hardware) -> float:
+        """Return how long a forward pass over this many sequences takes, in all stages together."""
+        num_microbatches = math.ceil(num_sequences / self.microbatch_size)
+        seconds = num_sequences * self.forward_flops / self.flops(machine)
+        seconds += num_microbatches * self.decoding_seconds(machine)
+        return max(seconds, num_microbatches * self.launch_seconds(machine))
+
+    def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
+        """Return how long it takes to read the prompts once, and then to sample their completions in one batch.
+
+        A batch is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
+        """
+        assert self.sampling is not None
+        flops = self.flops(machine)
+        reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
+        token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
+        one_pass = (num_completions + reading) * token_flops / flops + self.decoding_seconds(machine)
+        # With one token for each sequence, Python limits a small model on a CPU too.
+        one_pass = max(one_pass, self.launch_seconds(machine), self.model.num_layers * self._layer_launch_seconds)
+        prefill = num_prompts * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
+        return prefill + self.sampling.max_tokens * one_pass
+
+    def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
+        """Return how long the largest stage computes a step, by default on `hardware`."""
+        machine = machine or self.hardware
+        share = largest_share(self.model, self.parallelism.stages)
+        seconds = self.num_passes * self.pass_seconds(batch_size, machine) * share
+        if self.sampling is not None:
+            seconds += self.sampling_seconds(math.ceil(batch_size / self.sampling.group_size), batch_size, machine)
+        return seconds
+
+    def optimizer_seconds(self) -> float:
+        """Return how long the CPU works on one stage's gradient after each step."""
+        return self.num_trained * _OPTIMIZER_SECONDS_PER_PARAMETER
+
+    def evaluation_seconds(self, training: TrainingSection, machine: Hardware, *, stage_seconds: float) -> float:
+        """Return the time of one held-out loss on a machine that needs `stage_seconds` for a step of one stage."""
+        if self.sampling is not None:
+            num_batches = math.ceil(training.eval_sequences / training.batch_size)
+            size = min(training.eval_sequences, training.batch_size)
+            return num_batches * self.sampling_seconds(size, size, machine)
+        # A forward pass takes the same share of a step, whether that waits for the device or for the disk.
+        sequence_seconds = stage_seconds / training.batch_size / self.num_passes
+        return self.parallelism.stages * training.eval_sequences * sequence_seconds
+
+
+def disk_seconds(streaming: Streaming | None) -> float:
+    """Return how long a step reads layers from the disk."""
+    return 0.0 if streaming is None else streaming.disk_seconds
+
+
+def largest_share(model: ModelSection, stages: int) -> float:
+    """Return the largest stage's share of the layers."""
+    return max(layers_per_stage(model.num_layers, stages)) / model.num_layers
+
+
+def forward_flops(model: ModelSection, length: int) -> int:
+    """Return the FLOPs of the forward pass over a sequence of this length."""
+    # For each token, a layer costs 2 FLOPs per active weight, plus causal attention. The output head is added below.
+    layer = 2 * model.layer_active_weights + 2 * model.dim * length
+    return length * (model.num_layers * layer + 2 * model.dim * model.vocab_size)
+
+
+def stored_base_bytes(model: ModelSection, stages: int = 1) -> int:
+    """Estimate the disk that the base model of the largest stage takes."""
+    if not model.is_pretrained:
+        return 0
+    num_tables = 1 if stages > 1 or model.has_tied_embeddings else 2
+    table_bytes = model.vocab_size * model.dim * model.base_bits // 8
+    return max(layers_per_stage(model.num_layers, stages)) * model.frozen_layer_bytes() + num_tables * table_bytes
+
+
+def count_evaluations(training: TrainingSection) -> int:
+    """Return how often the held-out loss is measured, with the one before the first step."""
+    return 1 + math.ceil(training.steps / training.eval_steps) if training.eval_sequences else 0

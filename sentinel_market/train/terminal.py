@@ -1,0 +1,191 @@
+"""Prints a run's progress and result. A terminal gets a progress bar, and a pipe gets plain lines."""
+
+from __future__ import annotations
+
+import math
+import shlex
+import sys
+import textwrap
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, Self
+
+import click
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn
+from rich.text import Text
+
+from sentinel_market.train.evaluation.metrics import AnswerComparison
+from sentinel_market.train.evaluation.progress import TrainProgress, describe_changes
+from sentinel_market.train.evaluation.rewards import SampledGroup
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, TaskMetric
+from sentinel_market.train.planning.plan import TrainPlan
+from sentinel_market.train.planning.summary import LABEL_COLUMNS
+from sentinel_market.utils.text import escape_controls
+
+_PROGRESS_LINES: Final = 10
+_MAX_SILENT_SECONDS: Final = 30.0
+_ANSWER_LABEL_COLUMNS: Final = 12
+_COLUMNS: Final = 80
+_MAX_PROMPT_CHARACTERS: Final = 200
+_MAX_ANSWER_CHARACTERS: Final = 2000
+
+
+@dataclass(frozen=True)
+class Terminal:
+    """The user's screen.
+
+    Attributes:
+        use_stderr: Whether to leave the standard output free for a result in JSON.
+    """
+
+    use_stderr: bool = False
+
+    def print(self, text: str = "") -> None:
+        """Print a text as it is."""
+        with suppress(OSError):  # A closed terminal or pipe must not end the run before the model is saved.
+            click.echo(text, err=self.use_stderr)
+
+    def print_paragraph(self, text: str) -> None:
+        """Print a text that may be untrusted, with line breaks between words."""
+        self.print(textwrap.fill(escape_controls(text), _COLUMNS, break_long_words=False, break_on_hyphens=False))
+
+    def show_plan(self, plan: TrainPlan, folder: Path) -> None:
+        """Print the summary of a plan, and the folder of its result."""
+        self.print(f"\n{plan}\n{'Result':{LABEL_COLUMNS}}{folder}\n")
+
+    def show_result(self, folder: Path, record: RunRecord) -> None:
+        """Print the losses, the warnings, and how to use the folder."""
+        self.print("\n".join(["", *_describe_losses(record)]))
+        for warning in record.warnings:
+            self.print_paragraph(warning)
+        total_steps = record.spec.start.steps + record.spec.training.steps
+        self.print(f"The model after step {record.end.steps} of {total_steps} is in {folder}")
+        if record.has_best:
+            self.print(
+                f"The best validation result came from an earlier checkpoint, which is in {folder / BEST_FOLDER}"
+            )
+        self.print(f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"')
+
+    def show_answers(self, comparisons: Sequence[AnswerComparison], metrics: Sequence[TaskMetric] = ()) -> None:
+        """Print answers before and after training, and the task metrics."""
+        for comparison in comparisons:
+            answers = {"reference": comparison.expected} if comparison.expected else {}
+            answers |= {"before": comparison.before, "after": comparison.after}
+            answers |= {label: f"{answers[label]} [token limit]" for label in comparison.cut_off}
+            self.print("\n" + _format_sample("Prompt", comparison.prompt, answers))
+        if metrics:
+            self.print("\n".join(["", *(f"Metric {escape_controls(item.grader)}: {item}." for item in metrics)]))
+
+
+class ProgressPrinter:
+    """Prints the changes in a run's progress: held-out losses, notes, waits, and about ten lines of steps.
+
+    A long run gets more lines, because a new step is also printed after 30 silent seconds.
+    Inside a `with` block on a terminal, a progress bar takes the place of the lines of steps.
+    """
+
+    def __init__(self, terminal: Terminal) -> None:
+        self._terminal = terminal
+        self._bar: Progress | None = None
+        self._previous = TrainProgress(steps=0)
+        self._printed_step = 0
+        self._printed_at = -math.inf
+
+    def __enter__(self) -> Self:
+        console = Console(markup=False, highlight=False, emoji=False)
+        if not self._terminal.use_stderr and sys.stdout.isatty() and console.is_interactive:
+            label = TextColumn("{task.description}", markup=False)
+            self._bar = Progress(BarColumn(), label, console=console, auto_refresh=False, redirect_stdout=False)
+            self._bar.add_task("", total=None)
+            with suppress(OSError):
+                self._bar.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._bar is not None:
+            with suppress(OSError):
+                self._bar.stop()
+            self._bar = None
+
+    def show(self, progress: TrainProgress) -> None:
+        """Print the changes since the last call."""
+        if self._bar is not None:
+            (task,) = self._bar.task_ids
+            description = str(replace(progress, wait=None))
+            self._bar.update(task, description=description, completed=progress.step, total=progress.steps)
+            with suppress(OSError):
+                self._bar.refresh()
+        with_step = self._bar is None and self._is_step_due(progress)
+        if with_step:
+            self._printed_step = progress.step
+            self._printed_at = time.monotonic()
+        for line in describe_changes(self._previous, progress, with_step=with_step):
+            self._print(line)
+        if progress.sample and progress.sample != self._previous.sample:
+            self._print(_describe_group(progress.sample))
+        self._previous = progress
+
+    def _is_step_due(self, progress: TrainProgress) -> bool:
+        """A line is due after each tenth of the run, at its last step, and after a long silence."""
+        if progress.loss is None or progress.step <= self._printed_step:
+            return False
+        is_due = progress.step >= min(progress.steps, self._printed_step + progress.steps / _PROGRESS_LINES)
+        return is_due or time.monotonic() - self._printed_at > _MAX_SILENT_SECONDS
+
+    def _print(self, text: str) -> None:
+        if self._bar is None:
+            self._terminal.print(text)
+            return
+        with suppress(OSError):
+            self._bar.console.print(Text(text), soft_wrap=True)
+
+
+def _describe_group(group: SampledGroup) -> str:
+    answers = {"reference": group.reference} if group.reference else {}
+    answers |= {f"got {reward:.2f}": text for text, reward in (group.worst, group.best)}
+    text = _format_sample(f"Step {group.step}", group.prompt, answers)
+    if group.flat_groups:
+        text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no gradient."
+    return text
+
+
+def _describe_losses(record: RunRecord) -> list[str]:
+    before, after = record.initial_held_out_loss, record.held_out_loss
+    losses_by_name = {
+        "Training": {"at first": record.first_loss, "at the end": record.last_loss},
+        "Held-out": {"before": before, "after": after},
+    }
+    lines = []
+    for name, losses in losses_by_name.items():
+        known = {when: loss for when, loss in losses.items() if loss is not None}
+        values = [f"{1 - loss if record.has_rewards else loss:.3f} {when}" for when, loss in known.items()]
+        if values:
+            lines.append(f"{name} {'reward' if record.has_rewards else 'loss'}: {', '.join(values)}.")
+    if record.accuracy is not None and not record.has_rewards:
+        lines.append(f"Held-out pairs ranked correctly: {100 * record.accuracy:.0f} %. Chance is 50 %.")
+    if before is not None and after is not None and after > before:
+        lines.append("The model got worse. Train again with a lower --learning-rate, or fewer --epochs.")
+    return lines
+
+
+def _format_sample(title: str, prompt: str, answers: Mapping[str, str]) -> str:
+    """Return a prompt and its labelled answers as wrapped paragraphs."""
+    texts = {title: _shorten(prompt, _MAX_PROMPT_CHARACTERS)}
+    texts |= {f"  {label}": _shorten(text, _MAX_ANSWER_CHARACTERS) for label, text in answers.items()}
+    return "\n".join(
+        textwrap.fill(
+            f"{label:{_ANSWER_LABEL_COLUMNS - 1}} {text}", _COLUMNS, subsequent_indent=" " * _ANSWER_LABEL_COLUMNS
+        )
+        for label, text in texts.items()
+    )
+
+
+def _shorten(text: str, max_characters: int) -> str:
+    """Return a text as one line. A long one loses its middle, because questions and results come at the end."""
+    line = escape_controls(" ".join(text.split()))
+    half = max_characters // 2
+    return line if len(line) <= max_characters else f"{line[:half]} [...] {line[-half:]}"

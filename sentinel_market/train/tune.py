@@ -1,0 +1,181 @@
+"""A local run from its options to its evaluated result. Start at `tune_locally`.
+
+1. `plan_run` or `plan_continuation` resolves the options.
+2. `train` runs the loop, and writes the result.
+3. `evaluate` answers held-out prompts before and after, and computes the metrics.
+
+`sentinel tune` calls the same functions, and asks for a confirmation after the first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown, evaluate_result
+from sentinel_market.train.evaluation.trackers import CurveReporter, read_curves, require_trackers
+from sentinel_market.train.loop import LocalRun, resume_if_interrupted
+from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
+from sentinel_market.train.output.record import RunRecord, read_record
+from sentinel_market.train.output.store import RunStore
+from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation, read_earlier_run
+from sentinel_market.train.planning.local import LocalPlan, local_device, plan_locally
+from sentinel_market.train.planning.plan import TrainPlan
+from sentinel_market.train.planning.prepare import prepare_run
+from sentinel_market.train.terminal import ProgressPrinter, Terminal
+from sentinel_market.utils.errors import ConfigError, DivergedError, InsufficientMemoryError, SentinelError
+from sentinel_market.utils.settings import Settings, load_settings
+from sentinel_market.utils.text import escape_controls
+
+
+@dataclass(frozen=True, kw_only=True)
+class TuneResult:
+    """A trained model.
+
+    Attributes:
+        folder: The folder that `transformers` and `peft` load.
+        record: Its `run.json`, with the spec, the losses and the metrics.
+        answers: Held-out prompts, with the answers before and after training.
+    """
+
+    folder: Path
+    record: RunRecord
+    answers: tuple[AnswerComparison, ...] = ()
+
+
+def tune_locally(
+    model: str | Path,
+    data: Data,
+    values: Mapping[str, Any],
+    *,
+    out: str | Path | None,
+    merge: bool,
+    report_to: Collection[str],
+) -> TuneResult:
+    """Plan, train and evaluate a new run. See `sentinel_market.tune`."""
+    options, settings = TrainOptions.from_values(values), load_settings()
+    require_outputs(out, report_to)
+    return _run_plan(plan_run(model, data, options, settings), settings, out=out, merge=merge, report_to=report_to)
+
+
+def resume_locally(
+    folder: str | Path,
+    changes: Mapping[str, Any],
+    *,
+    best: bool,
+    out: str | Path | None,
+    merge: bool,
+    report_to: Collection[str],
+) -> TuneResult:
+    """Plan, train and evaluate the continuation of a result. See `sentinel_market.resume`."""
+    settings = load_settings()
+    require_outputs(out, report_to)
+    earlier = read_earlier_run(Path(folder), RunStore(settings.data_dir), best=best)
+    return _run_plan(plan_continuation(earlier, changes, settings), settings, out=out, merge=merge, report_to=report_to)
+
+
+def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
+    """Check the output folder and the trackers before anything is downloaded. Raises ConfigError."""
+    require_trackers(report_to)
+    if out is not None:
+        require_empty_folder(Path(out))
+
+
+def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Settings) -> LocalPlan:
+    """Tokenize the data, and plan a run for this machine. If the same run was interrupted, the plan resumes it.
+
+    Raises:
+        UserError: The model or the data cannot be used, or the run does not fit this machine.
+    """
+    local_device(options)  # A wrong device is reported before the first download.
+    run = prepare_run(str(model), data, options, store=RunStore(settings.data_dir))
+    return resume_if_interrupted(plan_locally(run), settings.runs_dir)
+
+
+def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings) -> LocalPlan:
+    """Plan a run that continues from a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
+    if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
+        folder = escape_controls(earlier.source.model)
+        raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
+    return resume_if_interrupted(plan_locally(prepare_continuation(earlier, changes)), settings.runs_dir)
+
+
+def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
+    """Return the folder of the result, by default the run's name. Raises ConfigError unless it can be written."""
+    folder = find_unused_folder(Path(plan.spec.name)) if out is None else Path(out)
+    require_empty_folder(folder)
+    return folder
+
+
+def train(
+    plan: LocalPlan,
+    folder: Path,
+    settings: Settings,
+    *,
+    terminal: Terminal,
+    merge: bool = False,
+    report_to: Collection[str] = (),
+) -> RunRecord:
+    """Train in this process, and write the result. After Ctrl-C or a divergence, the folder has the steps so far.
+
+    Args:
+        merge: Write the full model instead of only the adapter.
+        report_to: The trackers that get the curves.
+
+    Raises:
+        ConfigError: The model does not fit the free memory, the same run is in progress, or the folder is unwritable.
+        DivergedError: Training gave NaN or Inf.
+    """
+    with (
+        closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
+        closing(LocalRun(plan, settings.runs_dir)) as run,
+    ):
+        RunStore(settings.data_dir).save(run.spec, plan.source, plan.data)
+        try:
+            with ProgressPrinter(terminal) as printer:
+                for progress in run.train():
+                    printer.show(progress)
+                    if report_to:
+                        curves.report(read_curves(run.spec, run.losses, run.held_out))
+        except (KeyboardInterrupt, DivergedError):
+            terminal.print("\nTraining stops here.")
+            try:
+                terminal.show_result(folder, run.write_result(folder, merge=merge))
+            except SentinelError as error:
+                terminal.print_paragraph(f"No model was written: {error}.")
+            raise
+        try:
+            return run.write_result(folder, merge=merge)
+        except ConfigError:
+            terminal.print("The same command resumes from the last saved checkpoint, also with another --out.")
+            raise
+
+
+def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
+    """Show a result with some of its answers and its metrics. Metrics that do not fit the device are skipped."""
+    terminal.show_result(folder, read_record(folder))
+    options = plan.request.options
+    if options.metrics:
+        terminal.print("Measuring the metrics ...")
+    try:
+        answers = evaluate_result(folder, plan.samples, options, start_blobs=plan.start_blobs)
+    except InsufficientMemoryError as error:
+        terminal.print_paragraph(f"The metrics are skipped, because {error}.")
+        answers = []
+    record = read_record(folder)
+    terminal.show_answers(choose_shown(answers), record.metrics)
+    return TuneResult(folder=folder, record=record, answers=tuple(answers))
+
+
+def _run_plan(
+    plan: LocalPlan, settings: Settings, *, out: str | Path | None, merge: bool, report_to: Collection[str]
+) -> TuneResult:
+    terminal, folder = Terminal(), choose_folder(plan, out)
+    terminal.show_plan(plan, folder)
+    train(plan, folder, settings, terminal=terminal, merge=merge, report_to=report_to)
+    return evaluate(plan, folder, terminal)
