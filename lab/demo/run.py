@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_answers, show_result
+
 from lab.demo.events import describe_events, find_slashes
 from lab.demo.figure import draw_figure, read_figure
 from lab.demo.outage import Outage
@@ -28,7 +30,6 @@ from lab.demo.report import write_report
 from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names, read_summary
 from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_answers, show_result
 from sentinel_market.cli.output import format_table
 from sentinel_market.cli.tuning import quote_or_advise
 from sentinel_market.node.evidence import pull_evidence

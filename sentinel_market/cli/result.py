@@ -150,8 +150,8 @@ def export(
 def push(context: CommandContext, folder: Path, repository: str, *, public: bool) -> None:
     """Upload a fine-tuned model or its GGUF export to the Hugging Face Hub.
 
-    The run's record and the optimizer state are not uploaded, and the only training data included is the system message. Log
-    in first with `hf auth login`, or set HF_TOKEN.
+    run.json and the optimizer state are not uploaded, and the only training data included is the system message. Log in
+    first with `hf auth login`, or set HF_TOKEN.
     """
     from sentinel_market.train.output.push import push_model
 

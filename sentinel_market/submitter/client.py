@@ -493,7 +493,7 @@ class Client:
         return replace(rules, submitter=account, admitted=admitted, online=online)
 
     def _may_have_paid(self, quote: Quote) -> bool:
-        """Return whether to skip the balance check, because the job may be paid already, or a refund may come first."""
+        """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""
         return quote.earlier_job is not None or has_open_job(self.chain, self.identity.account)
 
     def _find_unfinished_upload(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:

@@ -24,7 +24,7 @@ _FINAL_REFUSALS: Final = (402, 410, 413, 422)
 
 
 def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes) -> None:
-    """Upload the blobs that the coordinator lacks. The job file comes last, because verifiers begin when they see it."""
+    """Upload the missing blobs. The job file comes last, because verifiers begin when they see it."""
     for blob in blobs:
         if not coordinator.has_blob(job_id, digest_blob(blob)):
             coordinator.put_blob(job_id, blob)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
-from sentinel_market.protocol.costs.workload import training_seconds
+from sentinel_market.protocol.costs.workload import JobWorkload, training_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.bids import Bids, OnlineListings

@@ -8,7 +8,12 @@ from typing import Final
 
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
-from sentinel_market.protocol.costs.workload import checking_seconds, round_checking_seconds, stepping_seconds
+from sentinel_market.protocol.costs.workload import (
+    JobWorkload,
+    checking_seconds,
+    round_checking_seconds,
+    stepping_seconds,
+)
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS, STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.rounds import max_stall_seconds

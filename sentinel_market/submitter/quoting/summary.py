@@ -183,9 +183,10 @@ def _describe_slow_verifier(spec: JobSpec, workload: JobWorkload) -> list[str]:
     audit = format_duration(workload.audit_seconds(training.batch_size))
     step = format_duration(workload.step_seconds(training.batch_size, training.bits))
     audits = format_count(max(1, round(count_audits(spec))), "audit")
+    evaluations = format_count(count_evaluations(training), "evaluation")
     return [
         f"A verifier needs {audit} for a step, and a worker {step}. The time and the price include the waits for "
-        f"about {audits}, with those of flagged steps, and {format_count(count_evaluations(spec.training), 'evaluation')}."
+        f"about {audits}, with those of flagged steps, and {evaluations}."
     ]
 
 

@@ -68,7 +68,7 @@ _RECURRENT_COPIES: Final = 24
 _STAGE_VECTORS: Final = 12
 # Flat vectors of each stage for replays: the module and its masks, the agreed and the next checkpoint, and the file of one.
 _PIPELINE_VECTORS: Final = 12
-# For each replica (copy of the model), there is also a checkpoint, and a step that may be replayed later.
+# For each replica (copy of the model), there is also a checkpoint, and a step for a later replay.
 _REPLICA_VECTORS: Final = 5
 # A replay needs this many more vectors of its stage.
 _REPLAY_VECTORS: Final = 4

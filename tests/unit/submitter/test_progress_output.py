@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from sentinel_market.cli.job_output import ProgressPrinter
 
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.cli.job_output import ProgressPrinter
 from sentinel_market.submitter import Client, JobProgress
 
 
