@@ -1,4 +1,4 @@
-"""Teach a model to call a tool and to answer from its result, with the Python `Client`.
+"""Teach a model to call a tool and to answer from its result, with `sentinel_market.tune`.
 
 The model's chat template must render tools and tool calls. SmolLM2's does not, so this example replaces it with
 `chat_template.jinja`. A model such as Qwen3 needs no such option.
@@ -11,7 +11,7 @@ from typing import Any
 from peft import AutoPeftModelForCausalLM
 from transformers import AutoTokenizer
 
-from sentinel_market.submitter import Client, Options
+import sentinel_market
 
 MODEL = os.environ.get("MODEL", "HuggingFaceTB/SmolLM2-135M-Instruct")
 STEPS = int(os.environ.get("STEPS", "20"))
@@ -54,14 +54,7 @@ def ask(folder: Path, question: str) -> str:
 
 def main() -> None:
     """Train on this machine, and ask about an item that is not in the data."""
-    options = Options(steps=STEPS, batch_size=2, chat_template=str(TEMPLATE))
-    with Client.local() as client:
-        quote = client.quote(MODEL, make_chats(), options)
-        print(quote)
-        job = client.tune(quote)
-        for line in client.watch(job):
-            print(line)
-        client.result(job, OUT / "model")
+    sentinel_market.tune(MODEL, make_chats(), out=OUT / "model", steps=STEPS, batch_size=2, chat_template=str(TEMPLATE))
     print(ask(OUT / "model", "How many pretzels are left?"))
 
 

@@ -100,8 +100,8 @@ def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> No
         network.start_worker("worker-1")
         network.wait_until_listed()
         quote = client.quote(model, str(DATA / "train.jsonl"), options)
-        plain_run = pool.submit(run_plain_loop, with_base_digest(quote), model, quote.data)
-        number = client.tune(quote)
+        plain_run = pool.submit(run_plain_loop, with_base_digest(quote.spec, quote.source), model, quote.data)
+        number = client.post(quote)
         while not client.history(number).is_training:
             time.sleep(0.1)
         start_up = _count_seconds(network)

@@ -22,9 +22,8 @@ from lab.bench.grpo_loss import compare_with_trl
 from lab.bench.programs import cpu_seconds
 from lab.harness.network import LabNetwork
 from lab.harness.workloads import REAL_MODEL
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Client, Options
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import PADDING, pad_rows
 from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
@@ -32,6 +31,7 @@ from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.models.architecture import lora_config
 from sentinel_market.train.models.base_model import require_base_model, resolve_model
 from sentinel_market.train.planning.prepare import with_base_digest
+from sentinel_market.train.tune import plan_run
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.settings import load_settings
 
@@ -57,7 +57,7 @@ def run_job(model: str, folder: Path, steps: int) -> None:
         network.start_worker("worker-1")
         network.wait_until_listed()
         quote = client.quote(model, str(DATA / "train.jsonl"), options)
-        number = client.tune(quote)
+        number = client.post(quote)
         shown = set()
         for progress in client.follow(number):
             losses = [("held-out reward", step, loss) for step, loss in progress.held_out]
@@ -70,7 +70,7 @@ def run_job(model: str, folder: Path, steps: int) -> None:
         print("CPU seconds:", {name: round(seconds) for name, seconds in cpu_seconds(network.pids()).items()})
 
 
-def compare_speed(spec: JobSpec, corpus: Corpus, folder: Path, *, batches: int) -> None:
+def compare_speed(spec: TrainSpec, corpus: Corpus, folder: Path, *, batches: int) -> None:
     """Sample the job's first batches with our sampler and with `generate` on an fp32 model with the same adapters."""
     from peft import get_peft_model
     from transformers import AutoModelForCausalLM
@@ -119,11 +119,13 @@ def compare_speed(spec: JobSpec, corpus: Corpus, folder: Path, *, batches: int) 
 
 def compare(name: str, home: Path) -> None:
     """Print the comparisons with `transformers` and with TRL, which need no network."""
-    with Client.local(replace(load_settings(), home=home)) as client:
-        options = replace(OPTIONS, steps=4)
-        quotes = [client.quote(name, str(DATA / "train.jsonl"), replace(options, max_tokens=size)) for size in (10, 48)]
+    settings = replace(load_settings(), home=home)
+    plans = [
+        plan_run(name, str(DATA / "train.jsonl"), replace(OPTIONS, steps=4, max_tokens=size), settings)
+        for size in (10, 48)
+    ]
     _, folder = resolve_model(ModelSection(name=name))
-    jobs = [(with_base_digest(quote), read_corpus(quote.spec, quote.data)) for quote in quotes]
+    jobs = [(with_base_digest(plan.spec, plan.source), read_corpus(plan.spec, plan.data)) for plan in plans]
     require_base_model(jobs[0][0].model)
     print(compare_with_trl(*jobs[0], folder), flush=True)
     compare_speed(*jobs[0], folder, batches=3)

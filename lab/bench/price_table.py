@@ -11,26 +11,25 @@ import math
 from dataclasses import replace
 from typing import Any, Final
 
-from lab.harness.machines import MACHINES
+from lab.harness.machines import MACHINES, TEST_RULES
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.manifest_options import ManifestOptions
-from sentinel_market.protocol.costs.hardware import JobMachines, usual_hourly_price
-from sentinel_market.protocol.costs.workload import Workload
+from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.protocol.costs.workload import JobWorkload
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.bids import OnlineListings
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
-from sentinel_market.submitter.quoting.request import LOCAL_RULES, JobPlan, JobRequest, NetworkRules
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
 from sentinel_market.train.config.options import NATIVE, PORTABLE
 from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
     ModelSection,
     Quantization,
-    StartSection,
     WeightFile,
 )
 from sentinel_market.train.engine import memory
@@ -101,8 +100,7 @@ def market_of(machine: Machine, verifier: Machine | None = None) -> NetworkRules
     ]
     gas_price, storage_price = ManifestOptions().parse_prices(TEST_CURRENCY)
     return replace(
-        LOCAL_RULES,
-        local=False,
+        TEST_RULES,
         gas_price=gas_price,
         storage_price=storage_price,
         admitted=(listings[0].account,),
@@ -120,11 +118,10 @@ def make_job_request(
     sequences = math.ceil(NUM_TOKENS / SEQ_LEN)
     return JobRequest(
         model=replace(model, files=files, quantization=quantization),
-        data=DataSection(digest=_NO_DIGEST, size=8 * NUM_TOKENS),
+        data=DataSection(digest=_NO_DIGEST, size=8 * NUM_TOKENS, mean_length=SEQ_LEN),
         shape=DataShape(sequences=sequences, examples=sequences, mean_length=SEQ_LEN, held_out_sequences=64),
         options=Options(epochs=1, **options),
         rules=market_of(machine),
-        start=StartSection(),
     )
 
 
@@ -132,12 +129,11 @@ def _in_units(amount: int) -> str:
     return f"{amount / 10**TEST_CURRENCY.decimals:.2f}"
 
 
-def _fit_machine(workload: Workload, num_sequences: int, seconds: float) -> Machine:
+def _fit_machine(workload: JobWorkload, num_sequences: int, seconds: float) -> Machine:
     """Return the workload's worker at the speed for which the quote's formulas give this time."""
     machine = workload.worker
     for _ in range(_FITTING_ROUNDS):
-        machines = JobMachines(local=False, worker=machine, verifier=machine)
-        factor = replace(workload, machines=machines).compute_seconds(num_sequences) / seconds
+        factor = replace(workload, hardware=machine).compute_seconds(num_sequences) / seconds
         if math.isclose(factor, 1, rel_tol=1e-3):
             return machine
         speeds = ("fp32_flops", "half_flops", "portable_flops")

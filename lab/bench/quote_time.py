@@ -86,7 +86,7 @@ def measure(folder: Path, make_link: Callable[[], Link], options: Options) -> st
         with Client(settings=network.submitter_settings) as client:
             quote = client.quote(folder / "model", rows, options)
             start = time.monotonic()
-            for _ in client.follow(client.tune(quote), 0.5):
+            for _ in client.follow(client.post(quote), 0.5):
                 network.require_alive()
             seconds = time.monotonic() - start
     worker, training = quote.workload.worker, quote.spec.training

@@ -25,8 +25,8 @@ from lab.bench.programs import VERIFIER, process_tree
 from lab.harness.hub import serve_hub
 from lab.harness.network import SUBMITTER, LabNetwork
 from lab.harness.tables import print_table
-from sentinel_market.submitter.receipt import ResultReceipt, read_receipt
 from sentinel_market.train.models.layout import get_stage_parameters
+from sentinel_market.train.output.record import RunRecord, read_record
 
 _POLL_SECONDS = 0.5
 
@@ -54,8 +54,8 @@ def save_in_shards(model: str, folder: Path, shard_size: str) -> None:
     AutoTokenizer.from_pretrained(model).save_pretrained(folder)
 
 
-def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[ResultReceipt, dict[str, Usage]]:
-    """Tune the model in `folder/model` to a result, and return its receipt and the usage of each party."""
+def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[RunRecord, dict[str, Usage]]:
+    """Tune the model in `folder/model` to a result, and return its record and the usage of each party."""
     usage: dict[str, Usage] = defaultdict(Usage)
 
     def count_download(port: int, file: str, size: int) -> None:
@@ -84,7 +84,7 @@ def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[R
         _watch_memory(network, usage)
     for name, party in usage.items():
         party.stored = _count_weights(folder / "caches" / name)
-    return read_receipt(folder / "result"), usage
+    return read_record(folder / "result"), usage
 
 
 def _watch_memory(network: LabNetwork, usage: dict[str, Usage]) -> None:
@@ -110,10 +110,10 @@ def _count_weights(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.rglob("*.safetensors"))
 
 
-def stage_bytes(receipt: ResultReceipt, stage: int) -> int:
+def stage_bytes(record: RunRecord, stage: int) -> int:
     """Return the size of a stage's frozen weights, from the shapes of its parameters."""
-    parameters = get_stage_parameters(receipt.model, stage, receipt.spec.parallelism.stages).values()
-    return receipt.model.base_bits // 8 * sum(weight.numel() for weight in parameters if not weight.requires_grad)
+    parameters = get_stage_parameters(record.model, stage, record.spec.parallelism.stages).values()
+    return record.model.base_bits // 8 * sum(weight.numel() for weight in parameters if not weight.requires_grad)
 
 
 def main() -> None:
@@ -125,13 +125,13 @@ def main() -> None:
     arguments, tune_arguments = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as directory:
         save_in_shards(arguments.model, Path(directory, "model"), arguments.shard_size)
-        receipt, usage = run_job(Path(directory), arguments.stages, tune_arguments)
+        record, usage = run_job(Path(directory), arguments.stages, tune_arguments)
         in_hub_cache = _count_weights(Path(directory, "huggingface"))
 
-    files = receipt.model.files
+    files = record.model.files
     print(f"{sum(file.size for file in files):,} bytes in {len(files)} files; {in_hub_cache} bytes in the hub's cache")
-    print(f"{receipt.steps} steps, each audited in all {arguments.stages} stages")
-    needed = {f"worker-{stage}": f"{stage_bytes(receipt, stage):,}" for stage in range(arguments.stages)}
+    print(f"{record.steps} steps, each audited in all {arguments.stages} stages")
+    needed = {f"worker-{stage}": f"{stage_bytes(record, stage):,}" for stage in range(arguments.stages)}
     print_table(
         ("party", "downloaded bytes", "stored bytes", "bytes of its stage", "peak private GB of each process"),
         (

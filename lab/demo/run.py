@@ -10,8 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.cli.job_output import ProgressPrinter, print_line, show_answers, show_result
-
 from lab.demo.events import describe_events, find_slashes
 from lab.demo.figure import draw_figure, read_figure
 from lab.demo.outage import Outage
@@ -31,12 +29,12 @@ from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names,
 from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.output import format_table
-from sentinel_market.cli.tuning import quote_or_advise
+from sentinel_market.cli.tuning import choose_model, open_terminal
 from sentinel_market.node.evidence import pull_evidence
 from sentinel_market.submitter import Client, JobProgress
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.train.evaluation.metrics import AnswerComparison, compare_answers
-from sentinel_market.train.evaluation.samples import SAMPLES_SHOWN
+from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown, evaluate_result
+from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically
@@ -58,7 +56,7 @@ def make_run_folder(parent: Path) -> Path:
 
 
 def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool, figure_file: Path | None) -> None:
-    """Run the demo in an empty folder, and print what happens.
+    """Run the demo in an empty folder, and print its events.
 
     Args:
         figure_file: Where to write the figure. By default it is `figure.svg` in the folder.
@@ -68,24 +66,24 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
     """
     plan = plan_demo(seed)
     model_folder = folder / "model"
-    print_line(context, "Starting a network on this machine ...")
+    terminal = open_terminal(context)
+    terminal.print("Starting a network on this machine ...")
     network = LabNetwork(
         folder, verifiers=NUM_VERIFIERS, workers=NUM_STAGES, funds=parse_amount(FUNDS), min_pay=None, options={}
     )
     with network, Client(settings=network.submitter_settings) as client:
-        print_line(context, "Workers and verifiers measure this machine and list their prices ...")
+        terminal.print("Workers and verifiers measure this machine and list their prices ...")
         _start_first_parties(network, plan)
-        if offline:
-            print_line(context, "Offline: a tiny model from random weights is trained. It will not be useful.")
         options = job_options(seed, network.verifier_accounts)
-        quote = quote_or_advise(client, None if offline else MODEL, str(DATA / "train.jsonl"), options=options)
-        print_line(context, f"\n{quote}\n\nTwo workers will cheat. The verifiers are not told.")
-        number = client.tune(quote, wait=False)
-        print_line(context, f"Job {number} is posted. Watch it in a browser: {network.url}/")
+        with choose_model(context, MODEL, offline=offline) as model:
+            quote = client.quote(model, str(DATA / "train.jsonl"), options)
+        terminal.print(f"\n{quote}\n\nTwo workers will cheat. The verifiers are not told.")
+        number = client.post(quote, wait=False)
+        terminal.print(f"Job {number} is posted. Watch it in a browser: {network.url}/")
 
         outage = Outage(network, *plan.victims)
-        history = _run_job(context, network, client, number=number, plan=plan, outage=outage)
-        receipt = client.result(number, model_folder)
+        history = _run_job(terminal, network, client, number=number, plan=plan, outage=outage)
+        record = client.result(number, model_folder)
         write_report(history, folder / "report.html")
         names = get_party_names(network)
         if figure := read_figure(history, names):
@@ -93,17 +91,17 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         for slash in find_slashes(history).values():
             pull_evidence(client.chain, client.coordinator, slash.report, folder / "evidence" / names[slash.worker])
 
-        comparisons = compare_answers(quote, model_folder, _NUM_REQUESTS)
+        comparisons = evaluate_result(
+            model_folder, quote.samples, replace(options, metrics=["exact"], metric_examples=_NUM_REQUESTS)
+        )
         task = _score_answers(comparisons)
         killed = outage.list_killed(history)
         summary = read_summary(network, history, plan, task=task, killed=killed, result=str(model_folder.absolute()))
     write_atomically(folder / "summary.json", summary.model_dump_json(indent=2) + "\n")
 
-    show_answers(context, comparisons[:SAMPLES_SHOWN])
-    show_result(context, model_folder, receipt)
-    print_line(
-        context, f"\n{describe_summary(summary)}\nThe report, the summary, the evidence and the logs are in {folder}"
-    )
+    terminal.show_answers(choose_shown(comparisons))
+    terminal.show_result(model_folder, record)
+    terminal.print(f"\n{describe_summary(summary)}\nThe report, the summary, the evidence and the logs are in {folder}")
     failures = find_failures(summary)
     if context.as_json:
         context.print_result(
@@ -111,7 +109,7 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         )
     if failures:
         raise FatalError("; ".join(failures))
-    print_line(context, "The chain confirms it: both cheats are slashed, nobody else, and all are paid.")
+    terminal.print("The chain confirms it: both cheats are slashed, nobody else, and all are paid.")
 
 
 def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
@@ -124,10 +122,10 @@ def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
 
 
 def _run_job(
-    context: CommandContext, network: LabNetwork, client: Client, *, number: int, plan: DemoPlan, outage: Outage
+    terminal: Terminal, network: LabNetwork, client: Client, *, number: int, plan: DemoPlan, outage: Outage
 ) -> JobHistory:
     """Follow the job until it has ended and no report is open. Start a slot's honest worker once a cheat holds it."""
-    printer = ProgressPrinter(context)
+    printer = ProgressPrinter(terminal)
     waiting = list(plan.honest_workers)
     for progress in client.follow(number, _POLL_SECONDS):
         history = client.history(number)
@@ -137,7 +135,7 @@ def _run_job(
             network.start_worker(worker.name, options=["--slot", str(worker.slot)])
             waiting.remove(worker)
         for sentence in outage.advance(history, is_due=_have_all_been_paid(network, history, plan.honest_workers)):
-            print_line(context, sentence)
+            terminal.print(sentence)
 
     deadline = time.monotonic() + _RULING_SECONDS
     while True:

@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from sentinel_market.network.chain.deployer import MAX_JOB_SLOTS
+from sentinel_market.network.chain.deployment import Bounds
 from sentinel_market.protocol.listing import Machine
+from sentinel_market.submitter.quoting.request import NetworkRules
+from sentinel_market.utils.amounts import TEST_CURRENCY
 
 PORTABLE_SLOWDOWN_ON_GPU: Final = 2.2
 """The time of a step in the portable class over its time with the GPU's own kernels in bf16."""
@@ -36,3 +40,22 @@ MACHINES: Final = {
     "cpu server": _machine("CPU server", gpu_gib=0, host_gb=64, fp32_flops=2e12, half_flops=2e11),
     "24gb": _machine("GeForce RTX 4090", gpu_gib=24, host_gb=64, fp32_flops=82.6e12 / 2, half_flops=165.2e12 / 2),
 }
+
+TEST_RULES: Final = NetworkRules(
+    min_stake=10**TEST_CURRENCY.decimals,
+    min_deposit=10 ** (TEST_CURRENCY.decimals - 2),
+    countersignatures=1,
+    grace_period=20 * 60,
+    slashable_period=40 * 60,
+    fee_bps=200,
+    bounds=Bounds(
+        max_stages=128,
+        max_slots=MAX_JOB_SLOTS,
+        max_steps=100_000_000,
+        max_duration=365 * 24 * 3600,
+        max_allowed_workers=256,
+        max_price=10 ** (9 + TEST_CURRENCY.decimals),
+        max_stake=10 ** (9 + TEST_CURRENCY.decimals),
+    ),
+)
+"""The constants of a test chain's contracts, without any member."""

@@ -309,8 +309,8 @@ class Client:
     def follow(self, number: int, interval: float = 2.0) -> Iterator[JobProgress]:
         """Report a job's progress until it has ended, and then collect the refund of its unspent budget.
 
-        While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not stop
-        the job. If its verifiers refuse it, it is closed.
+        While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
+        stop the job. If its verifiers refuse it, it is closed.
 
         Args:
             number: The number of the job.

@@ -13,9 +13,9 @@ import pytest
 import torch
 
 from lab.harness.network import PASSWORD, LabNetwork
-from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.blobs import read_checkpoints
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, read_tensors, trained_tensors
 from tests.e2e.test_tune import sentinel
 from tests.support.models import write_model, write_peft_adapter
@@ -50,7 +50,7 @@ def assert_started_from(job: int, adapter: str) -> None:
     folder = Path(f"job-{job}")
     sentinel("job", "pull", str(job), str(folder), "--with-updates")
     sentinel("model", "verify", str(folder), "--replay", "--chain")
-    spec = read_receipt(folder).spec
+    spec = read_record(folder).spec
     weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, spec, spec.start.checkpoint)]
     expected = read_tensors(Path(adapter), ADAPTER_FILE)
     torch.testing.assert_close(trained_tensors(spec.model, weights), expected, atol=0, rtol=0)

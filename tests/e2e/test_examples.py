@@ -10,24 +10,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from transformers import AutoConfig
 
-from examples import experts
-from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.network.testnet.process import find_free_port
-from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import find_changes
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.verify import find_changes
 from tests.support.models import write_model
 from tests.support.shared_network import assert_no_verifier_has_crashed
-from tests.unit.lab.test_examples import EXAMPLES, NEW_PROMPTS, write_two_tasks
+from tests.unit.lab.test_examples import EXAMPLES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docs, pytest.mark.timeout(900)]
 
 STEPS = 3
-TRAIN_EXPERTS = (sys.executable, EXAMPLES / "experts.py", "train", "base", "rows.jsonl", "out", "--config", "job.toml")
 
 
 @pytest.fixture(autouse=True)
@@ -63,22 +58,22 @@ def run_example(*command: str | Path) -> str:
 def test_chat() -> None:
     run_example(EXAMPLES / "chat" / "run.sh")
 
-    assert read_receipt(Path("out")).steps == STEPS
+    assert read_record(Path("out")).steps == STEPS
 
 
 def test_dpo() -> None:
     run_example(EXAMPLES / "dpo" / "run.sh")
 
-    receipt = read_receipt(Path("out"))
-    assert (receipt.steps, receipt.spec.training.objective) == (STEPS, "dpo")
+    record = read_record(Path("out"))
+    assert (record.steps, record.spec.training.objective) == (STEPS, "dpo")
 
 
 def test_arithmetic() -> None:
     run_example(EXAMPLES / "arithmetic" / "run.sh")
 
-    receipt = read_receipt(Path("out"))
-    assert (receipt.steps, receipt.spec.training.objective) == (STEPS, "grpo")
-    assert [(metric.grader, metric.examples) for metric in receipt.metrics] == [("number", 20)]
+    record = read_record(Path("out"))
+    assert (record.steps, record.spec.training.objective) == (STEPS, "grpo")
+    assert [(metric.grader, metric.examples) for metric in record.metrics] == [("number", 20)]
     assert find_changes(Path("out")) == []
 
 
@@ -86,7 +81,7 @@ def test_tool_calls() -> None:
     output = run_example(sys.executable, EXAMPLES / "tool_calls" / "train.py")
 
     assert "count_stock" in output
-    assert read_receipt(Path("out/model")).steps == STEPS
+    assert read_record(Path("out/model")).steps == STEPS
 
 
 def test_notebook() -> None:
@@ -101,51 +96,12 @@ def test_notebook() -> None:
 def test_several_gpus_on_cpu_ranks() -> None:
     run_example(EXAMPLES / "several_gpus" / "run.sh")
 
-    assert read_receipt(Path("out/model")).steps == STEPS
+    assert read_record(Path("out/model")).steps == STEPS
     assert_no_verifier_has_crashed(Path("out/home"))
 
 
 def test_private_network() -> None:
     run_example(EXAMPLES / "private_network" / "run.sh")
 
-    assert read_receipt(Path("out/model")).steps == STEPS
+    assert read_record(Path("out/model")).steps == STEPS
     assert_no_verifier_has_crashed(Path("out/operator"))
-
-
-@pytest.fixture
-def two_tasks() -> None:
-    write_two_tasks(Path("rows.jsonl"))
-    Path("job.toml").write_text("steps = 12\nround_steps = 6\nlearning_rate = 0.03\n")
-
-
-def assert_each_prompt_gets_its_expert() -> None:
-    lines = CliRunner().invoke(experts.cli, ["ask", "out", *NEW_PROMPTS], catch_exceptions=False).stdout.splitlines()
-    for line, prompt, letter in zip(lines, NEW_PROMPTS, "az", strict=True):
-        name, _, answer = line.partition(": ")
-        generator = TextGenerator.from_result(Path("out", name))
-        assert answer.startswith(letter)
-        assert answer[:16] == generator.answers([generator.prompt(prompt)], 16)[0]
-
-
-@pytest.mark.usefixtures("two_tasks")
-def test_experts_on_this_machine() -> None:
-    run_example(*TRAIN_EXPERTS, "--yes")
-
-    assert_each_prompt_gets_its_expert()
-
-
-@pytest.mark.usefixtures("two_tasks")
-def test_experts_on_a_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with LabNetwork(tmp_path / "network") as network:
-        settings = network.submitter_settings
-        monkeypatch.setenv("SENTINEL_HOME", str(settings.home))
-        monkeypatch.setenv("SENTINEL_NETWORK", str(settings.network_file))
-        monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
-        network.start_verifiers()
-        network.start_worker("worker")
-        network.wait_until_listed()
-
-        output = run_example(*TRAIN_EXPERTS, "--key", "submitter", "--yes")
-
-    assert "expert 1, job 2: step 12/12" in output
-    assert_each_prompt_gets_its_expert()

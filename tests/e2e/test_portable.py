@@ -11,6 +11,7 @@ import pytest
 from lab.demo.plan import DATA
 from lab.harness.network import LabNetwork
 from sentinel_market.submitter import Client, Options
+from sentinel_market.train.planning.tiny_model import tiny_model
 from tests.support.command_line import BackgroundCommand
 from tests.support.simulated_cuda import Gpu, gpu_environment
 
@@ -40,7 +41,7 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
             step_seconds=600,
             timeout_seconds=600,
         )
-        number = client.tune(client.quote(None, str(DATA / "train.jsonl"), options))
+        number = client.post(client.quote(tiny_model(), str(DATA / "train.jsonl"), options))
         while client.history(number).job.slots[0].newest is None:
             network.require_alive()
             time.sleep(0.5)

@@ -14,16 +14,21 @@ import pytest
 import torch
 from click.testing import CliRunner
 
+import sentinel_market
 from lab.bench.peft_loop import PeftLoop
 from lab.demo.plan import DATA, MODEL
 from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.cli.main import cli
-from sentinel_market.submitter import Client, Quote, read_options
-from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.train.config.fields import read_config
+from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
 from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, flatten_tensors, read_tensors
+from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.train.tune import plan_run
+from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.startup import with_deterministic_settings
 from tests.support.models import to_state_dict, write_model
 from tests.support.quantized import write_wide_model
@@ -41,6 +46,7 @@ def watch(event, arguments):
 
 def kill(frame, event, _):
     if frame.f_code.co_name == "train_step" and frame.f_locals["position"] == 9:
+        print("imported", *sys.modules, file=sys.stderr, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
 def trace_from_the_lock_on(event, _):
@@ -67,35 +73,42 @@ def sentinel(*arguments: str, code: int = 0) -> str:
     return result.stdout
 
 
-def assert_equals_peft_loop(folder: Path, quote: Quote) -> None:
+def assert_equals_peft_loop(folder: Path, plan: LocalPlan) -> None:
     """The result has the weights and the last loss of one unbroken loop of `peft` and `torch.optim.AdamW`."""
-    spec, receipt = quote.spec, read_receipt(folder)
+    spec, record = plan.spec, read_record(folder)
     first_weights = to_state_dict(spec.model, [make_initial_weights(spec.model, 0, 1, spec.seed)])
     loop = PeftLoop(Path("base"), spec.model, first_weights, config=training_config(spec))
-    corpus = read_corpus(spec, quote.data)
+    corpus = read_corpus(spec, plan.data)
     losses = [loop.train_step(job_batch(spec, corpus, 0, step), step) for step in range(spec.training.steps)]
-    assert receipt.last_loss == pytest.approx(losses[-1], abs=1e-4)
+    assert record.last_loss == pytest.approx(losses[-1], abs=1e-4)
     weights = to_state_dict(spec.model, [flatten_tensors(spec.model, read_tensors(folder, ADAPTER_FILE))])
     for actual, expected in zip(weights.values(), loop.parameters, strict=True):
         torch.testing.assert_close(actual, expected.detach(), atol=1e-4, rtol=0)
 
 
-def test_a_local_run_starts_no_program_survives_kill_9_and_equals_a_plain_loop() -> None:
+def test_a_local_run_imports_no_market_starts_no_program_survives_kill_9_and_equals_a_plain_loop(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     Path("job.toml").write_text("eval_steps = 4\nsteps = 20\nbits = 32\nbatch_size = 3\nlora_rank = 4\n")
     tune = ("tune", "base", "rows.jsonl", "--config", "job.toml", "--yes")
-    quote = Client.local().quote("base", "rows.jsonl", read_options("job.toml"))
+    options = TrainOptions(**read_config(Path("job.toml"), TrainOptions))
+    plan = plan_run("base", "rows.jsonl", options, load_settings())
     sentinel(*tune, "--out", "whole")
-    assert_equals_peft_loop(Path("whole"), quote)
+    assert_equals_peft_loop(Path("whole"), plan)
 
     # The command must find the settings of its compute class by itself.
     environment = {name: value for name, value in os.environ.items() if name not in with_deterministic_settings({})}
     command = [sys.executable, "-c", KILLED_IN_STEP_10, *tune, "--out", "resumed"]
     killed = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert killed.returncode == -signal.SIGKILL and "started" not in killed.stderr, killed.stderr
-    assert quote.spec.compute_class.id[:8] in killed.stdout
-    assert "after step 8" in Client.local().quote("base", "rows.jsonl", read_options("job.toml")).notes[0]
+    imported = {".".join(name.split(".")[:2]) for name in killed.stderr.partition("imported")[2].split()}
+    ours = {name for name in imported if name.startswith("sentinel_market.")}
+    assert ours == {"sentinel_market.cli", "sentinel_market.train", "sentinel_market.utils"}
+    assert not imported & {"web3", "eth_account", "eth_keys", "fastapi", "sqlalchemy", "worker", "verifier"}
+    assert "after step 8" in plan_run("base", "rows.jsonl", options, load_settings()).warnings[-1]
     sentinel(*tune, "--out", "resumed")
-    assert read_receipt(Path("resumed")).files == read_receipt(Path("whole")).files
+    assert not caplog.records  # The killed command had the same compute class.
+    assert read_record(Path("resumed")).files == read_record(Path("whole")).files
 
 
 def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
@@ -103,8 +116,8 @@ def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
     flags = shlex.split("--quantization nf4 --stages 2 --steps 4 --out first --yes")
     sentinel("tune", "wide", "rows.jsonl", *flags)
     sentinel(*shlex.split("job continue first --steps 2 --out second --yes"))
-    receipt = read_receipt(Path("second"))
-    assert (receipt.model.quantization, receipt.spec.start.steps, receipt.steps) == ("nf4", 4, 2)
+    record = read_record(Path("second"))
+    assert (record.model.quantization, record.spec.start.steps, record.steps) == ("nf4", 4, 2)
     sentinel("model", "merge", "second", "merged")
     sentinel("model", "verify", "merged")
     answers = {sentinel("generate", folder, "What is 1 + 1?", "--max-tokens", "8") for folder in ("second", "merged")}
@@ -134,8 +147,12 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         sentinel("job", "pull", "1", "whole", "--merge", "--with-updates")
         sentinel("model", "verify", "whole", "--replay")
 
+        prices = {"opening_price": 0.01, "budget": 1}
+        result = sentinel_market.tune("base", "rows.jsonl", steps=2, network=True, out="python", **prices)
+        assert (result.record.steps, result.record.provenance["job"], len(result.answers)) == (2, "2", 3)
+
         second = json.loads(sentinel("job", "continue", "1", "--steps", "2", *flags))
-        assert (second["job"], second["steps_before"], second["steps"]) == (2, 4, 2)
+        assert (second["job"], second["steps_before"], second["steps"]) == (3, 4, 2)
         assert second["held_out"][0]["loss"] == pytest.approx(first["held_out"][-1]["loss"], abs=1e-4)
 
 

@@ -7,6 +7,7 @@ import pytest
 from sentinel_market.node import rank
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.engine.placement import MemoryPlan
 
 
 def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -14,7 +15,7 @@ def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank, "admit_job", _admit_job)
 
 
-def _admit_job(spec: JobSpec, policy: ModelPolicy | None, role: rank.Role, num_ranks: int) -> rank.MemoryPlan:
+def _admit_job(spec: JobSpec, policy: ModelPolicy | None, role: rank.Role, num_ranks: int) -> MemoryPlan:
     """This runs in the child, whose `rank` is not patched."""
     plan = rank.admit_job(spec, policy, role, num_ranks)
     return plan._replace(group=2) if role == "verifier" else plan

@@ -211,6 +211,10 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(f"graders has {len(self.graders)} entries; give at most {MAX_GRADERS}")
         for grader in (*self.graders, *self.metrics):
             parse_grader(grader)
+        if self.learning_rate is not None and given_or(self.min_learning_rate, 0) > self.learning_rate:
+            raise ConfigError(
+                f"min_learning_rate is {self.min_learning_rate}; it must be at most learning_rate, {self.learning_rate}"
+            )
         self._check_objective()
 
     @classmethod

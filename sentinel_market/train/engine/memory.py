@@ -66,7 +66,7 @@ _WEIGHTS_PER_SCALE_BYTE: Final = 128
 _RECURRENT_COPIES: Final = 24
 # Flat vectors for training a stage: the module, its gradient and masks, two checkpoints, and an update on its way.
 _STAGE_VECTORS: Final = 12
-# Flat vectors of each stage for replays: the module and its masks, the agreed and the next checkpoint, and the file of one.
+# Flat vectors for replays: the module and its masks, the agreed and the next checkpoint, and the file of one.
 _PIPELINE_VECTORS: Final = 12
 # For each replica (copy of the model), there is also a checkpoint, and a step for a later replay.
 _REPLICA_VECTORS: Final = 5

@@ -50,7 +50,9 @@ class LocalPlan(TrainPlan):
         if self.memory.group != RESIDENT:
             machine.append("The layers do not fit, so they are streamed, which does not change the result.")
         if self.answer_bytes and self.memory.device_bytes:
-            machine.append(f"Answering held-out prompts afterwards needs {format_gigabytes(self.answer_bytes)} there.")
+            machine.append(
+                f"Answering held-out prompts afterwards needs {format_gigabytes(self.answer_bytes)} on its GPU."
+            )
         additions = {
             "Model": [f"{download} unless they are cached."] if model.is_on_hub else [],
             "Data": ["Your data stays on this machine."],

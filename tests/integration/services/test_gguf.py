@@ -18,8 +18,8 @@ import torch
 from peft import AutoPeftModelForCausalLM
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaTokenizer
 
+import sentinel_market
 from sentinel_market.network.testnet.process import HOST, find_free_port
-from sentinel_market.submitter import Client, Options
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf
 from tests.integration.services.servers import ROOT, run_server
@@ -159,10 +159,7 @@ def test_a_tiny_model_gets_the_same_prompts_and_probabilities(family: str) -> No
     )
     torch.manual_seed(0)
     AutoModelForCausalLM.from_config(config).save_pretrained(base)
-    with Client.local() as client:
-        job = client.tune(client.quote(base, ROWS, Options(steps=4, batch_size=2, learning_rate=0.01)))
-        list(client.follow(job))
-        client.result(job, result)
+    sentinel_market.tune(base, ROWS, out=result, steps=4, batch_size=2, learning_rate=0.01)
 
     export_gguf(result, export, weight_type="f32")
 

@@ -14,17 +14,19 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from lab.harness.machines import TEST_RULES
 from sentinel_market.cli.main import cli
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.listing import Listing
+from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
 from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.quote import EarlierJob
-from sentinel_market.submitter.quoting.request import LOCAL_RULES, NetworkRules
+from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError
@@ -34,6 +36,7 @@ from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job
 from tests.support.localnet import UNIT, LocalNet, Party
 from tests.support.market import Market, run_market
+from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows, listing, write_rows
 
 pytestmark = pytest.mark.chain
@@ -44,10 +47,11 @@ PRICES = {"gas_price": 3 * UNIT // 100, "storage_price": UNIT // 1000}
 
 @dataclass(frozen=True)
 class Submitter:
-    """A funded identity on a network with one admitted verifier, whose program does not run."""
+    """A funded identity on a network with a listed verifier and a listed worker, whose programs do not run."""
 
     market: Market
     verifier: Party
+    worker: Party
     client: Client
 
     @property
@@ -58,15 +62,22 @@ class Submitter:
         return self.client.quote(tiny_model(), "rows.jsonl", options)
 
     def post(self, quote: Quote | None = None) -> int:
-        return self.client.tune(quote or self.quote(), wait=False)
+        return self.client.post(quote or self.quote(), wait=False)
 
     def wallet(self) -> int:
         return self.market.chain.token.balance_of(self.client.identity.account)
 
-    def use_network(self, *, local: bool) -> None:
-        network = replace(self.market.net.network, coordinator=self.coordinator.url)
-        network.save(load_settings().network_file)
-        self.client.close()
+    def publish(self, party: Party, role: ListedRole, **figures: int) -> None:
+        """List a party with this machine's class, and wait until a quote sees it. Its program replaces the listing."""
+        offer = listing(1, role=role, classes=(cpu_class(),), **figures).model_copy(update={"account": party.account})
+        with self.market.connect(party) as client:
+            client.put_listing(offer)
+            self.market.wait_until(lambda: offer in client.get_listings())
+
+    def add_verifier(self) -> Party:
+        verifier = self.market.verifier()
+        self.publish(verifier, "verifier")
+        return verifier
 
 
 @pytest.fixture
@@ -81,8 +92,10 @@ def sam(
     deployment = {"min_stake": UNIT, **PRICES, **getattr(request, "param", {})}
     with run_market(localnet, tmp_path / "market", **deployment) as market, Client() as client:
         market.net.chain.fund(market.net.network, gas=[account], amounts={account: FUNDS})
-        submitter = Submitter(market, market.verifier(), client)
-        submitter.use_network(local=True)
+        submitter = Submitter(market, market.verifier(), market.party(), client)
+        replace(market.net.network, coordinator=market.coordinator.url).save(load_settings().network_file)
+        submitter.publish(submitter.verifier, "verifier")
+        submitter.publish(submitter.worker, "worker")
         yield submitter
 
 
@@ -109,8 +122,9 @@ def sentinel(*arguments: str, code: int = 0) -> str:
 
 def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_deadline(sam: Submitter) -> None:
     chain = sam.market.chain
-    assert NetworkRules.from_network(chain.network, chain.deployment) == replace(LOCAL_RULES, **PRICES)
-    verifiers = [sam.verifier, sam.market.verifier()]
+    assert NetworkRules.from_network(chain.network, chain.deployment) == replace(TEST_RULES, **PRICES)
+    verifiers = [sam.verifier, sam.add_verifier()]
+    sam.publish(sam.market.party(), "worker")
     quote = sam.quote(Options(num_verifiers=2, highest_price="0.0123456789", stages=2, deadline_hours=0.2))
     number = sam.post(quote)
     assert sam.wallet() == FUNDS - quote.budget
@@ -129,8 +143,12 @@ def test_a_job_that_nobody_accepts_is_refunded_in_full(sam: Submitter) -> None:
     assert sam.wallet() == FUNDS
 
 
-def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(sam: Submitter) -> None:
+def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quote = sam.quote()
     sam.market.start_verifier(sam.verifier, policy=JobPolicy(machine=listing(1).machine))  # It has another class.
+    monkeypatch.setattr(Client, "quote", lambda *_: quote)
     output = " ".join(sentinel(*TUNE, code=2).split())
     job = sam.client.history(1).job
     (seen,) = sam.client.coordinator.get_statuses(job.id)
@@ -143,18 +161,11 @@ def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(sam
 def test_a_repeated_command_pays_once_although_other_machines_are_online(
     sam: Submitter, interrupted: Callable[..., str]
 ) -> None:
-    def publish(party: Party, offer: Listing) -> None:
-        with sam.market.connect(party) as client:
-            client.put_listing(offer.model_copy(update={"account": party.account}))
-
-    sam.use_network(local=False)
-    worker = sam.market.party()
-    publish(sam.verifier, listing(1, role="verifier"))
-    publish(worker, listing(2, uplink=10**6))
+    sam.publish(sam.worker, "worker", uplink=10**6)
     interrupted(*TUNE)
     posted, wallet = sam.client.history(1).spec, sam.wallet()
 
-    publish(worker, listing(2, uplink=10**10))
+    sam.publish(sam.worker, "worker", uplink=10**10)
     sam.market.wait_until(lambda: sam.quote().spec.training != posted.training)
     assert "sentinel job watch 1" in interrupted(*TUNE, code=2)
     assert (sam.market.chain.market.job_count(), sam.wallet()) == (1, wallet)
@@ -164,7 +175,7 @@ def test_a_repeated_command_pays_once_although_other_machines_are_online(
 
 def test_a_newly_admitted_verifier_is_chosen_without_being_named(sam: Submitter) -> None:
     sam.post()
-    newcomer = sam.market.verifier()
+    newcomer = sam.add_verifier()
     assert newcomer.account in sentinel("network", "verifiers")
     number = sam.post(sam.quote(Options(name="second")))
     assert sam.client.history(number).job.terms.verifiers == (newcomer.account,)
@@ -188,23 +199,23 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
 
 
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
-@pytest.mark.slow
 def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)
-    number = sam.client.tune(sam.quote(Options(steps=20, num_audits=0)))
+    number = sam.client.post(sam.quote(Options(steps=20, num_audits=0)))
     job_id = sam.client.history(number).job.id
     assert market.job(job_id).is_accepted
     market.start_worker()
     market.wait_for_steps(job_id, 1)
     first.stop()
-    second = market.start_verifier()
+    second = market.start_verifier(sam.add_verifier())
+    sam.publish(sam.worker, "worker")
     waits = (progress.wait or "" for progress in sam.client.follow(number, interval=0.5))
     assert short_address(sam.verifier.account) in next(wait for wait in waits if "sentinel job continue 1" in wait)
 
     output = sentinel("job", "continue", "1", "--yes", "--out", "model")
     earlier, receipt = market.job(job_id), read_receipt(Path("model"))
-    assert receipt.verifiers == (second.party.account,)
-    assert 0 < earlier.recorded_steps == receipt.spec.start.steps == 20 - receipt.steps
+    assert receipt is not None and receipt.verifiers == (second.party.account,)
+    assert 0 < earlier.recorded_steps == receipt.spec.start.steps == 20 - read_record(Path("model")).steps
     assert earlier.is_closed and "sentinel job close 1" in " ".join(output.split())
     market.net.advance_time(market.chain.deployment.grace_period)
     sentinel("job", "close", "1")
@@ -269,7 +280,7 @@ def test_a_follower_uploads_what_the_coordinator_has_lost(sam: Submitter) -> Non
 
 
 def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: Callable[..., str]) -> None:
-    assert "run `sentinel network faucet sam`" in sentinel(*TUNE, "--steps", "100000", code=2)
+    assert sam.client.identity.account in sentinel(*TUNE, "--steps", "1000000", code=2)
     assert "no jobs yet" in sentinel("job", "list")
     output = interrupted(*TUNE)
     for command in ("watch 1", "pull 1 model", "close 1"):
@@ -312,8 +323,8 @@ def test_a_job_without_held_out_data_ends_and_is_pulled_with_its_template(sam: S
     sam.market.start_verifier(sam.verifier)
     sam.market.start_worker()
     sentinel(*TUNE, "--steps", "4", "--held-out", "0", "--chat-template", "none")
-    receipt = read_receipt(Path("model"))
-    assert (receipt.steps, receipt.held_out) == (4, ())
+    record = read_record(Path("model"))
+    assert (record.steps, record.held_out) == (4, ())
     shutil.rmtree(load_settings().home / "jobs")
-    sentinel("job", "pull", "1", "pulled", "--chat-template", "none", "--base", receipt.source.model)
+    sentinel("job", "pull", "1", "pulled", "--chat-template", "none", "--base", record.source.model)
     assert Path("pulled/chat_template.jinja").read_text() == Path("model/chat_template.jinja").read_text()

@@ -31,15 +31,14 @@ from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.output.blobs import read_start
-from sentinel_market.train.output.record import BEST_FOLDER, RunSources
-from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 from sentinel_market.utils.text import short_address
 from tests.support.jobs_on_chain import accept_job, close_round, make_record
 from tests.support.localnet import Party
 from tests.support.market import Market, make_spec
 from tests.support.models import chats
+from tests.unit.train.output.test_folder import forge_record
 
 pytestmark = pytest.mark.chain
 
@@ -209,12 +208,12 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     script.vote(script.verifiers[0], script.record(1, last=True), reason=DIVERGED_REASON)
     history.refresh()
     assert (history.losses, history.diverged) == ({0: 5.0, 1: 4.0, 2: 3.0}, True)
-    assert pull_result(history, tmp_path / "result", source=source).best_record is None
+    assert pull_result(history, tmp_path / "result", source=source).best_steps is None
 
     late = JobHistory(market.chain, market.client, script.job_id)
     late.refresh()
-    receipt = pull_result(late, tmp_path / "late", source=source)
-    assert (receipt.steps, receipt.first_loss, receipt.last_loss, receipt.held_out) == (3, None, 3.0, ())
+    record = pull_result(late, tmp_path / "late", source=source)
+    assert (record.steps, record.first_loss, record.last_loss, record.held_out) == (3, None, 3.0, ())
     market.client.put_blob(script.job_id, chats().to_bytes())
     with pytest.raises(ConfigError, match="has lost updates"):
         pull_result(late, tmp_path / "updates", source=source, with_updates=True)
@@ -231,18 +230,30 @@ def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob)
 def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: ModelSection, tmp_path: Path) -> None:
     script.record(2)
     script.record(2)
-    for record, steps, loss in ((2, 0, 5), (3, 2, 3), (4, 4, 4)):
-        script.held_out(script.verifiers[0], record, steps, loss)
+    for number, steps, loss in ((2, 0, 5), (3, 2, 3), (4, 4, 4)):
+        script.held_out(script.verifiers[0], number, steps, loss)
     script.history.refresh()
     folder = tmp_path / "result"
-    receipt = pull_result(script.history, folder, source=RunSources(model=base.name))
-    best = read_receipt(folder / BEST_FOLDER)
-    assert (receipt.best_record, receipt.held_out_loss, best.steps, best.held_out_loss) == (3, 4.0, 2, 3.0)
-    assert [digest_blob(read_start(folder, best=choice)[1][-1]) for choice in (True, False)] == script.checkpoints[1:]
+    record = pull_result(script.history, folder, source=RunSources(model=base.name))
+    best = read_record(folder / BEST_FOLDER)
+    assert (record.best_steps, record.held_out_loss, best.steps, best.held_out_loss) == (2, 4.0, 2, 3.0)
+    assert [best.checkpoint, record.checkpoint] == script.checkpoints[1:]
     for path in (folder, folder / BEST_FOLDER):
         assert verify_result(path, script.market.chain).confirmed_by_chain
-    (folder / "receipt.json").write_bytes(receipt.model_copy(update={"best_record": 2}).to_bytes())
-    assert verify_result(folder, None).problems == ("best is not the checkpoint of record 2",)
+
+    # Each forgery agrees with the files, and contradicts the receipt.
+    receipt = read_receipt(folder)
+    assert receipt is not None
+    first, second, third, last = receipt.records
+    for forged, problem in (
+        ({"records": (first, second, third)}, "another checkpoint than the last record"),
+        ({"records": (first, second, second, third, last)}, "record 3 does not follow the record before it"),
+        ({"records": (first, second, replace(third, checkpoint="a" * 64), last)}, "best is not the checkpoint"),
+        ({"spec": replace(receipt.spec, seed=1)}, "other settings than the job"),
+    ):
+        receipt.model_copy(update=forged).write(folder)
+        forge_record(folder)
+        assert problem in " ".join(verify_result(folder, None).problems)
 
 
 @pytest.mark.parametrize("losses", [(5, 3), (3, 4, 5)], ids=["the last is not measured yet", "the first is the best"])
@@ -255,4 +266,4 @@ def test_no_best_checkpoint_is_claimed_without_reason(
         script.held_out(script.verifiers[0], index + 2, 2 * index, loss)
     script.history.refresh()
 
-    assert pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name)).best_record is None
+    assert pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name)).best_steps is None

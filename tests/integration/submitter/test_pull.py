@@ -16,18 +16,19 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.receipt import RECEIPT_FILE, read_receipt
+from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.replay import replay_result
 from sentinel_market.submitter.updates import UPDATES_FILE
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.output.blobs import read_start
-from sentinel_market.train.output.record import RunSources
+from sentinel_market.train.output.blobs import read_checkpoint_blobs
+from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import ConfigError
 from tests.support.jobs_on_chain import accept_job
 from tests.support.market import Market, make_spec
+from tests.unit.train.output.test_folder import forge_record
 from verifier.replica import ReplicaTracker, StepStatus
 from worker.trainer import StageTrainer
 
@@ -73,28 +74,29 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     assert (list(history.losses), history.steps_seen, describe_incidents(history)) == (list(range(10)), 10, [])
     assert [vote.record for vote in history.votes] == list(range(1, history.job.rounds + 1))
 
-    receipt = pull_result(history, folder, source=RunSources(model=base.name), with_updates=True)
-    assert (receipt.steps, list(receipt.records)) == (10, market.records(history.job.id))
-    assert (receipt.last_loss, receipt.held_out_loss) == (history.losses[9], history.held_out[-1].loss)
+    run = pull_result(history, folder, source=RunSources(model=base.name), with_updates=True)
+    receipt = read_receipt(folder)
+    assert (run.steps, list(receipt.records)) == (10, market.records(history.job.id))
+    assert (run.last_loss, run.held_out_loss) == (history.losses[9], history.held_out[-1].loss)
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
     assert [float(row["training_loss"]) for row in rows[-10:]] == list(history.losses.values())
-    assert (float(rows[-1]["held_out_loss"]), rows[-1]["step"]) == (receipt.held_out_loss, "10")
+    assert (float(rows[-1]["held_out_loss"]), rows[-1]["step"]) == (run.held_out_loss, "10")
     assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
     assert ElementTree.parse(folder / "loss.svg").getroot().tag.endswith("svg")
     check = verify_result(folder, market.chain, num_audits=10)
     assert (check.problems, check.confirmed_by_chain) == ((), True)
     assert "audited steps 1-10," in check.sentences[-1]
 
-    start, blobs = read_start(folder)
+    start, blobs = run.end, read_checkpoint_blobs(folder, spec, run.checkpoint)
     second = replace(spec, start=start, training=replace(spec.training, steps=2))
     pull_result(
         follow(market, market.post(second, [verifier.party], blobs=blobs)),
         tmp_path / "second",
-        source=receipt.source,
+        source=run.source,
         with_updates=True,
     )
     assert verify_result(tmp_path / "second", market.chain, num_audits=2).problems == ()
-    assert read_start(tmp_path / "second")[0].steps == 12
+    assert read_record(tmp_path / "second").end.steps == 12
 
     # A forger can make a receipt that agrees with itself, but not one that agrees with the chain.
     other_rate = replace(spec, training=replace(spec.training, learning_rate=0.002))
@@ -105,7 +107,9 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
         ({"signers": other_key}, "workers", "is missing"),
         ({"records": other_record}, "records", ""),
     ):
-        (folder / RECEIPT_FILE).write_bytes(receipt.model_copy(update=forged).to_bytes())
+        forged_receipt = receipt.model_copy(update=forged)
+        forged_receipt.write(folder)
+        forge_record(folder, spec=forged_receipt.spec.train_spec)
         assert find_changes(folder) == []
         assert verify_result(folder, market.chain).problems == (f"the job on the chain has other {word}",)
         assert replay_problem in "".join(replay_result(folder).problems)
@@ -129,10 +133,9 @@ def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
         market.wait_until(is_staffed)
     market.start_verifier(verifier)
     folder = tmp_path / "result"
-    receipt = pull_result(
-        follow(market, job_id), folder, source=RunSources(model=base.name), merge=True, with_updates=True
-    )
-    assert sorted(receipt.steps_by_account().values()) == [7, 7, 8, 8]
+    pull_result(follow(market, job_id), folder, source=RunSources(model=base.name), merge=True, with_updates=True)
+    assert sorted(read_receipt(folder).steps_by_account().values()) == [7, 7, 8, 8]
+    assert (folder / "README.md").read_text().count("| 23.3 % |") == 2
 
     check = verify_result(folder, localnet.deploy().reader, replay=True)
     assert (check.problems, check.confirmed_by_chain) == ((), False)
@@ -185,11 +188,11 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
         assert words in notes
 
     source = RunSources(model=base.name)
-    assert pull_result(history, tmp_path / "last", source=source).unaudited == (unaudited,)
+    assert pull_result(history, tmp_path / "last", source=source).warnings == (unaudited.describe(1, 1),)
     assert "**Warning.** " + unaudited.describe(1, 1) in (tmp_path / "last" / "README.md").read_text()
     assert unaudited.describe(1, 1) in verify_result(tmp_path / "last", market.chain).sentences
     pull_result(history, tmp_path / "clean", source=source, record=unaudited.record)
-    assert (read_receipt(tmp_path / "clean").unaudited, read_start(tmp_path / "clean")[0].steps) == ((), 0)
+    assert (read_receipt(tmp_path / "clean").unaudited, read_record(tmp_path / "clean").steps) == ((), 0)
     assert verify_result(tmp_path / "clean", market.chain).confirmed_by_chain
     with pytest.raises(ConfigError, match="record 99; name one from 2 to"):
         pull_result(history, tmp_path / "none", source=source, record=99)

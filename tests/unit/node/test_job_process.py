@@ -23,6 +23,7 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.inputs import job_batch, training_config
 from sentinel_market.train.engine.memory import RESIDENT, streamed_bytes_per_step
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.placement import choose_memory_plan
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import compute_update
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, StoppedError
@@ -65,7 +66,7 @@ def test_a_child_that_streams_gives_the_same_bits(lora: ModelSection, monkeypatc
 @pytest.mark.parametrize(("name", "quantization", "card_bytes"), [("8B", "none", 8e9), ("70B", "nf4", 24e9)])
 def test_a_machine_streams_only_if_it_must(role: rank.Role, name: str, quantization: str, card_bytes: float) -> None:
     spec = llama_spec(name, quantization=quantization, seq_len=2048, batch_size=8)
-    plan_for = partial(rank.plan_memory, spec, "cuda", role=role)
+    plan_for = partial(choose_memory_plan, rank.list_rank_plans(spec, "cuda", role=role))
     assert plan_for(host_bytes=10**12, device_bytes=10**12).group == RESIDENT
     streamed = plan_for(host_bytes=10**11, device_bytes=int(card_bytes))
     assert streamed.group == 4

@@ -7,17 +7,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from lab.harness.machines import MACHINES
+from lab.harness.machines import MACHINES, TEST_RULES
 from sentinel_market.protocol.listing import ANY_SUBMITTER, ListedRole, Listing
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.bids import OnlineListings
-from sentinel_market.submitter.quoting.quote import make_quote
-from sentinel_market.submitter.quoting.request import LOCAL_RULES, NetworkRules
-from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
+from sentinel_market.submitter.quoting.request import NetworkRules
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import ComputeClass, ModelSection, StartSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.models.architecture import get_meta_model
 from sentinel_market.train.models.base_model import resolve_model
+from sentinel_market.train.planning.local import LocalPlan, plan_locally
+from sentinel_market.train.planning.plan import TrainPlan
+from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from tests.support.localnet import UNIT
 from tests.support.models import CONFIGS
@@ -77,9 +81,7 @@ def online_rules(*listings: Listing, **changes: Any) -> NetworkRules:
     """Return a network that has admitted the listed verifiers, in this order of load, and then `OFFLINE`."""
     admitted = (*(item.account for item in listings if item.role == "verifier"), OFFLINE)
     online = OnlineListings.from_listings(listings, submitter=SUBMITTER)
-    return replace(
-        LOCAL_RULES, local=False, **{"online": online, "admitted": admitted, "submitter": SUBMITTER} | changes
-    )
+    return replace(TEST_RULES, **{"online": online, "admitted": admitted, "submitter": SUBMITTER} | changes)
 
 
 def network(kind: str = "cpu", **changes: Any) -> NetworkRules:
@@ -92,12 +94,25 @@ def network(kind: str = "cpu", **changes: Any) -> NetworkRules:
 NETWORK = network()
 
 
-def quote(
-    model: Path | None = None, *, local: bool = False, rows: Any = ROWS, rules: NetworkRules = NETWORK, **options: Any
-) -> Quote:
-    return make_quote(str(model or tiny_model()), rows, Options(**options), rules=LOCAL_RULES if local else rules)
+def quote(model: Path | str | None = None, *, rows: Any = ROWS, rules: NetworkRules = NETWORK, **options: Any) -> Quote:
+    return make_quote(prepare_run(str(model or tiny_model()), rows, Options(**options)), rules)
 
 
-def summary_text(quoted: Quote) -> str:
+def plan(model: Path | str | None = None, *, rows: Any = ROWS, **options: Any) -> LocalPlan:
+    """Return the plan of a local run."""
+    return plan_locally(prepare_run(str(model or tiny_model()), rows, TrainOptions(**options)))
+
+
+def interrupt(first: TrainPlan, *, steps: int = 2) -> EarlierJob:
+    """Return a checkpoint of this run that has no weights."""
+    start = StartSection(checkpoint="a" * 64, steps=steps, sequences=steps * first.spec.training.batch_size)
+    return EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+
+
+def continue_from(first: TrainPlan, **changes: Any) -> Quote:
+    return quote_continuation(interrupt(first), changes, NETWORK)
+
+
+def summary_text(quoted: TrainPlan) -> str:
     """Return the summary of a quote without its line breaks."""
     return " ".join(str(quoted).split())

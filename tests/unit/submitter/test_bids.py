@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from lab.bench.price_table import make_job_request
+from lab.harness.machines import TEST_RULES
 from sentinel_market.node import estimates
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.quote import make_quote
-from sentinel_market.submitter.quoting.request import LOCAL_RULES
+from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
 from tests.support.localnet import UNIT
@@ -25,7 +26,9 @@ VERIFIER = listing(99, role="verifier")
 
 
 def quote(*listings: Listing, **options: Any) -> Quote:
-    return make_quote(str(tiny_model()), chat_rows(40), Options(**options), rules=online_rules(*listings, VERIFIER))
+    return make_quote(
+        prepare_run(str(tiny_model()), chat_rows(40), Options(**options)), online_rules(*listings, VERIFIER)
+    )
 
 
 def price_of(quoted: Quote, worker: Listing) -> int:
@@ -107,7 +110,7 @@ def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
 def test_one_false_listing_does_not_set_the_stake(cents: int) -> None:
     honest = [listing(number, 50, is_busy=True) for number in (1, 2)]
     stake = quote(*honest, steps=100_000).terms.stake
-    assert stake > LOCAL_RULES.min_stake
+    assert stake > TEST_RULES.min_stake
     assert quote(*honest, listing(3, cents), steps=100_000).terms.stake == stake
 
 

@@ -6,20 +6,31 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-import torch
 
 from sentinel_market.node import estimates
 from sentinel_market.protocol.costs import rates
+from sentinel_market.protocol.job import is_slashable
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.submitter import Client, Options, Quote
-from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
-from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.config.spec import ComputeClass, StartSection
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.quote import make_quote
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.train.tune import plan_continuation
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import load_settings
 from tests.support.models import cpu_class
-from tests.unit.submitter.support import CLASSES, PORTABLE, chat_rows, listing, online_rules, quote, summary_text
+from tests.unit.submitter.support import (
+    CLASSES,
+    PORTABLE,
+    chat_rows,
+    interrupt,
+    listing,
+    online_rules,
+    plan,
+    summary_text,
+)
 
 CPU, GPU = CLASSES["cpu"], CLASSES["24gb"]
 OTHER_CPU = ComputeClass(id="d" * 64, name="Other CPU", kind="cpu", threads=4)
@@ -33,7 +44,7 @@ GPU_WORKER = listing(3, 75, kind="24gb")
 
 def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token: bool = True, **options: Any) -> Quote:
     rules = online_rules(*listings, slashing_classes=slashing, test_token=test_token)
-    return make_quote(str(tiny_model()), chat_rows(40), Options(**options), rules=rules)
+    return make_quote(prepare_run(str(tiny_model()), chat_rows(40), Options(**options)), rules)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +159,7 @@ def test_with_a_real_token_the_operator_must_name_the_portable_class() -> None:
     assert "not slashed" not in summary_text(quote_online(*mixed))
     assert "not slashed" in summary_text(quote_online(*mixed, test_token=False))
     assert "not slashed" not in summary_text(quote_online(*mixed, test_token=False, slashing=(PORTABLE.id,)))
-    assert CPU.is_slashable((), test_token=False)
+    assert is_slashable(CPU, (), test_token=False)
 
 
 def test_the_quote_says_what_a_slow_verifier_costs() -> None:
@@ -161,26 +172,16 @@ def test_the_quote_says_what_a_slow_verifier_costs() -> None:
     assert all(part in summary_text(slow) for part in ("needs 7 minutes for a step", "not slashed", "3 evaluations"))
 
 
-def test_a_local_quote_is_never_posted_on_a_network() -> None:
-    with pytest.raises(ConfigError, match="local run"):
-        Client().tune(quote(local=True))
-
-
-def test_the_slots_of_a_local_job_share_the_threads() -> None:
-    assert quote(local=True).spec.compute_class == cpu_class()
-    assert quote(local=True, compute_class="portable").spec.compute_class == portable_class()
-    torch.set_num_threads(2)
-    assert [quote(local=True, replicas=count).spec.compute_class.threads for count in (1, 2, 3)] == [2, 1, 1]
+def test_a_local_run_has_the_class_of_this_process() -> None:
+    assert plan().spec.compute_class == cpu_class()
     with pytest.raises(ConfigError, match="not 'Other CPU'"):
-        quote(local=True, compute_class="Other CPU")
+        plan(compute_class="Other CPU")
 
 
-def test_a_job_goes_on_in_the_class_of_today() -> None:
-    today = quote(local=True, steps=40)
-    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
-    before = replace(today.spec, compute_class=OTHER_CPU)
-    earlier = EarlierJob(spec=before, source=today.source, data=today.data, start=start, blobs=())
-    assert quote_continuation(earlier, Options(), rules=today.request.rules).spec.compute_class == cpu_class()
+def test_a_run_goes_on_in_the_class_of_today() -> None:
+    earlier = interrupt(plan(steps=40))
+    earlier = replace(earlier, spec=replace(earlier.spec, compute_class=OTHER_CPU))
+    assert plan_continuation(earlier, {}, load_settings()).spec.compute_class == cpu_class()
 
 
 @pytest.mark.parametrize("speed", [0, 1])

@@ -8,22 +8,15 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter import Options, Quote, read_options
-from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation
-from sentinel_market.train.config.spec import StartSection
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.train.config.fields import read_config
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.inputs import job_batch, read_corpus
 from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.submitter.support import NETWORK, ROWS, quote, summary_text, write_rows
-
-
-def continue_from(first: Quote, options: Options) -> Quote:
-    start = StartSection(checkpoint="a" * 64, steps=2, sequences=2 * first.spec.training.batch_size)
-    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
-    return quote_continuation(earlier, options, rules=NETWORK)
+from tests.unit.submitter.support import ROWS, continue_from, quote, summary_text, write_rows
 
 
 def examples_in_first_step(quoted: Quote) -> int:
@@ -36,8 +29,8 @@ def test_the_batch_size_counts_examples_however_they_are_packed(seq_len: int | N
     first = quote(batch_size=16, seq_len=seq_len)
     assert 15 <= examples_in_first_step(first) <= 17
     assert not first.warnings
-    assert continue_from(first, Options()).spec.training.batch_size == first.spec.training.batch_size
-    assert 30 <= examples_in_first_step(continue_from(first, Options(batch_size=32))) <= 34
+    assert continue_from(first).spec.training.batch_size == first.spec.training.batch_size
+    assert 30 <= examples_in_first_step(continue_from(first, batch_size=32)) <= 34
 
 
 def test_a_short_job_says_which_share_of_the_data_it_reads() -> None:
@@ -55,7 +48,7 @@ def test_a_job_without_held_out_data_measures_nothing() -> None:
     first = quote(held_out=0, eval_sequences=5)
     spec = JobSpec.from_bytes(first.spec.to_bytes())
     assert (spec.training.eval_sequences, len(read_corpus(spec, first.data).train)) == (0, len(ROWS))
-    assert continue_from(first, Options()).spec.training.eval_sequences == 0
+    assert continue_from(first).spec.training.eval_sequences == 0
     with pytest.raises(ConfigError, match="held-out"):
         read_corpus(replace(spec, training=replace(spec.training, eval_sequences=1)), first.data)
 
@@ -64,13 +57,14 @@ def test_the_data_is_rebuilt_with_its_share_and_its_template_which_the_result_ke
     template = tmp_path / "t.jinja"
     template.write_text("{% for m in messages %}<{{ m.content }}{% endfor %}{{ '<' if add_generation_prompt }}")
     (tmp_path / "job.toml").write_text(f"held_out = 0.25\nchat_template = '{template}'")
-    options = read_options(tmp_path / "job.toml")
+    options = Options(**read_config(tmp_path / "job.toml", Options))
     rows = write_rows(tmp_path / "rows.jsonl", ROWS[:40])
     first = quote(rows=rows, held_out=options.held_out, chat_template=options.chat_template)
     assert first.data != quote(rows=rows, held_out=0.25).data
     text = template.read_text()
     template.unlink()
     assert rebuild_data(first.spec, first.source) == first.data
+    assert continue_from(continue_from(first), chat_template=str(template), held_out=0.25).data == first.data
     (tmp_path / "result").mkdir()
     write_tokenizer(tmp_path / "result", Path(tiny_model()), chat=True, chat_template=first.source.chat_template)
     assert load_tokenizer(tmp_path / "result").chat_template == text
@@ -78,9 +72,9 @@ def test_the_data_is_rebuilt_with_its_share_and_its_template_which_the_result_ke
 
 def test_a_continued_job_keeps_what_the_user_gave_but_not_the_defaults() -> None:
     given = quote(steps=400, eval_steps=7, num_audits=90, microbatch_size=2, num_verifiers=3, keep_history=True)
-    second = continue_from(continue_from(given, Options(eval_steps=9)), Options())
+    second = continue_from(continue_from(given, eval_steps=9))
     spec = second.spec
     assert (spec.training.eval_steps, spec.training.microbatch_size, spec.verification.num_audits) == (9, 2, 90)
     assert (len(second.terms.verifiers), spec.rounds.keep_history) == (3, True)
-    assert len(continue_from(given, Options(num_verifiers=1)).terms.verifiers) == 1
-    assert continue_from(quote(steps=400), Options(steps=20)).spec.training.eval_steps <= 10
+    assert len(continue_from(given, num_verifiers=1).terms.verifiers) == 1
+    assert continue_from(quote(steps=400), steps=20).spec.training.eval_steps <= 10

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import ALL_CONFIGS, write_model
-from tests.unit.submitter.support import PORTABLE, chat_rows, network, quote
+from tests.unit.submitter.support import PORTABLE, chat_rows, network, plan, quote
 
 ROWS = chat_rows(40)
 PAIRS = [{"prompt": row["prompt"], "chosen": row["completion"], "rejected": "No."} for row in ROWS]
@@ -67,10 +69,10 @@ def test_what_a_model_cannot_do_is_refused(tmp_path: Path, family: str, options:
 
 
 @pytest.mark.parametrize(
-    ("options", "way_out"),
+    ("make", "way_out"),
     [
-        ({"compute_class": "portable", "local": True}, "--compute-class native"),
-        ({"rules": network(classes=(PORTABLE,))}, "native class"),
+        (partial(plan, compute_class="portable"), "--compute-class native"),
+        (partial(quote, rules=network(classes=(PORTABLE,))), "native class"),
     ],
 )
 @pytest.mark.parametrize(("settings", "named"), [({"hidden_act": "mish"}, "mish"), ({"head_dim": 4098}, "wider")])
@@ -79,12 +81,12 @@ def test_a_model_outside_the_portable_class_is_refused_with_the_reason(
     monkeypatch: pytest.MonkeyPatch,
     settings: dict[str, Any],
     named: str,
-    options: dict[str, Any],
+    make: Callable[..., object],
     way_out: str,
 ) -> None:
     monkeypatch.setitem(ALL_CONFIGS, "qwen3", ALL_CONFIGS["qwen3"] | settings)
     with pytest.raises(ConfigError, match=f"{named}.*{way_out}"):
-        quote(write_base(tmp_path, "qwen3"), rows=ROWS, **options)
+        make(write_base(tmp_path, "qwen3"), rows=ROWS)
 
 
 def test_a_model_without_weights_is_not_advised_to_use_lora(tmp_path: Path) -> None:

@@ -11,16 +11,16 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
-from sentinel_market.train.config.spec import StartSection
+from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.planning.data import rebuild_data
+from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.utils.errors import ConfigError, UserError
 from tests.support.models import write_model
-from tests.unit.submitter.support import NETWORK, sparse_model, summary_text, write_rows
+from tests.unit.submitter.support import NETWORK, continue_from, sparse_model, summary_text, write_rows
 
 ROWS = [{"question": f"{number}+1=?", "answer": f"Add 1.\n#### {number + 1}"} for number in range(40)]
 
@@ -34,7 +34,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def quote(base: Path, data: Any = ROWS, **options: Any) -> Quote:
     defaults = {"objective": "grpo", "graders": ["number"], "max_tokens": 8}
-    return make_quote(str(base), data, Options(**defaults | options), rules=NETWORK)
+    return make_quote(prepare_run(str(base), data, Options(**defaults | options)), NETWORK)
 
 
 def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
@@ -74,8 +74,8 @@ def test_formats(base: Path, row: dict[str, Any], options: dict[str, Any], refer
 
 def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
     quoted = quote(base, [*ROWS, {"question": "Half?", "answer": r"\frac{1}{2}"}])
-    assert quoted.prepared is not None
-    ((location,),) = quoted.prepared.report.dropped.values()
+    assert quoted.report is not None
+    ((location,),) = quoted.report.dropped.values()
     assert "row 41" in location
 
 
@@ -83,7 +83,7 @@ def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
     ("options", "named"),
     [
         ({"graders": []}, "--grader"),
-        ({"objective": None}, "--objective grpo"),
+        ({"objective": "sft"}, "--objective grpo"),
         ({"graders": ["regex"]}, "'regex'"),
         ({"group_size": 1}, "group_size"),
         ({"batch_size": 12}, "12"),
@@ -122,13 +122,12 @@ def test_short_prompts_do_not_hide_the_cost_of_sampling_beside_a_long_one(base: 
 
 def test_a_continued_job_keeps_its_graders(base: Path, tmp_path: Path) -> None:
     first = quote(base, write_rows(tmp_path / "sums.jsonl", ROWS), group_size=4, temperature=0.7)
-    start = StartSection(checkpoint="a" * 64, steps=2, sequences=32)
-    data = rebuild_data(first.spec, first.source)
-    earlier = EarlierJob(spec=first.spec, source=first.source, data=data, start=start, blobs=())
-    second = quote_continuation(earlier, Options(metrics=["number"]), rules=NETWORK)
+    assert rebuild_data(first.spec, first.source) == first.data
+    second = continue_from(first, metrics=["number"])
     assert (second.spec.training.sampling, second.samples) == (first.spec.training.sampling, first.samples)
-    with pytest.raises(UserError, match="graders"):
-        quote_continuation(earlier, Options(graders=["exact"]), rules=NETWORK)
+    for name, value in (("graders", ["exact"]), ("max_tokens", 9), ("temperature", 1)):
+        with pytest.raises(UserError, match=f"{name} cannot become"):
+            continue_from(first, **{name: value})
 
 
 def sentencepiece_tokenizer(decoder: Any) -> PreTrainedTokenizerFast:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ import pytest
 
 from lab.bench.price_table import CONFIGS, make_job_request
 from lab.harness.machines import MACHINES
-from sentinel_market.protocol.costs.workload import Workload, working_seconds
+from sentinel_market.protocol.costs.workload import JobWorkload, working_seconds
 from sentinel_market.submitter import Quote
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -19,7 +18,7 @@ from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.submitter.quoting.rounds import plan_rounds
 from sentinel_market.train.config.spec import TrainingSection
-from sentinel_market.train.engine.memory import local_bytes, mapped_bytes, replay_bytes, stage_device_bytes
+from sentinel_market.train.engine.memory import stage_device_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
@@ -50,7 +49,7 @@ def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Pat
 def test_a_cpu_computes_in_fp32() -> None:
     quoted = quote()
     assert quoted.spec.training.precision == "fp32"
-    assert "ten times slower" in summary_text(quote(local=True, precision="bf16"))
+    assert "ten times slower" in summary_text(quote(precision="bf16"))
 
 
 @pytest.mark.parametrize(
@@ -109,17 +108,6 @@ def test_a_pipeline_sends_at_most_one_tensor_in_a_round_trip() -> None:
     assert workload.compute_seconds(100) < 100 * 2 < workload.step_seconds(100, 8)
 
 
-def test_a_local_quote_shows_private_memory_apart_from_the_base(models: dict[str, Path]) -> None:
-    quoted = quote(models["small"], local=True, steps=5)
-    pattern = r"([\d.]+) GB for the worker, and ([\d.]+) GB for the verifier\. They also share .* has ([\d.]+) GB"
-    (shown,) = re.findall(pattern, summary_text(quoted))
-    worker, verifier, base = (float(size) * 1e9 for size in shown)
-    assert 0 <= base - mapped_bytes(quoted.spec) < 1e8
-    assert 0 <= verifier + base - replay_bytes(quoted.spec) < 2e8
-    assert 0 <= worker + verifier + base - local_bytes(quoted.spec) < 3e8
-    assert quote(local=True).terms.opening_price == 10**15
-
-
 def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
     plan = plan_job(make_job_request("Llama-3.1-8B", batch_size=64))
     workload, training = plan.workload, replace(plan.spec.training, steps=5000)
@@ -130,13 +118,13 @@ def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
     assert workload.checkpoint_seconds() <= 0.1 * rounds.checkpoint_steps * step_seconds
 
 
-def plan_short_rows(num_rows: int, **changes: Any) -> tuple[Workload, TrainingSection]:
+def plan_short_rows(num_rows: int, **changes: Any) -> tuple[JobWorkload, TrainingSection]:
     """Plan 8B for rows of 128 tokens, on a GPU whose link is no limit."""
     request = make_job_request("Llama-3.1-8B", MACHINES["24gb"].model_copy(update={"uplink": 10**11}))
     workload = replace(plan_job(request).workload, mean_length=128, **changes)
     workload = replace(workload, microbatch_size=choose_microbatch_size(workload))
     shape = DataShape(sequences=num_rows, examples=num_rows, mean_length=128, held_out_sequences=0)
-    return workload, plan_training(workload, shape, Options(), pretrained=True)
+    return workload, plan_training(workload, shape, Options())
 
 
 def test_default_steps_keep_a_gpu_busy() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,17 +11,25 @@ import pytest
 from sentinel_market.protocol.costs.fees import planned_storage_bytes
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.workload import computing_share
-from sentinel_market.submitter import Options
-from sentinel_market.submitter.quoting.quote import EarlierJob, quote_continuation
-from sentinel_market.submitter.quoting.request import LOCAL_RULES
-from sentinel_market.train.config.spec import StartSection
+from sentinel_market.submitter.quoting.quote import quote_continuation
 from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
-from sentinel_market.train.engine.memory import local_bytes
+from sentinel_market.train.engine.memory import stage_bytes
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import UserError
 from sentinel_market.utils.text import format_gigabytes
-from tests.unit.submitter.support import NETWORK, ROWS, VERIFIERS, network, quote, sparse_model, summary_text
+from tests.unit.submitter.support import (
+    NETWORK,
+    ROWS,
+    VERIFIERS,
+    continue_from,
+    interrupt,
+    network,
+    plan,
+    quote,
+    sparse_model,
+    summary_text,
+)
 
 
 @pytest.fixture(scope="module")
@@ -31,8 +38,8 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("epochs", [3, 50])
-def test_local_defaults(epochs: int) -> None:
-    quoted = quote(local=True, epochs=epochs)
+def test_defaults(epochs: int) -> None:
+    quoted = quote(epochs=epochs, rules=network(uplink=10**10))
     training, data = quoted.spec.training, quoted.request.shape
     assert 0 <= training.steps * training.batch_size - epochs * data.sequences < training.batch_size
     assert 6 <= training.batch_size * data.examples / data.sequences <= 10
@@ -41,17 +48,17 @@ def test_local_defaults(epochs: int) -> None:
     assert held_out_passes >= 3
     assert held_out_passes * training.eval_sequences / 2 <= training.steps * training.batch_size / 10
     assert (training.bits, quoted.spec.verification.audit, quoted.spec.verification.num_audits) == (8, "sample", 20)
-    assert quoted.terms.opening_price == quoted.terms.highest_price
+    assert plan(epochs=epochs).spec.training == training
 
 
 def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
     long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
-    quoted = quote(local=True, rows=[*ROWS, *long_rows])
+    quoted = plan(rows=[*ROWS, *long_rows])
     corpus = read_corpus(quoted.spec, quoted.data)
     batches = [job_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
     tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
     assert quoted.spec.model.seq_len > 960 and tokens[10] < 300
-    assert quoted.spec.training.steps >= quote(local=True).spec.training.steps
+    assert quoted.spec.training.steps >= plan().spec.training.steps
 
 
 def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -> None:
@@ -67,7 +74,7 @@ def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -
 
 def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
     slow = quote(base, rules=network(fp32_flops=10**7))
-    assert slow.spec.training.batch_size == quote(base, local=True).spec.training.batch_size
+    assert slow.spec.training.batch_size == plan(base).spec.training.batch_size
     assert slow.workload.audit_seconds(slow.spec.training.batch_size) > 150
 
 
@@ -98,7 +105,7 @@ def test_the_summary_says_what_the_coordinator_stores(base: Path) -> None:
 
 def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Path, tmp_path: Path) -> None:
     quoted = quote(base, lora_rank=4)
-    spec = with_base_digest(quoted).checked()
+    spec = with_base_digest(quoted.spec, quoted.source).checked()
     assert (spec.model.name, spec.model.lora_alpha, quoted.source.model) == (base.name, 8, str(base))
     assert str(tmp_path.parent).encode() not in spec.to_bytes()
     require_base_model(spec.model)
@@ -115,36 +122,29 @@ def test_a_budget_lowers_the_highest_price_and_names_one_that_is_enough() -> Non
 
 
 def test_microbatches_shrink_until_the_job_fits_the_memory(base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    roomy = quote(base, local=True, batch_size=16).spec
-    monkeypatch.setattr("sentinel_market.train.planning.local.free_memory", lambda: local_bytes(roomy) - 1000)
-    tight = quote(base, local=True, batch_size=16).spec
+    roomy = plan(base, batch_size=16).spec
+    monkeypatch.setattr("sentinel_market.train.planning.local.free_memory", lambda: stage_bytes(roomy) - 1000)
+    tight = plan(base, batch_size=16).spec
     assert tight.training.microbatch_size == roomy.training.microbatch_size // 2
 
 
-def test_a_local_job_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_run_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.train.planning.local.free_memory", lambda: 0)
     quote()
     with pytest.raises(UserError, match=r"GB of free main memory.*--seq-len"):
-        quote(local=True)
+        plan()
 
 
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"epochs": float("nan")}, "epochs is nan"),
-        ({"map": {"prompt": "q"}}, "should be a valid string"),
-        ({"replicas": 0}, "replicas is 0"),
-        ({"budget": "5$"}, "is not an amount"),
         ({"budget": "0"}, "use --budget"),
         ({"method": "lora"}, "no weights to adapt"),
         ({"stages": 5}, "only 4 layers"),
         ({"seq_len": 5000}, "reads at most 1024"),
-        ({"beta1": 2}, "beta1 is 2"),
-        ({"verifiers": ["bob"]}, "is not an address"),
         ({"verifiers": VERIFIERS * 2}, "twice"),
         ({"verifiers": VERIFIERS, "threshold": 1}, "threshold is 1; the number of verifiers allows 2 to 3"),
         ({"verifiers": ["0x" + "0" * 40]}, "zero address"),
-        ({"learning_rate": 1e9}, "^learning_rate is [^;]*; it should be less than or equal to 10$"),
         ({"stake": "0.5"}, "stake is 0.5; .* 1 to"),
         ({"stake": "100"}, "stake is 100; .* the slot's pay"),
         ({"opening_price": "2", "highest_price": "1"}, "opening_price is 2"),
@@ -161,33 +161,34 @@ def test_the_tokenizer_of_another_model_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
-    first = quote(local=True, steps=40, batch_size=3, learning_rate=0.002, beta2=0.99, seed=5, bits=4)
-    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
-    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
-    second = quote_continuation(earlier, Options(), rules=NETWORK).spec
+    first = plan(steps=40, batch_size=3, learning_rate=0.002, beta2=0.99, seed=5, bits=4)
+    second = continue_from(first).spec
     assert (second.training.steps, second.training.bits, second.data) == (38, 4, first.spec.data)
     continued, whole = training_config(second), training_config(first.spec)
     assert list(map(continued.learning_rate_at, range(38))) == list(map(whole.learning_rate_at, range(2, 40)))
     corpus = read_corpus(second, first.data)
     expected, actual = job_batch(first.spec, corpus, 0, 7), job_batch(second, corpus, 0, 5)
     assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
-    assert "have no effect" in quote_continuation(earlier, Options(held_out="other.jsonl"), rules=NETWORK).notes[-1]
-    with pytest.raises(UserError, match="stages is 1 in the earlier job"):
-        quote_continuation(earlier, Options(stages=2), rules=NETWORK)
+    assert (second.training.beta2, continue_from(first, beta2=0.95).spec.training.beta2) == (0.99, 0.95)
+    assert continue_from(first, seed=5, lora_rank=16).spec == second
+    for name, value in (("stages", 2), ("seed", 0), ("held_out", "other.jsonl")):
+        with pytest.raises(UserError, match=f"{name} cannot become {value!r}"):
+            continue_from(first, **{name: value})
     with pytest.raises(UserError, match="--steps"):
-        quote_continuation(replace(earlier, start=replace(start, steps=40)), Options(), rules=NETWORK)
+        quote_continuation(interrupt(first, steps=40), {}, NETWORK)
 
 
 def test_a_continued_job_still_audits_every_step() -> None:
-    first = quote(local=True, steps=40, audit="all")
-    start = StartSection(checkpoint="a" * 64, steps=2, sequences=6)
-    earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
-    assert quote_continuation(earlier, Options(), rules=LOCAL_RULES).spec.verification.audit == "all"
-    assert quote_continuation(earlier, Options(audit="sample"), rules=LOCAL_RULES).spec.verification.audit == "sample"
+    first = quote(steps=40, audit="all")
+    assert continue_from(first).spec.verification.audit == "all"
+    assert continue_from(first, audit="sample").spec.verification.audit == "sample"
 
 
 def test_the_timeout_allows_for_the_download_of_a_checkpoint(base: Path) -> None:
     slow = quote(base, rules=network(uplink=10**6))
     download_seconds = 8 * slow.workload.checkpoint_bytes / downlink(slow.workload.worker)
     assert download_seconds > 10
-    assert slow.spec.rounds.timeout_seconds >= quote(base, local=True).spec.rounds.timeout_seconds + download_seconds
+    assert (
+        slow.spec.rounds.timeout_seconds
+        >= quote(base, rules=network(uplink=10**12)).spec.rounds.timeout_seconds + download_seconds
+    )

@@ -14,6 +14,7 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import EarlierJob, Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import NetworkRules
+from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
 from tests.support.localnet import UNIT
@@ -28,7 +29,7 @@ def verifier(number: int, cents: int = 10, **changes: Any) -> Listing:
 
 
 def quote(rules: NetworkRules, model: Path | None = None, **options: Any) -> Quote:
-    return make_quote(str(model or tiny_model()), chat_rows(40), Options(**options), rules=rules)
+    return make_quote(prepare_run(str(model or tiny_model()), chat_rows(40), Options(**options)), rules)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +66,7 @@ def test_a_continuation_avoids_an_absent_verifier_if_it_can() -> None:
         spec=first.spec, source=first.source, data=first.data, start=first.spec.start, blobs=(), absent=(gone.account,)
     )
     for listings, expected in (((gone, dearer), dearer), ((gone,), gone)):
-        continued = quote_continuation(earlier, Options(), rules=online_rules(WORKER, *listings))
+        continued = quote_continuation(earlier, {}, online_rules(WORKER, *listings))
         assert continued.terms.verifiers == (expected.account,)
 
 

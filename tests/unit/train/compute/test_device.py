@@ -15,6 +15,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.cli.roles import parse_role_options
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.protocol.job import is_slashable
 from sentinel_market.submitter import Options
 from sentinel_market.train.compute import classes
 from sentinel_market.train.compute.device import (
@@ -60,7 +61,7 @@ def test_a_gpu_is_an_untested_class_of_its_own_and_is_priced_as_a_gpu(
     device = choose_device()
     native = classes.identify_class(device)
     assert native.kind == kind and describe_untested(device)
-    assert not native.is_slashable([], test_token=True) and native.is_slashable([native.id], test_token=False)
+    assert not is_slashable(native, [], test_token=True) and is_slashable(native, [native.id], test_token=False)
     assert usual_hourly_price(free_device_memory(device) or 0) > usual_hourly_price(0)
 
 

@@ -8,13 +8,12 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.submitter import Client, Options, evaluate_result
-from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market import resume, tune
 from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.submitter.support import ROWS, quote, write_rows
+from tests.unit.submitter.support import ROWS, plan, write_rows
 
 
 @pytest.mark.parametrize(
@@ -27,13 +26,13 @@ from tests.unit.submitter.support import ROWS, quote, write_rows
 )
 def test_a_metric_that_cannot_be_measured_is_refused(options: dict[str, Any], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
-        quote(metrics=["number"], **options)
+        plan(metrics=["number"], **options)
 
 
 def test_an_unreadable_reference_answer_gets_a_warning_and_none_is_cut_off() -> None:
     long_answer = "Let me think. " * 9 + "It is 5."
     held_out = [{"prompt": "2 + 3?", "completion": long_answer}, {"prompt": "Stars?", "completion": "many"}]
-    quoted = quote(rows=ROWS, held_out=held_out, seq_len=32, metrics=["number"])
+    quoted = plan(rows=ROWS, held_out=held_out, seq_len=32, metrics=["number"])
     assert {sample.answer for sample in quoted.samples} == {long_answer, "many"}
     assert any("'many'" in warning for warning in quoted.warnings)
 
@@ -47,22 +46,12 @@ def test_a_metric_is_measured_before_and_after(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
     data = write_rows(tmp_path / "rows.jsonl", [{"prompt": str(number), "completion": "ok"} for number in range(100)])
     first, second = tmp_path / "first", tmp_path / "second"
-    with Client.local() as client:
-        quoted = client.quote(tiny_model(), data, Options(steps=20, metrics=["exact"], metric_examples=4))
-        number = client.tune(quoted)
-        list(client.follow(number))
-        client.result(number, first)
-        (metric,) = evaluate_result(quoted, first).metrics
+    (metric,) = tune(tiny_model(), data, out=first, steps=20, metrics=["exact"], metric_examples=4).record.metrics
 
-        assert (metric.examples, metric.before, metric.after, metric.majority) == (4, 0, 1, 1)
-        assert read_receipt(first).metrics == (metric,)
-        assert find_changes(first) == []
-        samples = [json.loads(line) for line in (first / "samples.jsonl").read_text().splitlines()]
-        assert [(sample["after"], sample["cut_off"]) for sample in samples] == [("ok", ["before"])] * 4
+    assert (metric.examples, metric.before, metric.after, metric.majority) == (4, 0, 1, 1)
+    assert find_changes(first) == []
+    samples = [json.loads(line) for line in (first / "samples.jsonl").read_text().splitlines()]
+    assert [(sample["after"], sample["cut_off"]) for sample in samples] == [("ok", ["before"])] * 4
 
-        quoted = client.quote_continuation(client.read_checkpoint(first), Options(steps=1, metrics=["exact", "json"]))
-        number = client.tune(quoted)
-        list(client.follow(number))
-        client.result(number, second)
-    with_reference, without_reference = evaluate_result(quoted, second).metrics
+    with_reference, without_reference = resume(first, out=second, steps=1, metrics=["exact", "json"]).record.metrics
     assert (with_reference.before, without_reference.majority) == (1, 0)

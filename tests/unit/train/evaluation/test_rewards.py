@@ -7,16 +7,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from sentinel_market.cli.job_output import ProgressPrinter
 
-from sentinel_market.cli.common import CommandContext
-from sentinel_market.submitter import JobProgress
-from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
+from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.evaluation.rewards import choose_group, warn_of_flat_rewards
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
+from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from tests.support.command_line import CommandLine
 from tests.support.models import write_model
 from tests.unit.submitter.support import chat_rows, write_rows
@@ -44,8 +43,8 @@ def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.Capture
     )
     assert (group.prompt, group.reference, group.best, group.flat_groups) == ("second?", "two", ("goodgood", 0.75), 1)
 
-    progress = JobProgress(steps=9, step=3, loss=0.25, held_out=((0, 0.875),), has_rewards=True, sample=group)
-    with ProgressPrinter(CommandContext()) as printer:
+    progress = TrainProgress(steps=9, step=3, loss=0.25, held_out=((0, 0.875),), has_rewards=True, sample=group)
+    with ProgressPrinter(Terminal()) as printer:
         printer.show(progress)
         printer.show(replace(progress, step=4))
     output = capsys.readouterr().out
@@ -69,5 +68,5 @@ def test_a_run_without_rewards_warns_and_writes_its_curve_and_samples(
     assert "4 of 4 groups" in output
     lines = Path("out/reward.csv").read_text().splitlines()
     assert (lines[0], lines[-1]) == ("step,training_reward,held_out_reward", "5,0.000000,0.000000")
-    assert {"reward.svg", "samples.jsonl"} <= read_receipt(Path("out")).files.keys()
+    assert {"reward.svg", "samples.jsonl"} <= read_record(Path("out")).files.keys()
     assert find_changes(Path("out")) == []

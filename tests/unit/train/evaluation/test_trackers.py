@@ -12,12 +12,11 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter import Client, Options
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
 from tests.support.command_line import CommandLine
-from tests.unit.submitter.support import chat_rows, write_rows
+from tests.unit.submitter.support import chat_rows, quote, write_rows
 
 
 @pytest.fixture
@@ -29,7 +28,7 @@ def spec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> JobSpec:
     paths = dict.fromkeys(("_name_or_path", "name_or_path", "cache_dir"), str(model))
     (model / "config.json").write_text(json.dumps(config | paths))
     data = write_rows(tmp_path / "private" / "customers.jsonl", chat_rows(40))
-    return Client.local().quote(model, str(data), Options(steps=4)).spec
+    return quote(model, rows=str(data), steps=4).spec
 
 
 def test_a_job_file_has_no_local_path(spec: JobSpec) -> None:

@@ -17,7 +17,7 @@ from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import Quote, make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.planning.prepare import with_base_digest
+from sentinel_market.train.planning.prepare import prepare_run, with_base_digest
 from tests.unit.submitter.support import network
 
 Edit = Callable[[Path], object]
@@ -108,11 +108,11 @@ def copy_model(source: Path, home: Path) -> Path:
 def quote_for(model: Path | str, home: Path) -> Quote:
     data = home / "data.jsonl"
     data.write_text("".join(json.dumps({"text": f"This is text {number}."}) + "\n" for number in range(40)))
-    return make_quote(str(model), str(data), Options(), rules=network())
+    return make_quote(prepare_run(str(model), str(data), Options()), network())
 
 
 def assert_same_logits(quote: Quote, folder: Path) -> None:
-    model, tokens = with_base_digest(quote).model, torch.arange(16)[None]
+    model, tokens = with_base_digest(quote.spec, quote.source).model, torch.arange(16)[None]
     stage = StageModel(model)
     stage.load_weights(stage.initial_weights(0))
     expected = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)(tokens).logits

@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from sentinel_market.submitter import Client, Options
+from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.model import StageModel
@@ -21,6 +21,7 @@ from sentinel_market.train.models.quantization import NF4_VALUES, dequantize, qu
 from sentinel_market.train.models.quantized_base import load_decoded
 from sentinel_market.train.models.quantized_files import NF4_STATE_SUFFIX, get_quantized_parameters
 from sentinel_market.train.models.store import find_catalog
+from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import load_test_model
 from tests.support.quantized import load_with_bitsandbytes, write_mxfp4_model, write_wide_model
@@ -145,7 +146,7 @@ def test_the_quote_takes_the_format_from_the_option_or_the_files(
     def quantization_of(folder: Path, **options: str) -> str:
         byte_tokenizer().save_pretrained(folder := shutil.copytree(folder, tmp_path / "copy"))
         try:
-            return Client.local().quote(folder, chat_rows(20), Options(**options)).spec.model.quantization
+            return prepare_run(str(folder), chat_rows(20), TrainOptions(**options)).request.model.quantization
         finally:
             shutil.rmtree(folder)
 

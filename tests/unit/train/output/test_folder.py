@@ -16,8 +16,6 @@ from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
 from sentinel_market.cli.main import cli
-from sentinel_market.protocol.market import GAP, Domain, LeaseId, RoundRecord, Work
-from sentinel_market.submitter.receipt import RECEIPT_FILE, FileFingerprint, ResultReceipt, UpdateSigner, read_receipt
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection, StartSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -28,10 +26,17 @@ from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output import weights
-from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_start, start_after, write_blob
+from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_checkpoint_blobs, write_blob
 from sentinel_market.train.output.folder import add_evaluation, find_base, staging_folder, write_model, write_tokenizer
 from sentinel_market.train.output.merge import merge_result
-from sentinel_market.train.output.record import RunSources, list_result_files
+from sentinel_market.train.output.record import (
+    RECORD_FILE,
+    RunRecord,
+    RunSources,
+    digest_file,
+    list_result_files,
+    read_record,
+)
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
@@ -39,8 +44,6 @@ from tests.support import models
 from tests.support.models import ALL_CONFIGS, CONFIGS, IMAGE_ENCODERS, load_test_model, make_job_spec
 from tests.support.quantized import make_quantized_model
 
-JOB, ADDRESS = "1b" * 32, "0x" + "11" * 20
-WORKERS = (LeaseId(0, 1), LeaseId(1, 1))
 KINDS = {
     "adapter": ("llama-3.2", "lora", False),
     "merged": ("qwen2.5", "lora", True),
@@ -72,19 +75,19 @@ class SampleResult:
     """A result of two stages whose weights are random. No network has made it."""
 
     folder: Path
-    receipt: ResultReceipt
+    record: RunRecord
     blobs: list[bytes]
     stages: list[StageModel]
     weights: list[torch.Tensor]
 
     def write(self, folder: Path, *, merge: bool = False, base: Path | None = None) -> None:
-        model, base_folder = find_base(self.receipt.model, base)
-        changed = {"merged": merge, "source": replace(self.receipt.source, model=model.name)}
+        model, base_folder = find_base(self.record.model, base)
+        changed = {"merged": merge, "source": replace(self.record.source, model=model.name)}
         with staging_folder(folder) as staging:
             for blob in self.blobs:
                 write_blob(staging, blob)
             write_tokenizer(staging, base_folder, chat=True)
-            write_model(staging, self.receipt.model_copy(update=changed), weights.trained_tensors(model, self.weights))
+            write_model(staging, self.record.model_copy(update=changed), weights.trained_tensors(model, self.weights))
 
     def logits(self, tokens: torch.Tensor) -> torch.Tensor:
         first, last = self.stages
@@ -104,28 +107,15 @@ def make_result(home: Path, family: str, method: str, merge: bool, *, quantized:
         stage.load_weights(checkpoint.weights.add_(0.03 * torch.randn(stage.size) * ~stage.padding_mask))
     blobs = [checkpoint.to_bytes() for checkpoint in checkpoints]
     blobs.append(CheckpointManifest(stages=tuple(map(digest_blob, blobs))).to_bytes())
-    record = RoundRecord(
-        job=JOB,
-        parent=JOB,
-        work=tuple(Work(**vars(worker), steps=50, newest_update=JOB) for worker in WORKERS),
-        checkpoint=digest_blob(blobs[-1]),
-        roster=(GAP, GAP),
-        cursors=(50,),
-        dropped=(),
-        last=True,
-    )
-    receipt = ResultReceipt(
-        job_id=JOB,
-        job_number=1,
-        domain=Domain(chain_id=1, market=ADDRESS, court=ADDRESS),
-        spec=make_job_spec(model, stages=2),
+    spec = make_job_spec(model, stages=2).train_spec
+    record = RunRecord(
+        spec=spec,
         source=RunSources(model=str(home / "base"), chat=True, system="Be\nbrief"),
-        verifiers=(ADDRESS,),
-        records=(record,),
-        signers=tuple(UpdateSigner(worker=worker, account=f"0x{worker.slot:040}", key=ADDRESS) for worker in WORKERS),
+        end=spec.checkpoint_after([50], digest_blob(blobs[-1])),
+        provenance={"trained by": "a test"},
         last_loss=1.25,
     )
-    sample = SampleResult(home / "result", receipt, blobs, stages, [checkpoint.weights for checkpoint in checkpoints])
+    sample = SampleResult(home / "result", record, blobs, stages, [checkpoint.weights for checkpoint in checkpoints])
     with pytest.MonkeyPatch.context() as patch:
         if family == "gemma-3":
             patch.setattr(weights, "SHARD_BYTES", 50_000)
@@ -150,9 +140,9 @@ def flip(path: Path, *places: int) -> None:
     path.write_bytes(data)
 
 
-def forge_receipt(folder: Path, **changed: Any) -> None:
-    files = {name: FileFingerprint.from_path(path) for name, path in list_result_files(folder).items()}
-    (folder / RECEIPT_FILE).write_bytes(read_receipt(folder).model_copy(update={"files": files, **changed}).to_bytes())
+def forge_record(folder: Path, **changed: Any) -> None:
+    files = {name: digest_file(path) for name, path in list_result_files(folder).items()}
+    (folder / RECORD_FILE).write_bytes(read_record(folder).model_copy(update={"files": files, **changed}).to_bytes())
 
 
 def test_it_loads_without_this_package_as_its_card_says(results: dict[str, SampleResult], tmp_path: Path) -> None:
@@ -181,7 +171,7 @@ def test_a_batch_answers_as_single_prompts_do(results: dict[str, SampleResult], 
     assert byte_tokenizer().decode(prompts[0]) == "<|system|>Be\nbrief<|end|><|user|>a<|end|><|assistant|>"
     answers = after.answers(prompts, 8)
     assert answers == [after.answers([prompt], 8)[0] for prompt in prompts]
-    spec = results[kind].receipt.spec
+    spec = results[kind].record.spec
     untrained = make_initial_weights(spec.model, 0, 1, spec.seed)
     assert answers != TextGenerator(spec.model, byte_tokenizer(), untrained, source=after.source).answers(prompts, 8)
     with pytest.raises(ConfigError, match="has 128 tokens; give one of 1 to 127"):
@@ -193,33 +183,25 @@ def test_an_unchanged_result_has_no_changes(results: dict[str, SampleResult]) ->
     assert (results["gemma"].folder / weights.INDEX_FILE).is_file()
     assert len({path.stat().st_mode for path in list_result_files(results["merged"].folder).values()}) == 1
     card = (results["adapter"].folder / "README.md").read_text()
-    assert "| 50 of 600 |" in card and "| 1.2500 |" in card and "0001 | 50.0 %" in card
+    assert "| 50 of 600 |" in card and "| 1.2500 |" in card and "| trained by | a test |" in card
 
 
-def test_a_changed_byte_is_named_in_each_file(folder: Path) -> None:
+def test_a_changed_byte_is_found_in_each_file(folder: Path) -> None:
     for name, path in list_result_files(folder).items():
-        for place in (0, 20, path.stat().st_size - 1):
-            flip(path, place)
-            assert [change.partition(",")[0] for change in find_changes(folder)] == [
-                f"{name}: byte {place} was changed"
-            ]
-            flip(path, place)
-    flip(folder / weights.ADAPTER_FILE, -1)
-    assert find_changes(folder)[0].endswith(", in base_model.model.model.layers.3.self_attn.v_proj.lora_B.weight")
-    flip(folder / weights.ADAPTER_FILE, -3)
-    assert "several of the bytes 0 to" in find_changes(folder)[0]
+        flip(path, -1)
+        assert find_changes(folder) == [f"{name} was changed"]
+        flip(path, -1)
 
 
 def test_other_changes_of_files_are_named(folder: Path) -> None:
     (folder / "README.md").rename(folder / "run.py")
-    size = (folder / "tokenizer.json").stat().st_size
     (folder / "tokenizer.json").write_text("{}")
-    (folder / RECEIPT_FILE).write_text((folder / RECEIPT_FILE).read_text().replace("1.25", "0.25"))
+    (folder / RECORD_FILE).write_text((folder / RECORD_FILE).read_text().replace("1.25", "0.25"))
     assert find_changes(folder) == [
-        "receipt.json was changed",
+        "run.json was changed",
         "run.py was added",
         "README.md is missing",
-        f"tokenizer.json: it has 2 bytes, not {size}",
+        "tokenizer.json was changed",
     ]
 
 
@@ -233,45 +215,44 @@ def test_other_changes_of_files_are_named(folder: Path) -> None:
         ("merged", "model.layers.0.mlp.up_proj.weight", "up_proj.weight does not follow"),
     ],
 )
-def test_a_forged_receipt_hides_no_weight(
+def test_a_forged_record_hides_no_weight(
     results: dict[str, SampleResult], tmp_path: Path, kind: str, tensor: str, sentence: str
 ) -> None:
     folder = shutil.copytree(results[kind].folder, tmp_path / "copy")
     (source,) = results[kind].folder.glob("*.safetensors")
     tensors = load_file(source)
     save_file({**tensors, tensor: tensors.get(tensor, torch.ones(1)) + 1e-6}, folder / source.name)
-    forge_receipt(folder)
+    forge_record(folder)
     (change,) = find_changes(folder)
     assert sentence in change
 
 
-def test_a_forged_receipt_hides_no_setting_file_or_record(folder: Path) -> None:
+def test_a_forged_record_hides_no_setting_or_file(folder: Path) -> None:
     path = folder / weights.ADAPTER_CONFIG_FILE
     weights.write_json(path, {**json.loads(path.read_text()), "use_rslora": True})
     (folder / "config.json").write_text("{}")
-    (record,) = read_receipt(folder).records
-    forge_receipt(folder, records=(record, record))
+    forge_record(folder)
     assert find_changes(folder) == [
-        "record 2 does not follow the record before it",
-        "adapter_config.json: use_rslora is not as the job has it",
+        "adapter_config.json: use_rslora is not as the run has it",
         "config.json was added",
     ]
 
 
-def test_a_forged_receipt_hides_no_other_optimizer_state(folder: Path, results: dict[str, SampleResult]) -> None:
+def test_a_forged_record_hides_no_other_optimizer_state(folder: Path, results: dict[str, SampleResult]) -> None:
     flip(folder / BLOBS_FOLDER / digest_blob(results["adapter"].blobs[0]), 1000)
-    forge_receipt(folder)
+    forge_record(folder)
     assert "is damaged" in find_changes(folder)[0]
     with pytest.raises(ConfigError, match="is damaged"):
-        read_start(folder)
+        read_checkpoint_blobs(folder, results["adapter"].record.spec, read_record(folder).checkpoint)
 
 
-def test_a_job_continues_behind_the_replica_that_has_read_furthest(results: dict[str, SampleResult]) -> None:
+def test_a_run_continues_behind_the_replica_that_has_read_furthest(results: dict[str, SampleResult]) -> None:
     sample = results["merged"]
-    start, blobs = read_start(sample.folder, best=True)
+    start = read_record(sample.folder).end
+    blobs = read_checkpoint_blobs(sample.folder, sample.record.spec, start.checkpoint)
     assert (start, blobs) == (StartSection(checkpoint=digest_blob(blobs[-1]), steps=50, sequences=400), sample.blobs)
-    spec = replace(make_job_spec(sample.receipt.model, replicas=2), start=start)
-    again = start_after(spec, replace(sample.receipt.records[0], cursors=(3, 5)))
+    spec = replace(make_job_spec(sample.record.model, replicas=2), start=start)
+    again = spec.checkpoint_after((3, 5), start.checkpoint)
     assert (again.steps, again.sequences) == (58, 400 + 10 * 8)
 
 
@@ -299,10 +280,10 @@ def test_a_folder_that_the_job_names_must_hold_its_model(results: dict[str, Samp
         (tmp_path / "changed", "have the digest"),
         (results["merged"].folder.with_name("base"), "config.json"),
     ):
-        foreign = sample.receipt.model_copy(update={"source": RunSources(model=str(named))})
+        foreign = sample.record.model_copy(update={"source": RunSources(model=str(named))})
         with pytest.raises(ConfigError, match=sentence):
-            replace(sample, receipt=foreign).write(tmp_path / "out")
-    replace(sample, receipt=foreign).write(tmp_path / "out", base=base)
+            replace(sample, record=foreign).write(tmp_path / "out")
+    replace(sample, record=foreign).write(tmp_path / "out", base=base)
     assert json.loads((tmp_path / "out" / weights.ADAPTER_CONFIG_FILE).read_text())["base_model_name_or_path"] == str(
         base
     )
@@ -318,15 +299,15 @@ def test_the_commands(folder: Path, tmp_path: Path) -> None:
 
     generator = TextGenerator.from_result(folder)
     assert "sentinel model add" in run("generate", folder, "hi", code=2)
-    assert read_receipt(folder).model.digest[:16] in run("model", "add", generator.source.model)
+    assert read_record(folder).model.digest[:16] in run("model", "add", generator.source.model)
     answer = json.loads(run("generate", folder, "hi", "--max-tokens", 5, "--json"))["answer"]
     assert [answer] == generator.answers([generator.prompt("hi")], 5)
-    assert "NOT CHECKED: that a chain has this job" in run("model", "verify", folder)
-    assert "--with-updates" in run("model", "verify", folder, "--replay", code=2)
+    assert "NOT CHECKED: how they were trained" in run("model", "verify", folder)
+    assert "keeps no updates" in run("model", "verify", folder, "--replay", code=2)
     run("model", "verify", folder, "--chain", code=6)
     flip(folder / "README.md", 7)
-    assert "README.md: byte 7 was changed" in run("model", "verify", folder, code=6)
-    assert "has no receipt.json" in run("generate", tmp_path, "hi", code=2)
+    assert "README.md was changed" in run("model", "verify", folder, code=6)
+    assert "has no run.json" in run("generate", tmp_path, "hi", code=2)
 
 
 @pytest.mark.parametrize(
@@ -381,7 +362,7 @@ def test_a_later_merge_gives_the_files_of_an_immediate_merge(
     results[kind].write(tmp_path / "immediate", merge=True)
     output = CliRunner().invoke(cli, ["model", "merge", str(results[kind].folder), str(tmp_path / "later")])
     assert output.exit_code == 0, output.output
-    assert read_receipt(tmp_path / "later").files == read_receipt(tmp_path / "immediate").files
+    assert read_record(tmp_path / "later").files == read_record(tmp_path / "immediate").files
     assert find_changes(tmp_path / "later") == find_changes(results[kind].folder) == []
 
 
@@ -401,11 +382,11 @@ def test_a_merge_refuses_what_is_no_unchanged_adapter(
 ) -> None:
     out = tmp_path / "out"
     flip(folder / weights.ADAPTER_FILE, -1)
-    forge_receipt(folder)
+    forge_record(folder)
     for source, target, sentence in (
         (results["merged"].folder, out, "merged"),
         (results["full"].folder, out, "has no adapter"),
-        (results["full"].folder.with_name("base"), out, "has no receipt.json"),
+        (results["full"].folder.with_name("base"), out, "has no run.json"),
         (folder, out, "sentinel model verify"),
         (folder, folder / "inside", "would change the result"),
         (results["adapter"].folder, folder, "exists"),
@@ -415,11 +396,11 @@ def test_a_merge_refuses_what_is_no_unchanged_adapter(
     assert not out.exists()
 
 
-def test_a_forged_receipt_hides_no_other_base(folder: Path) -> None:
+def test_a_forged_record_hides_no_other_base(folder: Path) -> None:
     path = folder / weights.ADAPTER_CONFIG_FILE
     weights.write_json(path, {**json.loads(path.read_text()), "base_model_name_or_path": "evil/model"})
-    forge_receipt(folder)
-    assert find_changes(folder) == ["adapter_config.json: base_model_name_or_path is not as the job has it"]
+    forge_record(folder)
+    assert find_changes(folder) == ["adapter_config.json: base_model_name_or_path is not as the run has it"]
 
 
 def test_a_full_disk_during_the_evaluation_leaves_the_result_whole(

@@ -20,9 +20,9 @@ from huggingface_hub.utils._http import default_client_factory
 from transformers import AutoModelForCausalLM
 
 from sentinel_market.cli.main import cli
-from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
-from tests.unit.train.output.test_folder import SampleResult, forge_receipt, make_result
+from tests.unit.train.output.test_folder import SampleResult, forge_record, make_result
 
 NAME, TOKEN, COMMIT = "sam/tuned", "hf_stand_in", "c" * 40
 
@@ -103,8 +103,8 @@ def test_an_adapter_needs_a_base_on_the_hub(hub: Hub, merged: SampleResult, tmp_
     assert "model merge" in push(tmp_path).output
     assert not hub.settings
 
-    spec = read_receipt(tmp_path).spec
-    forge_receipt(tmp_path, spec=replace(spec, model=replace(spec.model, name="some/base", revision=COMMIT)))
+    spec = read_record(tmp_path).spec
+    forge_record(tmp_path, spec=replace(spec, model=replace(spec.model, name="some/base", revision=COMMIT)))
     assert push(tmp_path, "--public").exit_code == 0
     assert hub.settings["visibility"] == "public"
     assert hub.files[ADAPTER_FILE] == (tmp_path / ADAPTER_FILE).read_bytes()

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 
 from sentinel_market.cli.main import cli
-from sentinel_market.submitter import Options
-from sentinel_market.train.config.spec import TrainingSection
 
 ROWS = [{"question": f"q{number}", "answer": "a", "label": number, "id\x1b[2J": 1} for number in range(20)]
 MAPS = ("--map", "prompt=question,completion=answer", "--map", "ignore=label")
@@ -34,7 +31,8 @@ def test_it_stops_after_the_quote_without_an_error(arguments: tuple[str, ...], a
     assert result.exit_code == 0, result.output
     assert "Columns not used: id\\x1b[2J, label." in result.output and "learns a<|end|>" in result.output
     assert ("Start?" in result.output) == (not arguments)
-    assert result.output.endswith("Nothing was started and nothing was paid.\n")
+    assert result.output.endswith("Nothing was started.\n")
+    assert not [word for word in ("class", "paid", "verifier", "job") if word in result.output]
     assert [path.name for path in Path().iterdir()] == ["rows.json"]
 
 
@@ -43,7 +41,8 @@ def test_it_stops_after_the_quote_without_an_error(arguments: tuple[str, ...], a
     [
         ((), "add --yes"),
         (("--out", "rows.json"), "exists"),
-        (("--verifier", "0x" + "1" * 40), "sentinel network up"),
+        (("--budget", "5"), "budget is not an option of this run"),
+        (("--weight-decay", "11"), "weight_decay is 11.0; it must be a number from 0 to 10"),
         (("--device", "nowhere"), "use --device cpu"),
         (("--compute-class", "ffff"), "use --compute-class native or portable"),
         (("--config", "missing.toml"), "cannot read missing.toml"),
@@ -56,13 +55,13 @@ def test_a_mistake_gets_a_sentence(arguments: tuple[str, ...], sentence: str) ->
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_flags_override_the_config_file(encoding: str) -> None:
-    settings = "steps = 30\nbits = 2\nweight_decay = 0\neval_steps = 2\nbudget = 0.5\nseed = 7\n"
+    settings = "steps = 30\nbits = 2\nweight_decay = 0\neval_steps = 2\nseed = 7\n"
     Path("job.toml").write_text(settings, encoding=encoding, newline="\r\n")
     quote = json.loads(tune("--config", "job.toml", "--bits", "4", "--batch-size", "3", "--dry-run", "--json").stdout)
-    job = quote["job"]
+    job = quote["spec"]
     assert [job["training"][name] for name in ("steps", "bits", "batch_size", "weight_decay")] == [30, 4, 3, 0]
     assert (job["training"]["eval_steps"], job["seed"]) == (2, 7)
-    assert quote["started"] is False and quote["cost"] == quote["budget"] == "0"
+    assert quote["started"] is False
     assert quote["data"]["example"][-1] == {"text": "a<|end|>", "learned": True}
 
 
@@ -70,7 +69,7 @@ def test_flags_override_the_config_file(encoding: str) -> None:
     ("content", "sentence"),
     [
         (b"dpo_beta = 0.2", "dpo_beta"),
-        (b"learning-rat = 1", "unknown setting learning-rat; did you mean learning_rate?"),
+        (b"learning-rat = 1", "no option learning-rat; did you mean learning_rate?"),
         (b"[training]\nsteps = 1", "without tables"),
         (b'steps = "many"', "in job.toml, steps is 'many'"),
         (b"steps = true", "steps is True"),
@@ -84,8 +83,10 @@ def test_a_wrong_config_file_is_explained(content: bytes, sentence: str) -> None
     assert result.exit_code == 2 and sentence in result.output
 
 
-def test_every_training_setting_is_an_option() -> None:
-    assert {field.name for field in fields(TrainingSection)} - {"sampling"} <= {field.name for field in fields(Options)}
+def test_a_bad_option_is_refused_before_the_model_is_looked_for() -> None:
+    for flags in (("--beta1", "1"), ("--held-out", "2"), ("--device", "nowhere"), ("--out", "rows.json")):
+        result = CliRunner().invoke(cli, ["tune", "./no-such-model", "no-such-data", *flags])
+        assert result.exit_code == 2 and flags[1] in result.output and "no-such" not in result.output
 
 
 def test_the_result_is_printed_before_metrics_that_do_not_fit_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,14 +12,12 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.submitter.quoting.quote import make_quote
-from sentinel_market.submitter.quoting.request import LOCAL_RULES
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, require_valid_reference
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.output.store import JobStore
+from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
 from sentinel_market.train.planning.adapter import inherit_options, list_warnings
 from sentinel_market.train.planning.data import rebuild_data
@@ -27,14 +25,14 @@ from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import write_model, write_peft_adapter
-from tests.unit.submitter.support import NETWORK, chat_rows, write_rows
+from tests.unit.submitter import support
+from tests.unit.submitter.support import chat_rows, write_rows
 from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
 from tests.unit.train.models.test_hub import COMMIT, Hub
 from tests.unit.train.models.test_hub import hub as hub  # noqa: PLC0414
-from tests.unit.train.output.test_folder import forge_receipt, make_result
+from tests.unit.train.output.test_folder import forge_record, make_result
 
 TOKENS = torch.arange(16)[None]
-WORKERS = [listing.account for listing in NETWORK.online.workers]
 
 
 def write_base(folder: Path, family: str = "qwen3") -> Path:
@@ -48,15 +46,12 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def quote(base: Path, adapter: Path | str, data: Any = None, **options: Any) -> Quote:
-    settings = Options(adapter=str(adapter), **options)
-    if "stages" in options:
-        return make_quote(str(base), chat_rows(40), replace(settings, allowed_workers=WORKERS), rules=NETWORK)
-    return make_quote(str(base), data or chat_rows(40), settings, rules=LOCAL_RULES)
+    return support.quote(base, rows=data or chat_rows(40), adapter=str(adapter), **options)
 
 
 def first_logits(quoted: Quote) -> torch.Tensor:
     """Return the logits of the checkpoint from which a job starts."""
-    spec = with_base_digest(quoted).checked()
+    spec = with_base_digest(quoted.spec, quoted.source).checked()
     *blobs, manifest = quoted.start_blobs
     assert (spec.start.checkpoint, spec.start.steps) == (digest_blob(manifest), 0)
     assert CheckpointManifest.for_stages(manifest, spec.parallelism.stages).stages == tuple(map(digest_blob, blobs))
@@ -95,17 +90,17 @@ def test_the_first_checkpoint_computes_what_peft_does(
 def test_a_result_continues_on_the_base_that_it_had(tmp_path: Path, merge: bool, quantized: str) -> None:
     result = make_result(tmp_path, "llama-3.2", "lora", merge, quantized=quantized)
     template = "{% for message in messages %}{{ message.content }}<|end|>{% endfor %}"
-    forge_receipt(result.folder, source=replace(result.receipt.source, chat_template=template))
+    forge_record(result.folder, source=replace(result.record.source, chat_template=template))
     quoted = quote(tmp_path / "base", result.folder)
     assert quoted.source.chat_template == template
-    assert quoted.spec.model.quantization == result.receipt.spec.model.quantization
+    assert quoted.spec.model.quantization == result.record.spec.model.quantization
     assert torch.equal(first_logits(quoted), result.logits(TOKENS)[0])
 
 
 def test_an_adapter_of_the_hub_is_named_by_its_commit(base: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     write_peft_adapter(hub.folder, base)
     with monkeypatch.context() as patch, pytest.raises(ConfigError, match=ADAPTER_FILE):
-        patch.setattr("sentinel_market.train.output.adapter.DEFAULT_MAX_BLOB_BYTES", 5000)
+        patch.setattr("sentinel_market.train.output.adapter._MAX_DOWNLOAD_BYTES", 5000)
         quote(base, "some/adapter")
     quoted = quote(base, "some/adapter@main")
     assert quoted.source.adapter == f"some/adapter@{COMMIT}"
@@ -191,10 +186,10 @@ def test_mistakes_are_named(base: Path, tmp_path: Path) -> None:
 
 def test_only_an_own_job_chooses_the_revision_and_a_digest_tells_other_weights(base: Path, tmp_path: Path) -> None:
     write_peft_adapter(tmp_path / "adapter", base)
-    quoted, store = quote(base, tmp_path / "adapter"), JobStore(tmp_path / "jobs")
+    quoted, store = quote(base, tmp_path / "adapter"), RunStore(tmp_path / "jobs")
     assert quoted.adapter is not None
     model = replace(quoted.spec.model, name="some/base", revision=COMMIT, digest="d" * 64)
-    spec = replace(quoted.spec, model=model)
+    spec = replace(quoted.spec.train_spec, model=model)
     config = quoted.adapter.config.model_copy(update={"base_model_name_or_path": model.name, "revision": "refs/pr/7"})
     adapter = replace(quoted.adapter, config=config, spec=spec)
 
@@ -202,7 +197,7 @@ def test_only_an_own_job_chooses_the_revision_and_a_digest_tells_other_weights(b
     (warning,) = list_warnings(adapter, model, Options(), untrained_tokens=())
     assert "refs/pr/7" in warning
 
-    store.save(spec, quoted.source, quoted.data, fingerprint=quoted.fingerprint)
+    store.save(spec, quoted.source, quoted.data)
     options = inherit_options(Options(), adapter, model.name, store)
     assert options.revision == COMMIT
     assert not list_warnings(adapter, replace(model, name="a/mirror"), options, untrained_tokens=())

@@ -1,6 +1,6 @@
 """`tune` and `generate` with models of true size, on the simulated device without values.
 
-They stay within the memory that the quote states. `pytest -m "" -s` on this file prints the figures of every case.
+They stay within the memory that the plan states. `pytest -m "" -s` on this file prints the figures of every case.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import torch
 
 from lab.bench.price_table import CONFIGS
 from lab.harness.machines import MACHINES
-from sentinel_market.protocol.costs.hardware import JobMachines
 from sentinel_market.train.compute.device import free_device_memory
+from sentinel_market.train.config.hardware import Hardware
 from tests.support.command_line import CommandLine
 from tests.support.simulated_cuda import Gpu, call_on_gpu
 from tests.support.simulated_cuda.state import CONTEXT_BYTES
@@ -44,7 +44,7 @@ class Outcome:
 
     @property
     def quoted(self) -> list[float]:
-        """The GB on the GPU that the quote states for training, and for the answers if there are any."""
+        """The GB on the GPU that the plan states for training, and for the answers if there are any."""
         return [float(number) for number in re.findall(r"([\d.]+) GB on its GPU", self.text)]
 
 
@@ -52,14 +52,13 @@ class Outcome:
 def _as_rtx_4090() -> Iterator[None]:
     """Give this machine the speed and the main memory of a typical one. The GPU's memory stays the simulated one."""
 
-    def local_machines(device: str, *_args: object, **_kwargs: object) -> JobMachines:
-        machine = MACHINES["24gb"].model_copy(update={"gpu_bytes": free_device_memory(device), "uplink": 10**12})
-        return JobMachines(local=True, worker=machine, verifier=machine)
+    def measure_hardware(device: str, **_: object) -> Hardware:
+        return MACHINES["24gb"].model_copy(update={"gpu_bytes": free_device_memory(device)})
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sentinel_market.submitter.quoting.planner.local_machines", local_machines)
-        patch.setattr("sentinel_market.submitter.quoting.planner.measure_disk_speed", lambda: 1)
-        patch.setattr("sentinel_market.node.rank.free_memory", lambda: MACHINES["24gb"].host_bytes)
+        patch.setattr("sentinel_market.train.planning.local.measure_hardware", measure_hardware)
+        patch.setattr("sentinel_market.train.planning.local.measure_disk_speed", lambda: MACHINES["24gb"].disk_speed)
+        patch.setattr("sentinel_market.train.engine.placement.free_memory", lambda: MACHINES["24gb"].host_bytes)
         yield
 
 
