@@ -9,7 +9,7 @@ from sentinel_market.utils.text import format_duration
 
 
 def spent(job: Job, fee_bps: int) -> int:
-    """Return what a job has cost so far: the pay, the start fees, and the coordinator's fees."""
+    """Return a job's cost so far: the pay, the start fees, and the coordinator's fees."""
     storage_fee = job.terms.storage_fee if job.is_accepted else 0
     return job.paid + coordinator_fee(job.paid, fee_bps) + storage_fee
 
@@ -25,7 +25,7 @@ def burnt_deposits(terms: Terms, leases: Iterable[Lease]) -> dict[LeaseId, int]:
 
 
 def describe_refund(job: Job) -> str:
-    """Return what has become of the budget of a closed job, or when and how it returns."""
+    """Describe the refund of a closed job, or when and how it is due."""
     if job.refunded:
         return f"Job {job.number} is over, and the rest of its budget has returned."
     when = "now" if job.has_ended else f"after its last record, or in {format_duration(job.ends_at - job.time)}"

@@ -241,7 +241,7 @@ class Client:
         return EarlierJob(spec=spec, source=source, data=data, start=start, blobs=blobs, job=job, absent=absent)
 
     def request_funds(self, quote: Quote) -> None:
-        """Make sure that the identity has the budget and gas. On a test network, the faucet gives what is missing.
+        """Make sure that the identity has the budget and gas. On a test network, the faucet tops them up.
 
         Args:
             quote: The job to pay for.

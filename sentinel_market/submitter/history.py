@@ -122,7 +122,7 @@ class JobHistory:
         self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
 
     def refresh(self) -> None:
-        """Read what is new. The chain is read even if the coordinator is away.
+        """Read the new records and messages. The chain is read even if the coordinator is away.
 
         Raises:
             ChainUnavailableError, CoordinatorUnavailableError: Nothing is lost, and a later call goes on from there.
@@ -208,7 +208,7 @@ class JobHistory:
 
     @property
     def failure(self) -> str:
-        """Why the verifiers ended the job early, or "". In a vote, this follows the reasons for dropping workers."""
+        """The verifiers' reason for ending the job early, or "". In a vote, it follows those for dropping workers."""
         if not self.rounds:
             return ""
         record = self.rounds[-1].record
@@ -231,7 +231,7 @@ class JobHistory:
         return find_unaudited(self.rounds[:record], audited, failed)
 
     def drop_reason(self, worker: LeaseId) -> str | None:
-        """Return why a record dropped a lease: "" if no vote says so, and None if it was not dropped."""
+        """Return the reason for dropping a lease: "" if no vote says so, and None if it was not dropped."""
         for round_ in self.rounds:
             if worker in round_.record.dropped:
                 return self._vote_reason(round_, round_.record.dropped.index(worker))
@@ -438,7 +438,7 @@ def _read_pages(coordinator: CoordinatorClient, job: Job, feed_id: str, *, posit
 
 
 def _median_held_out(messages: list[HeldOutLossMessage]) -> HeldOutPoint:
-    """Combine what several verifiers say of one checkpoint."""
+    """Return the median of several verifiers' measurements of one checkpoint."""
     loss = median(message.loss / MICRONATS for message in messages)
     accuracies = [message.accuracy_ppm / PPM for message in messages if message.accuracy_ppm is not None]
     return HeldOutPoint(

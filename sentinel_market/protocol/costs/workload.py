@@ -120,7 +120,7 @@ class JobWorkload(Workload):
 
 
 def download_bytes(model: ModelSection, stages: int = 1) -> int:
-    """Estimate what the largest stage downloads. A model that each machine quantizes comes in its published size."""
+    """Estimate the download of the largest stage. A model that each machine quantizes comes in its published size."""
     return math.ceil(sum(file.size for file in model.files) * largest_share(model, stages))
 
 

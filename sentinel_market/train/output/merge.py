@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ConfigError
 
 
 def merge_result(folder: Path, out: Path, base: Path | None = None) -> RunRecord:
-    """Write the merged model of an adapter's result into `out`. It needs neither the chain nor a coordinator.
+    """Write the merged model of an adapter's result into `out`.
 
     Args:
         folder: An unchanged result with an adapter.

@@ -132,7 +132,7 @@ def _add_product(merged: Tensor, left: Tensor, right: Tensor, *, scale: float) -
 
 
 def adapter_config(model: ModelSection) -> dict[str, Any]:
-    """Return the settings that decide what the adapter computes. All others have the defaults of `peft`."""
+    """Return the settings that affect the adapter's output. All others have the defaults of `peft`."""
     config = lora_config(model)
     target_modules: str | list[str] = sorted(config.target_modules)
     if target_modules and loads_with_wrapper(model):  # The image encoder has modules of the same names.

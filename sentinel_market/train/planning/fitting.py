@@ -19,7 +19,7 @@ W = TypeVar("W", bound=Workload)
 
 
 class Obstacle(NamedTuple):
-    """The reason why a machine cannot take a run, and the user's way out."""
+    """The reason that keeps a run from a machine, and the user's way out."""
 
     reason: str
     way_out: str
