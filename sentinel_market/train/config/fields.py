@@ -120,9 +120,13 @@ class Option:
             raise ConfigError(escape_controls(f"{self.name} is {value!r:.80}; it must be {self.allowed}")) from None
 
 
-@cache
 def list_options(options_class: type) -> Mapping[str, Option]:
     """Return the options of a dataclass by name, in the order of the help."""
+    return _collect_options(options_class)
+
+
+@cache
+def _collect_options(options_class: type) -> Mapping[str, Option]:
     hints = get_type_hints(options_class, include_extras=True)
     config = ConfigDict(strict=True, allow_inf_nan=False)
     options = []

@@ -372,7 +372,7 @@ class TrainSpec:
 
     def to_bytes(self) -> bytes:
         """Return the spec as JSON. Equal specs give equal bytes."""
-        return _json_adapter(type(self)).dump_json(self, indent=1, warnings=False)
+        return _json_adapter(self).dump_json(self, indent=1, warnings=False)
 
     def digest(self) -> str:
         """Return the BLAKE3 digest of `to_bytes`."""
@@ -395,7 +395,7 @@ class TrainSpec:
             JobSpecError: The spec is invalid. The message lists all problems.
         """
         try:
-            spec: TrainSpec = _json_adapter(type(self)).validate_json(self.to_bytes())
+            spec: TrainSpec = _json_adapter(self).validate_json(self.to_bytes())
         except ValidationError as error:
             raise JobSpecError(describe_errors(error)) from None
         if problems := spec.find_contradictions():
@@ -464,8 +464,14 @@ def _parse_architecture(text: str) -> Mapping[str, Any]:
     return settings if isinstance(settings, dict) else {}
 
 
+def _json_adapter(spec: TrainSpec) -> TypeAdapter[Any]:
+    """Return the serializer of a spec's own class, which may be a subclass."""
+    spec_class: type = type(spec)
+    return _make_adapter(spec_class)
+
+
 @cache
-def _json_adapter(spec_class: type) -> TypeAdapter[Any]:
+def _make_adapter(spec_class: type) -> TypeAdapter[Any]:
     return TypeAdapter(spec_class)
 
 
