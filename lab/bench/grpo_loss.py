@@ -16,8 +16,8 @@ from unittest import mock
 
 import torch
 
-from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.graders import MAX_REWARD
+from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import Completions, Prompts
@@ -37,7 +37,7 @@ class Comparison:
     gradient_distance: float
 
 
-def compare_with_trl(spec: JobSpec, corpus: Corpus, folder: Path) -> Comparison:
+def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Comparison:
     """Compute the job's first step both ways. The adapters are random, so that all their matrices have a gradient."""
     from peft import get_peft_model
     from transformers import AutoModelForCausalLM
@@ -68,7 +68,7 @@ def _add_to(total: torch.Tensor, part: torch.Tensor) -> None:
     total.add_(part)
 
 
-def _run_trl(model: Any, spec: JobSpec, prompts: Prompts, completions: Completions) -> float:
+def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Completions) -> float:
     """Run one step of `GRPOTrainer`, and return its loss."""
     from datasets import Dataset
     from trl.trainer.grpo_config import GRPOConfig

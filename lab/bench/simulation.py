@@ -45,12 +45,20 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol import messages
+from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Lease, LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import TensorMessage, UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaResult, build_record
 from sentinel_market.protocol.signing import SigningKey, keccak256
-from sentinel_market.train.config import spec as job_file
+from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.train.config.spec import (
+    ComputeClass,
+    DataSection,
+    ModelSection,
+    ParallelismSection,
+    TrainingSection,
+)
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import environment_without_settings
 
@@ -83,7 +91,7 @@ class SimulatedJob:
     """A job on the chain whose slots are all claimed, and whose first round has begun."""
 
     id: str
-    spec: job_file.JobSpec
+    spec: JobSpec
     verifier: SigningKey
     workers: dict[LeaseId, SigningKey]
 
@@ -270,16 +278,16 @@ def _locate_stake(account: str, mapping: int) -> str:
     return hex(int.from_bytes(keccak256(bytes.fromhex(f"{account[2:]:0>64}{mapping:064x}"))) + 1)
 
 
-def _make_spec(*, stages: int, replicas: int, round_steps: int) -> job_file.JobSpec:
+def _make_spec(*, stages: int, replicas: int, round_steps: int) -> JobSpec:
     sizes: dict[str, Any] = dict.fromkeys(("layer_weights", "layer_active_weights", "layer_trained"), BLOB_BYTES)
-    return job_file.JobSpec(
+    return JobSpec(
         name="simulated",
-        model=job_file.ModelSection(name="none", seq_len=128, dim=128, num_layers=stages, vocab_size=64, **sizes),
-        data=job_file.DataSection(digest=_DIGEST, size=1),
-        training=job_file.TrainingSection(steps=1000, learning_rate=0.001),
-        rounds=job_file.RoundsSection(steps=round_steps, checkpoint_steps=round_steps * replicas),
-        compute_class=job_file.ComputeClass(id=_DIGEST, name="none", kind="portable"),
-        parallelism=job_file.ParallelismSection(stages=stages, replicas=replicas),
+        model=ModelSection(name="none", seq_len=128, dim=128, num_layers=stages, vocab_size=64, **sizes),
+        data=DataSection(digest=_DIGEST, size=1),
+        training=TrainingSection(steps=1000, learning_rate=0.001),
+        rounds=RoundsSection(steps=round_steps, checkpoint_steps=round_steps * replicas),
+        compute_class=ComputeClass(id=_DIGEST, name="none", kind="portable"),
+        parallelism=ParallelismSection(stages=stages, replicas=replicas),
     )
 
 
@@ -354,7 +362,7 @@ class SimulatedParty:
     def end_round(self) -> None:
         """As the verifier, upload a checkpoint, vote, and send the record."""
         participant, plan = self.session.participant, self._plan
-        blobs = messages.with_manifest([_make_blob("weights") for _ in range(self._stages)])
+        blobs = with_manifest([_make_blob("weights") for _ in range(self._stages)])
         updates = (_DIGEST,) * self._stages
         results = [
             ReplicaResult(plan=replica, steps=replica.steps, newest_updates=updates) for replica in plan.replicas

@@ -37,7 +37,7 @@ def _describe_quote(request: JobRequest) -> tuple[str, ...]:
         f"{plan.workload.step_seconds(training.batch_size, training.bits):.0f}",
         f"{plan.workload.audit_seconds(training.batch_size):.0f}",
         f"{count_audits(plan.spec):.0f}",
-        f"{count_evaluations(plan.spec)} of {training.eval_sequences}",
+        f"{count_evaluations(plan.spec.training)} of {training.eval_sequences}",
         f"{plan.seconds / 3600:.1f}",
         show_amount(total_cost(terms, terms.opening_price, request.rules.fee_bps), unit=False),
     )

@@ -32,8 +32,8 @@ def require_trainable_job(spec: TrainSpec) -> None:
     model, objective = spec.model, spec.training.objective
     require_trainable(model, spec.parallelism.stages)
     is_portable = spec.compute_class.kind == "portable"
-    if is_portable and (feature := find_unportable_feature(model)):
-        raise ConfigError(f"the portable class cannot compute {feature} in {model.name}; use --compute-class native")
+    if is_portable:
+        require_portable(model)
     if spec.training.sampling is not None and (failure := _try_sampling(shrink_model(model), portable=is_portable)):
         raise ConfigError(f"{model.name} cannot sample with its config.json ({failure}); choose another model")
     if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
@@ -41,6 +41,12 @@ def require_trainable_job(spec: TrainSpec) -> None:
             f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
             "the two; train on the chosen answers with --objective sft, or choose another model"
         )
+
+
+def require_portable(model: ModelSection) -> None:
+    """Raise ConfigError unless the portable class can compute a trainable model."""
+    if feature := find_unportable_feature(model):
+        raise ConfigError(f"the portable class cannot compute {feature} in {model.name}; use --compute-class native")
 
 
 def find_unportable_feature(model: ModelSection) -> str:

@@ -14,6 +14,7 @@ from sentinel_market.train.compute.device import choose_device, free_device_memo
 from sentinel_market.train.config.hardware import MAX_RATE, Hardware
 from sentinel_market.train.config.options import PORTABLE, TrainOptions, given_or
 from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
+from sentinel_market.train.engine.checks import require_portable
 from sentinel_market.train.engine.memory import RESIDENT
 from sentinel_market.train.engine.placement import MemoryPlan, choose_memory_plan, list_memory_plans
 from sentinel_market.train.engine.self_test import require_implementation
@@ -76,7 +77,7 @@ def plan_locally(run: PreparedRun) -> LocalPlan:
         UserError: The run does not fit the free memory, or its options contradict each other.
     """
     device = local_device(run.request.options)
-    compute_class = _choose_class(run.request.options, device)
+    compute_class = _choose_class(run.request, device)
     hardware = measure_hardware(device, portable=compute_class.kind == "portable")
     spec, memory = _choose_spec(run.request, compute_class, hardware)
     if memory.group != RESIDENT:  # Few runs need this measurement.
@@ -110,8 +111,10 @@ def _measure_speeds_once(device: str) -> tuple[int, int]:
     return measure_speeds(device)
 
 
-def _choose_class(options: TrainOptions, device: str) -> ComputeClass:
+def _choose_class(request: TrainRequest, device: str) -> ComputeClass:
+    options = request.options
     if options.compute_class == PORTABLE:
+        require_portable(request.model)  # This comes first, because the self-test can take minutes.
         require_implementation(device)
         return portable_class()
     native = _identify_class_once(device, torch.get_num_threads())

@@ -393,5 +393,7 @@ def test_every_answer_conforms_to_the_published_schema(
         send(valid, {})
         send(valid, prepared.server.headers(parties.outsider))
         if request_body or "parameters" in OPERATIONS[method, path]:
-            send_generated(st.one_of(operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode))
+            send_generated(
+                st.one_of(operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode)
+            )
     print(method, path, dict(sorted(statuses.items())))  # noqa: T201

@@ -138,7 +138,7 @@ def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slow
 
 
 def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> None:
-    sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in (None, "all"))
+    sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in ("sample", "all"))
     assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
     assert every.cost > sample.cost
     assert "About 11 % of the steps are audited" in summary_text(sample)

@@ -34,7 +34,7 @@ def test_audits_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
     fast, middle, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1 / 3, 1))
     assert (fast.verification.num_audits, slow.verification.num_audits) == (20, 0)
     assert count_audits(fast) > count_audits(middle) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
-    assert count_evaluations(fast) > count_evaluations(slow) >= 2
+    assert count_evaluations(fast.training) > count_evaluations(slow.training) >= 2
 
 
 def test_what_the_options_give_is_kept() -> None:
@@ -87,7 +87,7 @@ def test_short_periods_get_a_warning() -> None:
 
     assert not warnings(3 * 3600)
     assert "grace period" in warnings(600)
-    assert "deadline_hours" in warnings(3 * 3600, deadline_hours=1)
+    assert "--deadline-hours" in warnings(3 * 3600, deadline_hours=1)
 
 
 def test_a_job_file_leaves_out_an_audit_time_of_zero() -> None:
