@@ -1,6 +1,6 @@
 """The owner's commands under `sentinel network`: admit and remove verifiers, read reports, and transfer ownership.
 
-The owner's key is looked for in this home, and in the folder of its shared network. A multisig has no key here, so
+The owner's key is looked for in this home, and in the folder of its own network. A multisig has no key here, so
 `--dry-run` prints the transaction that it must propose.
 """
 

@@ -123,7 +123,7 @@ def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: b
         UserError: A URL, an address or the name of an identity is wrong, or an option needs `--share`.
     """
     if not is_shared and (misplaced := sorted(given.keys() & _SHARED_ONLY)):
-        raise ConfigError(f"{option_flag(misplaced[0])} is for a shared network; add --share HOST")
+        raise ConfigError(f"{option_flag(misplaced[0])} needs a public port; add --share HOST")
     from_environment = {
         "rpc": settings.rpc,
         "database": os.environ.get("SENTINEL_DATABASE"),

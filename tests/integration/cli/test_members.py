@@ -37,6 +37,7 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Client
 from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.planning import speed
 from sentinel_market.utils.settings import environment_without_settings, load_settings
 from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.coordinator import RunningCoordinator
@@ -121,8 +122,9 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[JobPolicy]:
 def measured_once() -> Iterator[None]:
     """Each benchmark of the machine runs for the first `join` only."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("_measure_in_child", "measure_disk_speed"):
-            patch.setattr(measurement, name, cache(getattr(measurement, name)))
+        for module in (measurement, speed):
+            patch.setattr(module, "measure_in_child", cache(module.measure_in_child))
+        patch.setattr(measurement, "measure_disk_speed", cache(speed.measure_disk_speed))
         yield
 
 
