@@ -35,7 +35,7 @@ class RateLimiter:
         return 0
 
     def charge(self, key: str, cost: float, *, now: float) -> None:
-        """Charge for a request that has been served already, even if that leaves a debt. A negative cost gives credit back."""
+        """Charge for a served request, even if that leaves a debt. A negative cost gives credit back."""
         index = self._locate(key)
         self._full_at[index] = max(now, self._full_at[index]) + cost / self._rate
 
