@@ -181,7 +181,7 @@ test-ptx: setup-dev triton ## compile the kernels of the portable class for an N
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py
 
-mutants: setup ## break the contracts on purpose, one line at a time: a test must fail each time; resumable
+mutants: setup ## break the Python that audits and pays, and the contracts, one line at a time: a test must fail each time
 	@$(BIN)/python scripts/mutants.py $(ARGS)
 
 gas: setup ## measure anew what transactions cost, and keep it in tests/vectors/gas.json, which the tests hold them to

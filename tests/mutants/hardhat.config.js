@@ -1,5 +1,5 @@
 // The configuration of the scratch copies (scripts/scratch_project.py). It compiles without the optimizer.
-// The coinbase says which mutant runs (scripts/mutants.py).
+// The coinbase says which mutant runs (scripts/contract_mutants.py).
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 import { defineConfig } from "hardhat/config";

@@ -84,6 +84,12 @@ def test_lock_files_with_faults_are_found() -> None:
     assert len(list(check_tree.check_npm_lock(lock))) == 2
 
 
+def test_each_mutant_changes_one_place_and_names_a_test_that_exists(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(ROOT / "scripts")
+    mutant_list = importlib.import_module("mutant_list")
+    assert mutant_list.find_stale_mutants(mutant_list.load_mutants()) == []
+
+
 def test_torch_is_pinned_without_a_suffix() -> None:
     lock = (ROOT / "requirements" / "torch.lock").read_text(encoding="utf-8").splitlines()
     assert "torch==2.13.0" in lock

@@ -1,0 +1,133 @@
+"""A judge upholds a report only if the accused has signed a false step, on a machine that could compute the true one."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from lab.harness.pipeline import Lie
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import LeaseId, Report
+from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.verification import evidence_folder
+from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
+from sentinel_market.verification.evidence import encode_evidence
+from sentinel_market.verification.judge import Ruling, judge_evidence
+from tests.support.models import make_job_spec
+from tests.unit.support import HonestReplica
+
+JOB, OTHER_DIGEST = "1" * 64, "2" * 64
+ACCUSED = LeaseId(0, 1)
+WORKER, REPORTER = (SigningKey(bytes([number]) * 32) for number in (1, 2))
+
+
+@dataclass(frozen=True)
+class Step:
+    """A step in the evidence: the signed message, and the tensors that the reporter attaches to it."""
+
+    signed: Signed[UpdateMessage]
+    claim: StepClaim
+
+    @property
+    def evidence(self) -> StepEvidence:
+        return StepEvidence(message=self.signed.envelope, tensors=digest_blob(encode_evidence(self.claim)))
+
+
+class Trial:
+    """A true and a false version of one step, which a worker can sign and a reporter can present to a judge."""
+
+    def __init__(self, model: ModelSection, folder: Path) -> None:
+        self._folder = folder
+        self._spec: JobSpec = make_job_spec(model, batch_size=4, microbatch_size=2)
+        self._replica = HonestReplica(model, steps=0)
+        self._replica.config = training_config(self._spec)
+        (self.true,), (self.false,) = self._replica.claims(), self._replica.claims(Lie(0, "gradient", torch.neg))
+
+    def sign(self, claim: StepClaim, cursor: int, key: SigningKey = WORKER, **changes: Any) -> Step:
+        replica = self._replica
+        digests = digest_claim(replica.stages[0], claim, replica.config, class_id=self._spec.compute_class.id)
+        fields = {"job": JOB, "worker": ACCUSED, "run": JOB, "replica": 0, "previous": JOB, "blob": JOB}
+        message = UpdateMessage(**(fields | changes), cursor=cursor, claim=digests, loss=None, compute_ms=0)
+        return Step(sign_message(key, message), claim)
+
+    def judge(self, qualifying: Step, reported: Step, *, result: str | None = None, **changes: Any) -> Ruling:
+        """Write a report's folder and rule on it. Unless `result` is given, the reporter states the true one."""
+        index = EvidenceIndex(
+            qualifying_step=qualifying.evidence,
+            false_step=reported.evidence,
+            result=result or digest_update(self.true.update),
+        )
+        report = Report(
+            job=JOB,
+            accused=ACCUSED,
+            key=WORKER.address,
+            reporter=REPORTER.address,
+            violation=reported.signed.digest,
+            evidence=digest_blob(index.to_bytes()),
+        )
+        case = evidence_folder.CaseFile(case=JOB, report=replace(report, **changes), job_file=self._spec.digest())
+        files = {
+            evidence_folder.CASE_FILE: case.to_bytes(),
+            evidence_folder.JOB_FILE: self._spec.to_bytes(),
+            evidence_folder.INDEX_FILE: index.to_bytes(),
+            evidence_folder.QUALIFYING_STEP_FILE: encode_evidence(qualifying.claim),
+            evidence_folder.FALSE_STEP_FILE: encode_evidence(reported.claim),
+        }
+        for name, data in files.items():
+            (self._folder / name).write_bytes(data)
+        return judge_evidence(self._folder, lambda spec, stage: nullcontext(self._replica.stages[stage]))
+
+
+@pytest.fixture(scope="module")
+def trial(lora: ModelSection, tmp_path_factory: pytest.TempPathFactory) -> Trial:
+    return Trial(lora, tmp_path_factory.mktemp("evidence"))
+
+
+def test_a_false_step_after_a_true_one_is_upheld(trial: Trial) -> None:
+    ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1))
+    assert (ruling.outcome, ruling.result) == ("upheld", digest_update(trial.true.update))
+
+
+def test_a_report_of_a_true_step_is_refused(trial: Trial) -> None:
+    assert trial.judge(trial.sign(trial.true, 0), trial.sign(trial.true, 1)).outcome == "refused"
+
+
+def test_a_replay_that_differs_from_the_reporters_decides_nothing(trial: Trial) -> None:
+    ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1), result=OTHER_DIGEST)
+    assert ruling.outcome == "undecided"
+
+
+def test_a_machine_that_has_never_matched_the_class_is_not_convicted(trial: Trial) -> None:
+    assert trial.judge(trial.sign(trial.false, 0), trial.sign(trial.false, 1)).outcome == "undecided"
+
+
+@pytest.mark.parametrize("change", [{"key": REPORTER}, {"job": OTHER_DIGEST}, {"worker": LeaseId(0, 2)}])
+def test_both_steps_must_be_signed_by_the_accused_in_this_lease(trial: Trial, change: dict[str, Any]) -> None:
+    assert trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1, **change)).outcome == "refused"
+    assert trial.judge(trial.sign(trial.true, 0, **change), trial.sign(trial.false, 1)).outcome == "refused"
+
+
+def test_a_reporter_cannot_attach_other_tensors_to_a_signed_step(trial: Trial) -> None:
+    framed = replace(trial.sign(trial.true, 1), claim=trial.false)
+    assert trial.judge(trial.sign(trial.true, 0), framed).outcome == "refused"
+    falsely_qualified = replace(trial.sign(trial.false, 0), claim=trial.true)
+    assert trial.judge(falsely_qualified, trial.sign(trial.false, 1)).outcome == "refused"
+
+
+def test_the_evidence_must_be_about_the_reported_message(trial: Trial) -> None:
+    ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1), violation=OTHER_DIGEST)
+    assert ruling.outcome == "refused"
+
+
+@pytest.mark.parametrize("cursor", [1, 2])
+def test_the_qualifying_step_must_come_first(trial: Trial, cursor: int) -> None:
+    assert trial.judge(trial.sign(trial.true, cursor), trial.sign(trial.false, 1)).outcome == "refused"
