@@ -8,7 +8,7 @@ import pytest
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, Job, LeaseId, Work
-from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, plan_round
+from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_record, build_roster, plan_round
 from sentinel_market.utils.errors import MalformedError
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_job, make_record, make_spec
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
@@ -81,6 +81,24 @@ def test_a_record_that_does_not_fit_the_job_gives_no_plan(
 ) -> None:
     with pytest.raises(MalformedError):
         make_plan(make_spec(stages=2, replicas=2), roster, cursors)
+
+
+def test_a_record_pays_each_stage_for_the_accepted_steps_only() -> None:
+    roster = first_leases(0, 1, 2, 3)
+    plan = make_plan(make_spec(stages=2, replicas=2), roster, (20, 30))
+    newest = ("a" * 64, "b" * 64)
+    results = [
+        ReplicaResult(plan=replica, steps=steps, newest_updates=newest)
+        for replica, steps in zip(plan.replicas, (0, 3), strict=True)
+    ]
+
+    record = build_record(plan, results, checkpoint="4" * 64, roster=roster, dropped=(), last=False)
+
+    assert record.work == (
+        Work(slot=2, lease=1, steps=3, newest_update=newest[0]),
+        Work(slot=3, lease=1, steps=3, newest_update=newest[1]),
+    )
+    assert (record.parent, record.cursors) == (PARENT, (20, 33))
 
 
 def test_workers_of_similar_speed_share_a_pipeline() -> None:

@@ -111,6 +111,14 @@ def test_rules_refuse_noise_and_negative_losses_in_the_first_step(lora: ModelSec
     assert honest is None and "norm" in noise and "negative" in negative
 
 
+def test_rules_refuse_a_value_between_two_parameters(lora: ModelSection) -> None:
+    job = HonestReplica(lora, steps=0, bits=32)
+    (model,) = job.stages
+    padding = next(spec.offset + spec.size for spec in model.specs if spec.padded_size > spec.size)
+    (claim,) = job.claims(Lie(0, "gradient", lambda gradient: gradient.index_fill(0, torch.tensor(padding), 1e-6)))
+    assert "between two parameters" in find_broken_rule(model, claim, job.config)
+
+
 def get_parameter(job: HonestReplica, suffix: str) -> Tensor:
     return next(spec for spec in job.stages[0].specs if spec.name.endswith(suffix)).view(job.checkpoints[0].weights)
 

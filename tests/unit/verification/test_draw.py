@@ -1,4 +1,4 @@
-"""How many steps of a slot are drawn for an audit."""
+"""The draw of audits has the job's rate, and no worker can predict it."""
 
 from __future__ import annotations
 
@@ -26,6 +26,19 @@ def test_each_slot_gets_twenty_audits_but_at_most_a_quarter_of_its_steps(
         for step in range(steps // replicas)
     ]
     assert sum(draws) / 50 == pytest.approx(audits, rel=0.15)
+
+
+@pytest.mark.parametrize(("secret", "worker"), [(b"another secret..", "worker"), (bytes(16), "neighbour")])
+def test_the_draws_of_another_verifier_or_for_another_worker_predict_nothing(secret: bytes, worker: str) -> None:
+    steps = [str(step) for step in range(2000)]
+    known = [step for step in steps if is_drawn(secret, worker, step, rate=0.25)]
+    hits = sum(is_drawn(bytes(16), "worker", step, rate=0.25) for step in known)
+    assert hits / len(known) == pytest.approx(0.25, abs=0.06)
+
+
+def test_a_short_secret_is_refused() -> None:
+    with pytest.raises(ValueError, match="16 bytes"):
+        is_drawn(bytes(15), "worker", "0", rate=0.25)
 
 
 def test_the_share_counts_one_audit_in_a_round_without_a_draw() -> None:

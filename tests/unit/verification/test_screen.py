@@ -49,6 +49,34 @@ def warm(lora: ModelSection) -> tuple[HonestReplica, Baselines]:
     return job, baselines
 
 
+@pytest.mark.parametrize(("kind", "decay"), [("activation", 0.9), ("input_gradient", 0.8)])
+def test_the_moving_averages_follow_the_papers_formula(kind: str, decay: float) -> None:
+    tensor = 1 + torch.rand(2, 64, 32)
+    first, second = ([Update((MicrobatchOutput(**{kind: scale * tensor}),), None)] for scale in (1, 2))
+    (before,), (after,) = (learn(steps)[0].values() for steps in ([first], [first, second]))
+
+    growth = decay * 1 + (1 - decay) * 2
+    torch.testing.assert_close(before.mean, tensor.double().mean(dim=(0, 1)))
+    torch.testing.assert_close(after.mean, growth * before.mean)
+    torch.testing.assert_close(after.quantiles, growth * before.quantiles)
+
+
+def test_the_thresholds_forget_old_steps() -> None:
+    baselines, _ = learn([loss_step(1000.0)] * 40 + [loss_step(1.0)] * 40)
+    assert not screen_step(baselines, loss_step(1.0)).flags
+    assert screen_step(baselines, loss_step(1000.0)).flags
+
+
+def test_a_false_input_gradient_is_flagged_at_its_source_and_not_in_the_stage_before() -> None:
+    def backward_step(scale: float) -> list[Update]:
+        outputs = [MicrobatchOutput(input_gradient=scale * torch.randn(2, 64, 32)) for _ in range(2)]
+        return [Update((output,), None) for output in (MicrobatchOutput(), *outputs)]
+
+    baselines, _ = learn([backward_step(1.0) for _ in range(12)])
+    (flag,) = screen_step(baselines, backward_step(30.0)).flags
+    assert flag.stream == TensorStream(2, "input_gradient")
+
+
 @pytest.mark.parametrize(("stage", "kind"), [(1, "activation"), (2, "losses"), (1, "input_gradient"), (1, "gradient")])
 @pytest.mark.parametrize("factor", [0.0, 30.0])
 def test_the_first_false_tensor_is_flagged_and_taints_what_follows(

@@ -59,6 +59,15 @@ def test_the_storage_fee_pays_for_the_whole_quota_until_the_deadline(days: int, 
     assert fees.storage_fee(spec, 2, days * DAY, 0) == 0
 
 
+def test_the_storage_fee_pays_for_the_week_in_which_the_data_is_kept() -> None:
+    def fee_beyond_quota(data_bytes: int) -> int:
+        spec = make_spec()
+        spec = replace(spec, data=replace(spec.data, size=data_bytes))
+        return fees.storage_fee(spec, 2, 0, 10**9) - fees.planned_storage_bytes(spec, 2)
+
+    assert fee_beyond_quota(3000) - fee_beyond_quota(2000) == 7 * 1000
+
+
 @pytest.mark.parametrize(
     ("price", "round_steps", "expected"), [(1, 4, 10), (10, 4, 36), (10, 20, 60), (10_000, 4, 250)]
 )
