@@ -33,7 +33,9 @@ def is_selected(mutant: Mutant, words: Sequence[str]) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Check that each small fault makes a test fail.")
     parser.add_argument("only", nargs="*", help="only mutants whose group, file, description or test has one of these")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="Solidity tests at a time (default: the cores)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count(), help="Solidity tests at a time (default: the cores)"
+    )
     options = parser.parse_args()
 
     mutants = [mutant for mutant in load_mutants() if is_selected(mutant, options.only)]

@@ -1,4 +1,4 @@
-"""A judge upholds a report only if the accused has signed a false step, on a machine that could compute the true one."""
+"""A judge upholds a report only if the accused has signed a false step, on a machine that computes true ones."""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.utils.errors import ConfigError
+from tests.unit.coordinator.support import make_listing
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
 from tests.unit.worker.support import VERIFIERS, accepted_job, verifier_status
 from worker.job_selection import (
@@ -48,6 +49,20 @@ def test_a_deposit_above_what_the_job_justifies_is_refused() -> None:
     require_worthwhile(job, make_spec(), JobPolicy(), account="", max_deposit=job.terms.deposit)
     with pytest.raises(ConfigError, match="deposit"):
         require_worthwhile(job, make_spec(), JobPolicy(), account="", max_deposit=job.terms.deposit - 1)
+
+
+def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused() -> None:
+    policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine, hourly_price=10**12)
+
+    def check(highest_price: int) -> int:
+        job = accepted_job()
+        job = replace(job, terms=replace(job.terms, highest_price=highest_price))
+        return require_worthwhile(job, make_spec(), policy, account="", max_deposit=job.terms.deposit).min_price
+
+    min_price = check(policy.hourly_price)
+    assert check(min_price) == min_price
+    with pytest.raises(ConfigError, match="--min-pay"):
+        check(min_price - 1)
 
 
 def test_work_that_can_start_comes_first_and_otherwise_all_workers_agree() -> None:
