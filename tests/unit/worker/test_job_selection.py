@@ -11,7 +11,9 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round
 from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import ConfigError
+from tests.support.models import make_job_spec
 from tests.unit.coordinator.support import make_listing
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_record, make_spec
 from tests.unit.worker.support import VERIFIERS, accepted_job, verifier_status
@@ -51,13 +53,14 @@ def test_a_deposit_above_what_the_job_justifies_is_refused() -> None:
         require_worthwhile(job, make_spec(), JobPolicy(), account="", max_deposit=job.terms.deposit - 1)
 
 
-def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused() -> None:
+def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused(lora: ModelSection) -> None:
+    spec = make_job_spec(lora)
     policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine, hourly_price=10**12)
 
     def check(highest_price: int) -> int:
         job = accepted_job()
         job = replace(job, terms=replace(job.terms, highest_price=highest_price))
-        return require_worthwhile(job, make_spec(), policy, account="", max_deposit=job.terms.deposit).min_price
+        return require_worthwhile(job, spec, policy, account="", max_deposit=job.terms.deposit).min_price
 
     min_price = check(policy.hourly_price)
     assert check(min_price) == min_price
