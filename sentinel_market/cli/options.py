@@ -69,7 +69,7 @@ class TrainCommand(click.Command):
         """Write a section for each group. The command's own flags are among the common ones."""
         groups: dict[str, list[tuple[str, str]]] = {}
         for flag in self.get_params(ctx):
-            if record := flag.get_help_record(ctx):
+            if isinstance(flag, click.Option) and (record := flag.get_help_record(ctx)):
                 groups.setdefault(flag.option.group if isinstance(flag, OptionFlag) else COMMON, []).append(record)
         for title, records in groups.items():
             with formatter.section(title):

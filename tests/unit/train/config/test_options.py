@@ -57,7 +57,7 @@ def test_the_help_lists_the_common_options_first() -> None:
     text = tune.get_help(click.Context(tune))
     words = ("Common options:", "--epochs", "--out", "Optimizer:", "--weight-decay", "Prices (on a network):")
     positions = [text.index(word) for word in words]
-    assert positions == sorted(positions)
+    assert positions == sorted(positions) and "\n  MODEL\n" not in text
 
 
 @pytest.mark.parametrize(
