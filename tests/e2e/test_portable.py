@@ -60,7 +60,7 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
             time.sleep(0.5)
 
         assert network.exit_code("cheat") == 4 and "is banned" in network.get_log_file("cheat").read_text()
-        assert "tensor cores" in gpu.log.read_text()
+        assert "NVIDIA CUDA" in gpu.log.read_text()
         history = client.history(number)
         assert (history.spec.compute_class.kind, history.job.recorded_steps) == ("portable", STEPS)
         names = {identity.account: name for name, identity in network.identities.items()}

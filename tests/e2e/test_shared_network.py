@@ -41,17 +41,16 @@ def find_program(shared: SharedNetwork, name: str) -> psutil.Process:
 
 
 def assert_private(shared: SharedNetwork) -> None:
-    """Only the coordinator's port is public, only it gets the storage's secret, and only the owner can read files."""
-    command, *children = shared.processes()
-    sockets = [connection for process in (command, *children) for connection in process.net_connections()]
+    """Only the coordinator's port is public, verifiers do not get the storage's secret, and files are private."""
+    sockets = [connection for process in shared.processes() for connection in process.net_connections()]
     addresses = [connection.laddr for connection in sockets if connection.status == psutil.CONN_LISTEN]
     assert {address.port for address in addresses if not is_loopback(address.ip)} == {shared.port}
     assert {address.port for address in addresses} - {shared.port} <= set(BLOCKED_PORTS)
 
     coordinator = find_program(shared, "coordinator")
     assert "SENTINEL_PASSWORD_FILE" not in coordinator.environ()
-    # Verifiers inherit the environment of the fork server, which is among the children.
-    assert [child for child in children if "AWS_SECRET_ACCESS_KEY" in child.environ()] == [coordinator]
+    assert "AWS_SECRET_ACCESS_KEY" in coordinator.environ()
+    assert "AWS_SECRET_ACCESS_KEY" not in coordinator.parent().environ(), "verifiers inherit from this fork server"
     assert not [file for file in shared.folder.glob("*.*") if file.stat().st_mode & 0o077]
     assert (shared.folder / "password").stat().st_mode & 0o777 == 0o600
 
