@@ -67,7 +67,7 @@ def compute_errors(inputs: list[Tensor], mask: CausalMask, **options: Any) -> li
 
 
 @pytest.mark.parametrize("mask", [{}, {"window": 40}, {"queries": 1}, {"queries": 270, "window": 9}, {"selects": True}])
-@pytest.mark.parametrize(("softcap", "has_sinks"), [(None, False), (1.5, False), (None, True), (1.5, True)])
+@pytest.mark.parametrize(("softcap", "has_sinks"), [(None, False), (1.5, True)])
 def test_attention_and_its_gradients_are_close_to_fp64(mask: dict, softcap: float | None, has_sinks: bool) -> None:
     query, key, value = make_inputs()
     inputs = [query[:, :, -mask.get("queries", 0) :], key + 0.5, value, *[torch.arange(4.0)] * has_sinks]

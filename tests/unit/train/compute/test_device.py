@@ -90,7 +90,7 @@ def test_each_kind_of_class_has_a_backend() -> None:
 def test_on_macos_a_child_is_a_new_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("psutil.MACOS", True)
     assert run_isolated(os.getpid, timeout=60) != os.getpid()
-    assert run_isolated(eval, "__import__('sys').argv[1]", timeout=60) == "_run_child"
+    assert run_isolated(eval, "__import__('sys').argv[0]", timeout=60).endswith("isolation.py")
 
 
 def install_driver(monkeypatch: pytest.MonkeyPatch, *, version: int, init_error: int = 0) -> None:

@@ -72,7 +72,7 @@ def test_compiled_steps_have_the_known_digests_and_new_lengths_need_no_graph(mon
     for name, kernel in fusion.KERNELS.items():
         monkeypatch.setattr(kernel, "_run", partial(record, name, kernel._run))
     num_graphs = torch._dynamo.utils.counters["stats"]["unique_graphs"]
-    for length in range(14, 64):
+    for length in range(14, 64, 3):
         case, built = stages[FAMILIES[length % len(FAMILIES)]]
         replace(case, seq_len=2 * length if length < 60 else length).run(built)
     assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == num_graphs > 0

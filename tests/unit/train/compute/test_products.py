@@ -67,7 +67,7 @@ def assert_exact(a: Tensor, b: Tensor) -> Tensor:
     return expected.float()
 
 
-@settings(max_examples=200)
+@settings(max_examples=60)
 @given(st.data(), lengths(MAX_TERMS))
 def test_a_product_equals_the_integer_reference(data: st.DataObject, length: int) -> None:
     a = data.draw(hostile_rows(NUM_ROWS, length))

@@ -39,7 +39,7 @@ KERNELS = {
     },
 }
 MACHINES = [
-    pytest.param(*machine, marks=() if machine in (("avx2", 2), ("baseline", 3)) else pytest.mark.soak)
+    pytest.param(*machine, marks=() if machine == ("baseline", 3) else pytest.mark.soak)
     for machine in product(KERNELS, (1, 2, 3))
 ]
 

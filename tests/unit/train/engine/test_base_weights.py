@@ -56,7 +56,7 @@ def nf4(tmp_path_factory: pytest.TempPathFactory) -> ModelSection:
     return make_quantized_model(tmp_path_factory.mktemp("nf4"), "qwen2.5", "nf4")
 
 
-@pytest.mark.parametrize("family", ["qwen2.5", "gpt-2", "qwen3-moe", "gpt-oss"])
+@pytest.mark.parametrize("family", ["qwen2.5", "gpt-2", pytest.param("qwen3-moe", marks=pytest.mark.soak), "gpt-oss"])
 def test_the_gradient_is_that_of_the_decoded_twin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str) -> None:
     monkeypatch.setattr(layers, "max_decoded_elements", lambda _: 5000)
     models = make_quantized_model(tmp_path / "nf4", family, "nf4"), write_decoded_twin(tmp_path / "twin", family)

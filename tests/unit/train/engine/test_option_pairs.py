@@ -1,4 +1,4 @@
-"""Each pair of training options, in both kinds of compute class, on the CPU and on the simulated GPU."""
+"""Each pair of options, on the CPU and on the simulated GPU. `make soak` adds each job's other class."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from tests.support.steps import find_differences, make_tiny_job
 
 # The options that choose another path through a step. The others are numbers in the same formulas.
 OPTIONS: dict[str, tuple[Any, ...]] = {
+    "kind": ("native", "portable"),
     "family": ("qwen3", "gpt-2", "mixtral"),
     "objective": tuple(OBJECTIVES),
     "has_reference_adapter": (False, True),
@@ -41,6 +42,8 @@ def is_offered(job: dict[str, Any]) -> bool:
     """Return whether the options fit together. A job for which this is wrongly true is refused, and fails."""
     objective = OBJECTIVES[job["objective"]]
     needs_whole_model = objective.needs_whole_model
+    if job["kind"] == "portable" and job["precision"] != "fp32":
+        return False
     if job["has_reference_adapter"] and not objective.uses_reference_model:
         return False
     if job["layers"] == "streamed" and objective.uses_sampling:
@@ -77,24 +80,27 @@ def write_base(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path
     return write
 
 
-@pytest.mark.parametrize("kind", ["native", "portable"])
+@pytest.mark.parametrize("in_other_class", [False, pytest.param(True, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("options", cover_pairs(), ids=lambda options: "-".join(map(str, options.values())))
-def test_a_job_that_is_accepted_trains(write_base: Callable[[str], Path], options: dict[str, Any], kind: str) -> None:
+def test_a_job_that_is_accepted_trains(
+    write_base: Callable[[str], Path], options: dict[str, Any], in_other_class: bool
+) -> None:
     settings = dict(options)
     family = settings.pop("family")
+    is_portable = (settings.pop("kind") == "portable") != in_other_class
     model = load_test_model(
         write_base(family),
         target_modules=MLP_MODULES[family] if settings.pop("targets") == "mlp" else (),
         **{name: settings.pop(name) for name in ("method", "quantization", "trainable_tokens")},
     )
-    if kind == "portable":
+    if is_portable:
         settings["precision"] = "fp32"
-    job = make_tiny_job(model, portable=kind == "portable", eval_sequences=1, **settings)
+    job = make_tiny_job(model, portable=is_portable, eval_sequences=1, **settings)
     on_cpu = job.run_step("cpu")
     assert on_cpu["first moment"].any()
 
-    on_gpu = call_on_gpu(Gpu(other_rounding=kind == "portable"), job.run_step, "cuda")
-    if kind == "portable":
+    on_gpu = call_on_gpu(Gpu(other_rounding=is_portable), job.run_step, "cuda")
+    if is_portable:
         assert not find_differences(on_cpu, on_gpu)
     else:
         assert torch.cosine_similarity(on_cpu["first moment"], on_gpu["first moment"], dim=0) > 0.95

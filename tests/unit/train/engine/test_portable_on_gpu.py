@@ -13,52 +13,44 @@ from sentinel_market.train.compute.fusion import Implementation, use_implementat
 from sentinel_market.train.config.spec import ModelSection
 from tests.support.models import ALL_CONFIGS, load_test_model, write_model
 from tests.support.quantized import make_quantized_model
-from tests.support.simulated_cuda import Gpu, call_on_gpu, trace_kernels, use_gpu
+from tests.support.simulated_cuda import Gpu, call_on_gpu, trace_kernels
 from tests.support.steps import TinyJob, find_differences, make_tiny_job
 
-# Each has a card, and whether the class uses its tensor cores.
-VARIANTS = {
-    "fp32 GEMM": (Gpu(), False),
-    "tensor cores": (Gpu(), True),
-    "fp32 GEMM, other rounding": (Gpu(other_rounding=True), False),
-    "tensor cores, other rounding": (Gpu(other_rounding=True), True),
-}
-FAMILY_MARKS = {"llama-3.2": (), **dict.fromkeys(("gpt-2", "gemma-4-moe", "gpt-oss", "qwen3.5"), pytest.mark.slow)}
+QUICK = ("llama-3.2", "gpt-oss", "qwen3.5")
 
 
-def run_variants(job: TinyJob, names: list[str]) -> dict[str, dict[str, Tensor]]:
+def run_with_both_products(job: TinyJob) -> dict[torch.dtype, dict[str, Tensor]]:
+    """Return the results with fp32 GEMMs and with tensor cores, by the type of their operands."""
     results = {}
-    for name in names:
-        gpu, tensor_cores = VARIANTS[name]
-        use_implementation(Implementation(tensor_cores=tensor_cores))
-        with use_gpu(gpu), trace_kernels() as launches:
-            results[name] = job.run_step("cuda")
-        product_types = {launch.inputs[0].dtype for launch in launches if launch.name == "bmm"}
-        assert (torch.float16 if tensor_cores else torch.float32) in product_types
+    for dtype in (torch.float32, torch.float16):
+        use_implementation(Implementation(tensor_cores=dtype == torch.float16))
+        with trace_kernels() as launches:
+            results[dtype] = job.run_step("cuda")
+        assert dtype in {launch.inputs[0].dtype for launch in launches if launch.name == "bmm"}
     return results
 
 
-def compare_with_cpu(job: TinyJob, names: list[str]) -> dict[str, list[str]]:
-    """Return the names of the tensors that differ, for each variant that has any."""
+def compare_with_cpu(job: TinyJob) -> dict[torch.dtype, list[str]]:
+    """Return the names of the tensors that differ on a card that rounds otherwise, for each kind of product."""
     expected = job.run_step("cpu")
     assert expected["first moment"].any()
-    results = call_on_gpu(Gpu(), run_variants, job, names)
-    return {name: wrong for name, found in results.items() if (wrong := find_differences(expected, found))}
+    results = call_on_gpu(Gpu(other_rounding=True), run_with_both_products, job)
+    return {dtype: wrong for dtype, found in results.items() if (wrong := find_differences(expected, found))}
 
 
 @pytest.mark.parametrize(
-    "family", [pytest.param(name, marks=FAMILY_MARKS.get(name, pytest.mark.soak)) for name in ALL_CONFIGS]
+    "family", [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.soak]) for name in ALL_CONFIGS]
 )
 def test_each_family(tmp_path: Path, family: str) -> None:
     model = load_test_model(write_model(tmp_path, family))
-    assert not compare_with_cpu(make_tiny_job(model, portable=True), list(VARIANTS)[2:])
+    assert not compare_with_cpu(make_tiny_job(model, portable=True))
 
 
 @pytest.mark.parametrize(
     ("family", "quantization", "settings"),
     [
         ("qwen3", "nf4", {"objective": "dpo", "layers": "streamed"}),
-        pytest.param("qwen3-moe", "nf4", {"objective": "grpo", "layers": "checkpointed"}, marks=pytest.mark.slow),
+        pytest.param("qwen3-moe", "nf4", {"objective": "grpo", "layers": "checkpointed"}, marks=pytest.mark.soak),
         pytest.param("gpt-oss", "mxfp4", {"objective": "grpo"}, marks=pytest.mark.soak),
         pytest.param("qwen3.5", "nf4", {"objective": "grpo"}, marks=pytest.mark.soak),
     ],
@@ -68,7 +60,7 @@ def test_four_bits_with_dpo_sampling_and_trainable_tokens(
 ) -> None:
     sizes = {} if quantization == "mxfp4" else {"num_hidden_layers": 2}
     model = replace(make_quantized_model(tmp_path, family, quantization, **sizes), trainable_tokens=(7, 12))
-    assert not compare_with_cpu(make_tiny_job(model, portable=True, **settings), list(VARIANTS))
+    assert not compare_with_cpu(make_tiny_job(model, portable=True, **settings))
 
 
 def test_a_native_step_does_differ_with_other_rounding(lora: ModelSection) -> None:

@@ -57,7 +57,7 @@ def examine_gpu() -> tuple[SelfTest, list[str], int]:
 @pytest.mark.parametrize(
     ("gpu", "expected"),
     [
-        pytest.param(Gpu(other_rounding=True), Implementation(tensor_cores=True), marks=pytest.mark.slow),
+        (Gpu(other_rounding=True), Implementation(tensor_cores=True)),
         (Gpu(tensor_core_bits=23), EAGER),
         (Gpu(tensor_core_bits=23, fp32_gemm_bits=8), None),
     ],

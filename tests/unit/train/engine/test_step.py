@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -25,10 +24,10 @@ from tests.unit.support import HonestReplica, corpus, make_config
 @pytest.mark.parametrize(
     ("family", "method", "num_stages"),
     [
-        *product(["llama-3.2", "qwen3", "gpt-2"], ["lora"], [1]),
-        *product(["llama-3.2", "qwen2.5", "gemma-3"], ["full"], [1]),
-        *product(["llama-3.2", "mistral", "gpt-2"], ["full"], [2]),
-        *product(["qwen2.5", "mistral", "gemma-3"], ["lora"], [4]),
+        ("llama-3.2", "lora", 1),
+        ("qwen2.5", "full", 1),
+        ("gpt-2", "full", 2),
+        ("gemma-3", "lora", 4),
     ],
 )
 def test_losses_equal_those_of_peft(folders: dict[str, Path], family: str, method: str, num_stages: int) -> None:

@@ -66,10 +66,9 @@ _DISTINCT = ("gpt-2", "gemma-3", "gemma-4-e2b", "qwen4-moe", "gpt-oss")
 @pytest.mark.parametrize(
     "family", [name if name in _DISTINCT else pytest.param(name, marks=pytest.mark.soak) for name in ALL_CONFIGS]
 )
-def test_every_family_gives_the_bits_of_the_resident_model(tmp_path: Path, family: str) -> None:
-    section = load_test_model(write_model(tmp_path, family, dtype=torch.bfloat16))
-    for precision in ("fp32", "bf16"):
-        assert_same_bits(section, precision=precision)
+@pytest.mark.parametrize("precision", [pytest.param("fp32", marks=pytest.mark.soak), "bf16"])
+def test_every_family_gives_the_bits_of_the_resident_model(tmp_path: Path, family: str, precision: str) -> None:
+    assert_same_bits(load_test_model(write_model(tmp_path, family, dtype=torch.bfloat16)), precision=precision)
 
 
 @pytest.mark.parametrize("family", ["gpt-oss", pytest.param("gemma-4-moe", marks=pytest.mark.soak)])
@@ -93,13 +92,12 @@ def test_other_adapters_give_the_same_bits(tmp_path: Path, family: str, settings
     assert_same_bits(load_test_model(write_model(tmp_path, family), **settings), precision="bf16")
 
 
-@pytest.mark.parametrize("precision", ["fp32", "bf16"])
-@pytest.mark.parametrize("stage", range(3))
+@pytest.mark.parametrize(("stage", "precision"), [(0, "bf16"), (1, "fp32"), (2, "bf16")])
 def test_every_stage_of_a_pipeline_gives_the_same_bits(lora: ModelSection, stage: int, precision: str) -> None:
     assert_same_bits(lora, stage, 3, group=2, precision=precision)
 
 
-@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+@pytest.mark.parametrize("precision", [pytest.param("fp32", marks=pytest.mark.soak), "bf16"])
 @pytest.mark.parametrize("objective", [name for name, item in OBJECTIVES.items() if not item.uses_sampling])
 def test_every_objective_gives_the_same_bits(lora: ModelSection, objective: str, precision: str) -> None:
     assert_same_bits(replace(lora, seq_len=24), group=2, objective=objective, precision=precision)

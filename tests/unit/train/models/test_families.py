@@ -34,7 +34,7 @@ from sentinel_market.train.output.weights import (
 )
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.verification.audit import audit_claim
-from tests.support.models import ALL_CONFIGS, IMAGE_ENCODERS, load_test_model, to_state_dict, write_model
+from tests.support.models import ALL_CONFIGS, CONFIGS, IMAGE_ENCODERS, load_test_model, to_state_dict, write_model
 from tests.unit.support import HonestReplica
 
 TOKENS, TARGETS = torch.randint(272, (2, 2, 16), generator=torch.Generator().manual_seed(0))
@@ -56,7 +56,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
 CASES = [
     *(pytest.param(name, "lora", marks=[pytest.mark.soak] if name in SIMILAR else []) for name in ALL_CONFIGS),
     *(
-        pytest.param(name, "full", marks=[pytest.mark.soak] if name in IMAGE_ENCODERS else [])
+        pytest.param(name, "full", marks=[] if name in CONFIGS else [pytest.mark.soak])
         for name in ALL_CONFIGS
         if name not in ONLY_ADAPTERS
     ),
