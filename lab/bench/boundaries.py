@@ -7,10 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import get_args
 
-from lab.harness.pipeline import build_stages, evaluate_loss
+from lab.harness.pipeline import build_stages, evaluate_loss, load_batch
 from lab.harness.workloads import Workload, gsm8k_workload
 from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
-from sentinel_market.train.engine.batches import load_batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.step import train_pipeline_step
 

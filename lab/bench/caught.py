@@ -14,13 +14,13 @@ import torch
 from lab.attacks.cheat import Cheat, compute_attacked_claims
 from lab.attacks.lazy import SHORTCUTS
 from lab.attacks.updates import ATTACKS_ON_ANY_TENSOR, ATTACKS_ON_GRADIENT, with_trigger
-from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss
+from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss, load_batch
 from lab.harness.tables import print_table
 from lab.harness.workloads import Workload, sampling_spec, tiny_workload
 from lab.sim.verifier import find_guilty_stage
 from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.train.config.spec import Precision
-from sentinel_market.train.engine.batches import Batch, load_batch
+from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.draw import is_drawn

@@ -8,10 +8,10 @@ from statistics import mean
 
 import torch
 
-from lab.harness.pipeline import evaluate_loss
+from lab.harness.pipeline import evaluate_loss, load_batch
 from lab.harness.workloads import Workload, tiny_workload
 from sentinel_market.protocol.rounds import schedule_position
-from sentinel_market.train.engine.batches import batch_index, load_batch
+from sentinel_market.train.engine.batches import batch_index
 from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import train_step

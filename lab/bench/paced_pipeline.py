@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from lab.bench import paced
+from lab.harness.pipeline import padding_mask
 from sentinel_market.network.transport import http
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.train.data.corpus import IGNORED
@@ -49,7 +50,7 @@ class StandInStage(StageTrainer):
     def accumulated_gradient(self) -> Tensor:
         # It differs from step to step, or else the coordinator would have each update already.
         noise = self._noise.roll(self._offset).repeat(self.size // len(self._noise) + 1)
-        return noise[: self.size] * ~self.padding_mask
+        return noise[: self.size] * ~padding_mask(self)
 
     @cached_property
     def _noise(self) -> Tensor:

@@ -16,7 +16,7 @@ from typing import Final
 
 import torch
 
-from lab.harness.workloads import REAL_MODEL
+from lab.harness.workloads import REAL_MODEL, store_weights
 from sentinel_market.train.compute.classes import apply_settings
 from sentinel_market.train.compute.fusion import Implementation, use_implementation
 from sentinel_market.train.config.graders import Grader
@@ -25,7 +25,7 @@ from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_gradient
-from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.utils.memory import reuse_freed_memory
 
 _TOKENS: Final = 512

@@ -18,6 +18,7 @@ from lab.bench.link import Link
 from lab.bench.paced import STEP_MARK
 from lab.harness.corpus import standard_library
 from lab.harness.network import PASSWORD, SUBMITTER, WITHOUT_FEES, LabNetwork
+from lab.harness.workloads import store_weights
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -26,7 +27,7 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSec
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import DataSection, ModelSection, ParallelismSection, TrainingSection
-from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.base_model import resolve_model
 
 VERIFIER = "verifier-1"
 _WIDTH = 256

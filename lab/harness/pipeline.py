@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.data.corpus import Sequences
+from sentinel_market.train.engine.batches import Batch, batch_rows, make_batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.boundaries import get_codec
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
@@ -16,7 +18,7 @@ from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.pipeline import boundary_shape
-from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.stage import Stage, StageLayout
 from sentinel_market.train.engine.step import (
     Update,
     compute_gradient,
@@ -45,6 +47,20 @@ class Lie:
 def build_stages(section: ModelSection, num_stages: int) -> list[StageModel]:
     """Return all stages of a model."""
     return [StageModel(section, stage, num_stages) for stage in range(num_stages)]
+
+
+def padding_mask(stage: StageLayout) -> Tensor:
+    """Return a bool tensor [N] that is true between the parameters, where weights and gradients are zero."""
+    mask = torch.ones(stage.size, dtype=torch.bool)
+    for spec in stage.specs:
+        spec.view(mask).fill_(False)
+    return mask
+
+
+def load_batch(sequences: Sequences, index: int, config: TrainingConfig) -> Batch:
+    """Return the batch with this index in the shuffled order, for an objective that does not sample."""
+    rows = batch_rows(len(sequences), index, config)
+    return make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
 
 
 def compute_claims(

@@ -23,7 +23,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.engine.batches import Batch, make_batch
 from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _COMMANDS = Path(__file__).parents[2] / "examples" / "commands"
@@ -44,6 +44,13 @@ class Workload:
         num_rows = len(self.corpus.validation)
         rows = list(range(0, num_rows, max(1, num_rows // max_sequences)))[:max_sequences]
         return make_batch(self.corpus.validation, rows, 8)
+
+
+def store_weights(model: ModelSection) -> ModelSection:
+    """Put all weights of a model from `resolve_model` into the store, and return the model with their digest."""
+    model = identify_weights(model)
+    require_base_model(model)
+    return model
 
 
 def make_training_config(*, learning_rate: float, steps: int, **settings: Any) -> TrainingConfig:

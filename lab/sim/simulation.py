@@ -12,11 +12,11 @@ import torch
 
 from lab.attacks.cheat import Cheat, compute_attacked_claims
 from lab.attacks.updates import ADAPTIVE_ATTACK
-from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss
+from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss, load_batch
 from lab.harness.workloads import sampling_spec, tiny_workload
 from lab.sim.verifier import FailedAudit, ReplicaRound, SimulatedVerifier
 from sentinel_market.protocol.rounds import audit_rate, max_unrecorded_steps, schedule_position
-from sentinel_market.train.engine.batches import batch_index, load_batch
+from sentinel_market.train.engine.batches import batch_index
 from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ConfigError

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from lab.harness.corpus import standard_library
+from lab.harness.workloads import store_weights
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.train.compute.classes import identify_class
 from sentinel_market.train.config.spec import (
@@ -22,7 +23,7 @@ from sentinel_market.train.config.spec import (
     TrainingSection,
 )
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.train.models.base_model import resolve_model, store_weights
+from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.train.models.families import FAMILIES
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.models.store import store_folder

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from lab.harness.pipeline import Lie, apply_claims, build_stages, compute_claims
+from lab.harness.pipeline import Lie, apply_claims, build_stages, compute_claims, load_batch
 from lab.harness.workloads import make_training_config
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Batch, load_batch
+from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.verification.claims import StepClaim

@@ -71,12 +71,6 @@ def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1) -> int:
     return cursor * num_replicas + replica
 
 
-def load_batch(sequences: Sequences, index: int, config: TrainingConfig) -> Batch:
-    """Return the batch with this index in the shuffled order, for an objective that does not sample."""
-    rows = batch_rows(len(sequences), index, config)
-    return make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
-
-
 def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:
     """Return the rows of the data in the batch with this index. Each row comes once in each epoch."""
     rows = []

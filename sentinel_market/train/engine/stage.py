@@ -50,14 +50,6 @@ class StageLayout:
             spec.view(mask).fill_(spec.decay)
         return mask
 
-    @cached_property
-    def padding_mask(self) -> Tensor:
-        """bool, shape [N]. It is true between the parameters, where weights and gradients are zero."""
-        mask = torch.ones(self.size, dtype=torch.bool)
-        for spec in self.specs:
-            spec.view(mask).fill_(False)
-        return mask
-
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
         return make_initial_weights(self.section, self.stage, self.num_stages, seed)

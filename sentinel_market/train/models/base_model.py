@@ -128,18 +128,6 @@ def identify_weights(model: ModelSection) -> ModelSection:
     return replace(model, digest=store.add_base_model(Path(model.name), model.digest))
 
 
-def store_weights(model: ModelSection) -> ModelSection:
-    """Put all weights of a model from `resolve_model` into the store, and return the model with their digest.
-
-    Raises:
-        ConfigError: The weights are damaged, or do not fit the model.
-        HubUnreachableError: The hub does not answer, and the weights are not on this machine.
-    """
-    model = identify_weights(model)
-    require_base_model(model)
-    return model
-
-
 def require_base_model(
     model: ModelSection,
     stage: int | None = None,

@@ -11,8 +11,9 @@ from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import LocalNet
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def parties(localnet: LocalNet) -> Parties:
+    """Each file has its own contracts, because every new coordinator indexes all their history."""
     net = localnet.deploy(acceptance_period=3600, grace_period=3600, slashable_period=7200)
     stake = 60 * net.reader.deployment.min_stake
     return Parties(

@@ -200,7 +200,7 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
 def test_jobs_are_listed_page_by_page_from_the_index_and_without_a_coordinator_from_the_chain(
     past: Past, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("coordinator.api.history", "membership.status"):
+    for module in ("coordinator.api.history", "cli.membership.status"):
         monkeypatch.setattr(f"sentinel_market.{module}.JOBS_PER_PAGE", 1)
     with RunningCoordinator(past.net.network, tmp_path) as coordinator, monkeypatch.context() as patch:
         chain = ChainClient.connect(replace(past.net.network, coordinator=coordinator.url))

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from lab.harness.pipeline import padding_mask
 from sentinel_market.node import rank
 from sentinel_market.node.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec
@@ -59,7 +60,7 @@ def make_spec(model: ModelSection, devices: Devices = FSDP, **settings: Any) -> 
 def make_inputs(model: Stage, spec: JobSpec) -> tuple[Tensor, Batch]:
     """Return weights at which all adapters have a gradient, and a batch with the neighbours' tensors."""
     torch.manual_seed(0)
-    weights = (model.initial_weights(0) + 0.02 * torch.randn(model.size)).masked_fill(model.padding_mask, 0)
+    weights = (model.initial_weights(0) + 0.02 * torch.randn(model.size)).masked_fill(padding_mask(model), 0)
     batch = job_batch(spec, chats(), 0, 0)
     microbatches = []
     for microbatch in batch.microbatches:

@@ -27,7 +27,7 @@ def small_workload(precision: Precision = "fp32") -> Workload:
     return replace(workload, config=replace(workload.config, batch_size=2, microbatch_size=1, precision=precision))
 
 
-@pytest.mark.parametrize("precision", PRECISIONS)
+@pytest.mark.parametrize("precision", ["fp32", pytest.param("bf16", marks=pytest.mark.soak)])
 def test_every_attack_fails_the_audit_of_the_stage_that_lied_first(precision: Precision) -> None:
     scenarios = list_scenarios()
     assert {scenario.attack for scenario in scenarios} == {*ATTACKS, *SHORTCUTS}

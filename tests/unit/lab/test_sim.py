@@ -15,6 +15,7 @@ from lab.sim.verifier import FailedAudit, ReplicaRound, SimulatedVerifier
 from sentinel_market.utils.errors import ConfigError
 
 SMALL = SimulationSetup(stages=2, replicas=2, cheat_share=0.5, steps=12, round_steps=2)
+QUICK = ("sign flip", "invisible noise")
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +23,9 @@ def clean_loss() -> float:
     return simulate(SMALL, None, is_verified=False).loss
 
 
-@pytest.mark.parametrize("attack", PAPER_ATTACKS)
+@pytest.mark.parametrize(
+    "attack", [name if name in QUICK else pytest.param(name, marks=pytest.mark.soak) for name in PAPER_ATTACKS]
+)
 def test_exactly_the_cheats_are_dropped_and_no_lie_enters_the_model(attack: str, clean_loss: float) -> None:
     result = simulate(SMALL, attack, is_verified=True)
     assert (result.f1, result.accepted_lies) == (1, 0)

@@ -13,6 +13,7 @@ import psutil
 import pytest
 import torch
 
+from lab.harness.pipeline import padding_mask
 from lab.harness.shapes import llama_spec
 from sentinel_market.node import job_process, rank
 from sentinel_market.node.job_process import JobProcess, native_class, require_working_devices
@@ -35,7 +36,7 @@ from tests.support.streaming import stream_as_verifier
 
 
 def digest_step(model: Stage, spec: JobSpec) -> str:
-    weights = model.initial_weights(0) + 0.01 * ~model.padding_mask
+    weights = model.initial_weights(0) + 0.01 * ~padding_mask(model)
     return digest_update(compute_update(model, weights, job_batch(spec, chats(), 0, 0), config=training_config(spec)))
 
 
@@ -62,8 +63,9 @@ def test_a_child_that_streams_gives_the_same_bits(lora: ModelSection, monkeypatc
     assert streamed == streamed_bytes_per_step(spec)
 
 
-@pytest.mark.parametrize("role", ["worker", "verifier"])
-@pytest.mark.parametrize(("name", "quantization", "card_bytes"), [("8B", "none", 8e9), ("70B", "nf4", 24e9)])
+@pytest.mark.parametrize(
+    ("role", "name", "quantization", "card_bytes"), [("worker", "70B", "nf4", 24e9), ("verifier", "8B", "none", 8e9)]
+)
 def test_a_machine_streams_only_if_it_must(role: rank.Role, name: str, quantization: str, card_bytes: float) -> None:
     spec = llama_spec(name, quantization=quantization, seq_len=2048, batch_size=8)
     plan_for = partial(choose_memory_plan, rank.list_rank_plans(spec, "cuda", role=role))

@@ -13,8 +13,7 @@ from torch import Tensor
 
 from lab.harness.pipeline import Lie
 from sentinel_market.train.config.boundaries import ActivationBits
-from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.codecs.gradients import SUPPORTED_BITS
+from sentinel_market.train.config.spec import GradientBits, ModelSection
 from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import Update
@@ -78,7 +77,7 @@ def test_one_flipped_bit_in_any_signed_output_fails(
             assert (result.passed, result.result) == (False, digest_update(claim.update))
 
 
-@pytest.mark.parametrize("bits", SUPPORTED_BITS)
+@pytest.mark.parametrize("bits", get_args(GradientBits))
 def test_the_reason_names_the_tensor_and_its_distance(lora: ModelSection, bits: int) -> None:
     job = HonestReplica(lora, bits=bits)
     (claim,) = job.claims(Lie(0, "gradient", lambda gradient: 1.01 * gradient))

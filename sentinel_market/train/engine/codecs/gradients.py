@@ -11,19 +11,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import get_args
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from sentinel_market.train.config.spec import GradientBits
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite, require_tensor
 from sentinel_market.utils.errors import MalformedError
 
 BLOCK_SIZE = 256
-SUPPORTED_BITS = get_args(GradientBits)
 
 # A scale is zero or lies between these two, so that decoding neither underflows nor overflows.
 _MIN_SCALE = 2.0**-100

@@ -10,6 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from lab.harness.pipeline import padding_mask
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.base_weights import layers
@@ -47,7 +48,7 @@ def run_step(section: ModelSection, *, portable: bool = False, **settings: str):
     config = make_config(batch_size=1, microbatch_size=1, bits=32, **settings)
     model = StageModel(section, portable=portable)
     torch.manual_seed(0)
-    weights = model.initial_weights(0) + 0.05 * torch.randn(model.size) * ~model.padding_mask
+    weights = model.initial_weights(0) + 0.05 * torch.randn(model.size) * ~padding_mask(model)
     return compute_update(model, weights, make_batch(model, config), config=config)
 
 

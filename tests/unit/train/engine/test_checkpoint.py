@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import get_args
 
 import pytest
 import safetensors.torch
 import torch
 
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.spec import GradientBits, ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
-from sentinel_market.train.engine.codecs.gradients import SUPPORTED_BITS, QuantizedGradient, quantize_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.step import train_step
 from sentinel_market.train.engine.tensors import NonFiniteError, save_tensors
 from sentinel_market.utils.errors import MalformedError
@@ -22,7 +23,7 @@ def constant_state(value: float, step: int) -> Checkpoint:
     return Checkpoint(weights=vector, first_moment=2 * vector, second_moment=3 * vector, step=step)
 
 
-@pytest.mark.parametrize("bits", SUPPORTED_BITS)
+@pytest.mark.parametrize("bits", get_args(GradientBits))
 def test_a_verifier_reaches_the_workers_bits_from_bytes_alone(lora: ModelSection, bits: int) -> None:
     job = HonestReplica(lora, bits=bits)
     (model,), (start,) = job.stages, job.checkpoints

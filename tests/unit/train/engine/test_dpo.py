@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.pipeline import Lie, compute_claims
+from lab.harness.pipeline import Lie, compute_claims, load_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.spec import DataSection, ModelSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences, token_ids
 from sentinel_market.train.data.prepare import prepare
-from sentinel_market.train.engine.batches import Batch, Microbatch, load_batch, make_batch
+from sentinel_market.train.engine.batches import Batch, Microbatch, make_batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.train.engine.model import StageModel

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from typing import get_args
 
 import pytest
 import safetensors.torch
@@ -11,7 +12,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sentinel_market.train.engine.codecs.gradients import SUPPORTED_BITS, QuantizedGradient, quantize_gradient
+from sentinel_market.train.config.spec import GradientBits
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.tensors import NonFiniteError, digest_tensors, load_tensors, save_tensors
 from sentinel_market.utils.errors import MalformedError
 
@@ -31,7 +33,7 @@ def heavy_tailed() -> torch.Tensor:
     return (blocks * torch.tensor([[1e3], [1e-12], [1e-40], [1.0]])).flatten()
 
 
-@pytest.mark.parametrize("bits", SUPPORTED_BITS)
+@pytest.mark.parametrize("bits", get_args(GradientBits))
 def test_bytes_decode_to_the_same_bits_and_have_the_promised_size(bits: int) -> None:
     quantized = quantize_gradient(heavy_tailed(), bits)
     data = save_tensors(quantized.to_tensors())
@@ -46,7 +48,7 @@ def test_each_block_has_a_small_error_whatever_its_size(bits: int, max_error: fl
     assert ((decoded - blocks).norm(dim=1) <= max_error * blocks.norm(dim=1)).all()
 
 
-@pytest.mark.parametrize("bits", SUPPORTED_BITS)
+@pytest.mark.parametrize("bits", get_args(GradientBits))
 def test_no_element_more_than_doubles(bits: int) -> None:
     gradient = heavy_tailed()
     assert (quantize_gradient(gradient, bits).dequantize().abs() <= 2 * gradient.abs()).all()

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from lab.bench.peft_loop import PeftLoop
-from lab.harness.pipeline import evaluate_loss
+from lab.harness.pipeline import evaluate_loss, load_batch
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import batch_index, load_batch, make_batch
+from sentinel_market.train.engine.batches import batch_index, make_batch
 from sentinel_market.train.engine.gradient import gradient_norm
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_gradient, mean_loss, train_step

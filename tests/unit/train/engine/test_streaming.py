@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 import torch
 
+from lab.harness.pipeline import load_batch, padding_mask
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Batch, load_batch
+from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.pipeline import decode_inputs
@@ -53,7 +54,7 @@ def assert_same_bits(
     options: dict[str, Any] = {"precision": config.precision, "portable": portable}
     resident = StageModel(section, stage, num_stages, **options)
     streamed = StreamedStage(section, stage, num_stages, group_size=group, **options)
-    weights = resident.initial_weights(0) + 0.05 * torch.randn(resident.size) * ~resident.padding_mask
+    weights = resident.initial_weights(0) + 0.05 * torch.randn(resident.size) * ~padding_mask(resident)
     batch = make_batch(resident, config)
     expected, update = (compute_update(model, weights, batch, config=config) for model in (resident, streamed))
     assert digest_update(update) == digest_update(expected)

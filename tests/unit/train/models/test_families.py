@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, pipeline
 
+from lab.harness.pipeline import padding_mask
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import token_ids
@@ -149,7 +150,7 @@ def test_loss_and_gradient_are_those_of_transformers(base: Path, model: ModelSec
         assert loss.item() == pytest.approx(expected_loss.item(), abs=1e-5)
         for stage in stages:
             gradient = stage.accumulated_gradient()
-            assert not gradient[stage.padding_mask].any()
+            assert not gradient[padding_mask(stage)].any()
             for spec in stage.specs:
                 # Qwen4's indexer only selects, so it has no gradient.
                 expected = torch.zeros(()) if ".indexer." in spec.name else expected_gradients[spec.name]

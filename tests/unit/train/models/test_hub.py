@@ -20,6 +20,7 @@ import torch
 from huggingface_hub.utils._http import default_client_factory
 from safetensors.torch import load_file, save_file
 
+from lab.harness.workloads import store_weights
 from sentinel_market.node import rank
 from sentinel_market.node.policy import JobPolicy, ModelPolicy
 from sentinel_market.train.config.spec import ModelSection
@@ -30,7 +31,6 @@ from sentinel_market.train.models.base_model import (
     read_stored_rows,
     require_base_model,
     resolve_model,
-    store_weights,
 )
 from sentinel_market.train.models.folder import describe_folder
 from sentinel_market.train.models.hub import HubUnreachableError

@@ -15,6 +15,7 @@ import torch
 from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
+from lab.harness.pipeline import padding_mask
 from sentinel_market.cli.main import cli
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection, StartSection
@@ -104,7 +105,7 @@ def make_result(home: Path, family: str, method: str, merge: bool, *, quantized:
     stages = [StageModel(model, stage, 2) for stage in range(2)]
     checkpoints = [Checkpoint.initial(stage, 0) for stage in stages]
     for stage, checkpoint in zip(stages, checkpoints, strict=True):
-        stage.load_weights(checkpoint.weights.add_(0.03 * torch.randn(stage.size) * ~stage.padding_mask))
+        stage.load_weights(checkpoint.weights.add_(0.03 * torch.randn(stage.size) * ~padding_mask(stage)))
     blobs = [checkpoint.to_bytes() for checkpoint in checkpoints]
     blobs.append(CheckpointManifest(stages=tuple(map(digest_blob, blobs))).to_bytes())
     spec = make_job_spec(model, stages=2).train_spec
