@@ -193,7 +193,7 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
 @pytest.fixture(scope="module")
 def published_schema(prepared: PreparedJob) -> Iterator[schemathesis.BaseSchema]:
     schema = schemathesis.openapi.from_url(f"{prepared.server.url}/openapi.json")
-    schema.config.lease.update(with_security_parameters=False)
+    schema.config.generation.update(with_security_parameters=False)
     with pytest.MonkeyPatch.context() as patch:
         # schemathesis rewrites the tuples of a response in an old dialect, which its own validator then refuses.
         patch.setattr(responses, "to_json_schema", partial(responses.to_json_schema, convert_prefix_items=False))
