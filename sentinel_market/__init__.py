@@ -60,7 +60,7 @@ def tune(
         RecoverableError: The network does not answer. Another try may succeed, and never pays twice.
         FatalError: Training diverged, or the job ended before its last step.
     """
-    if network:
+    if network or key or network == "":  # A key or an empty line must not lead to a local run unnoticed.
         from sentinel_market.submitter.tune import tune_on_network
 
         return tune_on_network(

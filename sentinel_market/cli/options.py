@@ -13,7 +13,6 @@ from sentinel_market.train.config.fields import COMMON, Option, list_options, re
 from sentinel_market.train.config.options import TrainOptions
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
-_LIST_SUFFIX: Final = ",..."
 
 
 class OptionFlag(click.Option):
@@ -27,9 +26,9 @@ class OptionFlag(click.Option):
             [option.flag, option.name],
             type=click.Choice(schema["enum"]) if "enum" in schema else _TYPES.get(kind),
             is_flag=kind == "boolean" or None,
-            multiple=kind in ("array", "object") or option.metavar.endswith(_LIST_SUFFIX),
+            multiple=kind in ("array", "object") or option.comma_separated,
             default=None,
-            metavar=option.metavar or None,
+            metavar=f"{option.metavar},..." if option.comma_separated else option.metavar or None,
             help=option.help,
             callback=lambda _context, _flag, value: self._parse(value) if self.multiple else value,
         )
@@ -43,7 +42,7 @@ class OptionFlag(click.Option):
             return ",".join(texts)
         if kind == "object":
             return dict(map(_parse_assignment, texts))
-        if self.option.metavar.endswith(_LIST_SUFFIX):
+        if self.option.comma_separated:
             texts = tuple(item.strip() for text in texts for item in text.split(","))
         return () if texts == ("none",) else texts
 
@@ -109,7 +108,7 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
 
 def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
     """Return the words of a command line that give some options their present values."""
-    declared, given = list_options(type(options)), options.given()
+    declared, given = list_options(type(options)), options.non_defaults()
     words = []
     for name in filter(given.__contains__, names):
         for item in given[name] if isinstance(given[name], list | tuple) else [given[name]]:

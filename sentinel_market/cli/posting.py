@@ -24,9 +24,7 @@ def unlocked_client(context: CommandContext, key: str) -> Client:
     return client
 
 
-def tune_on_network(
-    context: CommandContext, model: str, data: str, *, values: Mapping[str, Any], run: RunFlags
-) -> None:
+def start_job(context: CommandContext, model: str, data: str, *, values: Mapping[str, Any], run: RunFlags) -> None:
     """Quote a new job, ask, post it, and follow it to its result."""
     require_outputs(run.out, run.report_to)
     options = Options(**values)
@@ -35,9 +33,7 @@ def tune_on_network(
         _confirm_and_post(context, client, client.quote(model, data, options), run)
 
 
-def continue_on_network(
-    context: CommandContext, earlier: EarlierJob, changes: Mapping[str, Any], *, run: RunFlags
-) -> None:
+def continue_from(context: CommandContext, earlier: EarlierJob, changes: Mapping[str, Any], *, run: RunFlags) -> None:
     """Quote a job that continues a checkpoint, ask, post it, and follow it to its result."""
     require_outputs(run.out, run.report_to)
     with Client(run.key, context.settings) as client:
@@ -63,7 +59,7 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         context.print_result(_quote_json(quote), "Nothing was started and nothing was paid.")
         return
     client.use_password(context.get_password(client.identity.name))
-    number = train_on_network(
+    number, cost = train_on_network(
         client,
         quote,
         folder,
@@ -72,10 +68,9 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         report_to=run.report_to,
         resume_flags=run.format_for_resume(quote.request.options, folder),
     )
-    payment = {"job": number, "cost": str(client.cost(number))} if context.as_json else {}
     result = evaluate(quote, folder, terminal)
     if context.as_json:
-        context.print_result(result_json(result) | payment, "")
+        context.print_result(result_json(result) | {"job": number, "cost": None if cost is None else str(cost)}, "")
 
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:

@@ -12,12 +12,14 @@ import click
 
 from sentinel_market.cli.common import add_options
 from sentinel_market.cli.options import format_flags
+from sentinel_market.train.config.fields import list_options
 from sentinel_market.train.config.options import TrainOptions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _PATH: Final = click.Path(path_type=Path)
-_REPEATED_ON_RESUME: Final = ("device", "budget", "metrics", "metric_examples", "max_tokens")
+_NOT_REPEATED: Final = ("steps", "epochs", "verifiers")
+"""A resumed run trains the remaining steps, and may have to replace its verifiers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,7 +37,9 @@ class RunFlags:
 
     def format_for_resume(self, options: TrainOptions, out: Path) -> str:
         """Return the flags with which `sentinel job continue` repeats the choices that a run does not inherit."""
-        words = ["--out", str(out), *(["--merge"] if self.merge else []), *format_flags(options, _REPEATED_ON_RESUME)]
+        names = [name for name, item in list_options(type(options)).items() if item.inherit == "never"]
+        names = [*(name for name in names if name not in _NOT_REPEATED), "max_tokens"]  # Metrics use it too.
+        words = ["--out", str(out), *(["--merge"] if self.merge else []), *format_flags(options, names)]
         for tracker in self.report_to:
             words += ["--report-to", tracker]
         return shlex.join(words)

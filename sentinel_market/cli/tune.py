@@ -51,11 +51,11 @@ def tune(context: CommandContext, *, model: str, data: str, offline: bool, **fla
 
     with tuning.choose_model(context, model, offline=offline) as name:
         if run.local:
-            tuning.tune_locally(context, name, data, options=options, run=run)
+            tuning.start_run(context, name, data, options=options, run=run)
         else:
             from sentinel_market.cli import posting
 
-            posting.tune_on_network(context, name, data, values=values, run=run)
+            posting.start_job(context, name, data, values=values, run=run)
 
 
 @command(
@@ -79,9 +79,9 @@ def continue_job(context: CommandContext, *, job: str, best: bool, **flags: Any)
 
     earlier = posting.find_checkpoint(context, job, key=run.key, best=best)
     if run.local:
-        tuning.continue_locally(context, earlier, changes, run=run)
+        tuning.continue_run(context, earlier, changes, run=run)
     else:
-        posting.continue_on_network(context, earlier, changes, run=run)
+        posting.continue_from(context, earlier, changes, run=run)
 
 
 def _parse(context: CommandContext, flags: dict[str, Any]) -> tuple[RunFlags, type[TrainOptions], dict[str, Any]]:

@@ -41,15 +41,13 @@ def choose_model(context: CommandContext, model: str, *, offline: bool) -> Itera
         raise HubUnreachableError(f"{error}. To try it all with a tiny model, add --offline") from None
 
 
-def tune_locally(context: CommandContext, model: str, data: str, *, options: TrainOptions, run: RunFlags) -> None:
+def start_run(context: CommandContext, model: str, data: str, *, options: TrainOptions, run: RunFlags) -> None:
     """Plan a new run, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
     _confirm_and_train(context, tune.plan_run(model, data, options, context.settings), run)
 
 
-def continue_locally(
-    context: CommandContext, earlier: EarlierRun, changes: Mapping[str, Any], *, run: RunFlags
-) -> None:
+def continue_run(context: CommandContext, earlier: EarlierRun, changes: Mapping[str, Any], *, run: RunFlags) -> None:
     """Plan a run that continues a checkpoint, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
     _confirm_and_train(context, tune.plan_continuation(earlier, changes, context.settings), run)

@@ -37,7 +37,7 @@ from sentinel_market.train.engine.self_test import enter_implementation
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import ParameterSpec
-from sentinel_market.utils.errors import ConfigError, ProcessFailedError
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError, JobUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import limit_memory
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.memory import free_memory, reuse_freed_memory
@@ -98,7 +98,10 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
     require_valid_architecture(spec.model)
     if policy is not None and policy.public_only:
         require_public_model(spec.model)
-    plan = require_free_memory(list_rank_plans(spec, _device, role=role, num_ranks=num_ranks), _device)
+    try:
+        plan = require_free_memory(list_rank_plans(spec, _device, role=role, num_ranks=num_ranks), _device)
+    except InsufficientMemoryError as error:
+        raise JobUnavailableError(str(error)) from None
     require_trainable_job(spec)
     return plan
 

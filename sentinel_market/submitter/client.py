@@ -208,9 +208,13 @@ class Client:
             ConfigError: The folder is damaged, or the job's data is missing or has changed.
         """
         earlier, receipt = read_earlier_run(Path(folder), self._store, best=best), read_receipt(Path(folder))
-        if receipt is not None and receipt.spec.train_spec == earlier.spec:  # Its audits are inherited too.
-            earlier = replace(earlier, spec=receipt.spec)
-        return EarlierJob(**vars(earlier))
+        if receipt is None:
+            return EarlierJob(**vars(earlier))
+        if receipt.spec.train_spec != earlier.spec:
+            raise ConfigError(
+                f"{folder} was modified after its job; `sentinel model verify {folder}` lists the changes"
+            )
+        return EarlierJob(**vars(replace(earlier, spec=receipt.spec)), allowed_workers=receipt.allowed_workers)
 
     def fetch_checkpoint(self, number: int) -> EarlierJob:
         """Download the newest checkpoint of a job on the network.
@@ -238,7 +242,16 @@ class Client:
         job, source = history.job, self._read_source(spec)
         statuses = self.coordinator.get_statuses(job.id)
         absent = find_absent_verifiers(job, statuses, contact_seconds=self.chain.network.contact_seconds)
-        return EarlierJob(spec=spec, source=source, data=data, start=start, blobs=blobs, job=job, absent=absent)
+        return EarlierJob(
+            spec=spec,
+            source=source,
+            data=data,
+            start=start,
+            blobs=blobs,
+            job=job,
+            allowed_workers=job.terms.allowed_workers,
+            absent=absent,
+        )
 
     def request_funds(self, quote: Quote) -> None:
         """Make sure that the identity has the budget and gas. On a test network, the faucet tops them up.
@@ -502,7 +515,7 @@ class Client:
         The job file may differ from `spec`, because the defaults depend on who is online.
 
         Raises:
-            ConfigError: The request is paid for, and its upload is complete.
+            ConfigError: The request is paid for, and its upload is complete or would have other readers.
         """
         saved = [
             known for known in self._store.find_specs(quote.fingerprint) if known.model.digest == spec.model.digest
@@ -519,6 +532,11 @@ class Client:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
                 f"job pull {job.number} FOLDER`. To run it again, use another --name"
+            )
+        if set(job.terms.allowed_workers) != set(quote.terms.allowed_workers):
+            raise ConfigError(
+                f"job {job.number} is paid for this request, but with other --allow-workers; "
+                f"get a refund with `sentinel job close {job.number}`, and try again"
             )
         return job, specs[job.terms.job_file]
 

@@ -57,7 +57,8 @@ class Options(TrainOptions):
         group=_PARTIES,
         inherit="never",
         flag="--allow-workers",
-        metavar="ADDRESS,...",
+        metavar="ADDRESS",
+        comma_separated=True,
     )
     verifiers: _Addresses = option(
         (),
@@ -65,7 +66,8 @@ class Options(TrainOptions):
         group=_PARTIES,
         inherit="never",
         flag="--verifier",
-        metavar="ADDRESS,...",
+        metavar="ADDRESS",
+        comma_separated=True,
     )
     num_verifiers: _NumVerifiers | None = option(
         None, "Number of verifiers. Default: 1.", group=_PARTIES, inherit="given"

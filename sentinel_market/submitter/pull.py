@@ -107,6 +107,7 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
         domain=history.chain.domain,
         spec=history.spec,
         verifiers=history.job.terms.verifiers,
+        allowed_workers=history.job.terms.allowed_workers,
         records=records,
         signers=tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases),
         unaudited=tuple(history.unaudited_until(record)),

@@ -38,6 +38,7 @@ class Receipt(BaseModel):
         domain: The chain and the contracts on which the job ran.
         spec: The job file.
         verifiers: The accounts of the job's verifiers.
+        allowed_workers: The only accounts that could read its data. It is empty if any worker could.
         records: All round records, from the acceptance to the one whose checkpoint the folder holds.
         signers: The workers that those records pay, with their keys.
         unaudited: Steps that nobody audited, by workers that failed an audit.
@@ -51,6 +52,7 @@ class Receipt(BaseModel):
     domain: Domain
     spec: JobSpec
     verifiers: tuple[Address, ...]
+    allowed_workers: tuple[Address, ...] = ()
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
     signers: tuple[UpdateSigner, ...]
     unaudited: tuple[UnauditedSteps, ...] = ()

@@ -38,6 +38,8 @@ def tune_on_network(
     """Join, quote, pay, follow and evaluate without a question. See `sentinel_market.tune`."""
     options, settings, terminal = Options.from_values(values), load_settings(), Terminal()
     require_outputs(out, report_to)
+    if not network:
+        raise ConfigError(f"network is {network!r}; pass a join line or True, or leave out `network` and `key`")
     if options.budget is None:
         raise ConfigError('a job on a network is paid without a confirmation; limit its cost, as with budget="5"')
     if isinstance(network, str):
@@ -62,11 +64,14 @@ def train_on_network(
     merge: bool = False,
     report_to: Collection[str] = (),
     resume_flags: str = "",
-) -> int:
-    """Post a job, follow it, and write its result. Return its number. After Ctrl-C the job goes on.
+) -> tuple[int, int | None]:
+    """Post a job, follow it, and write its result. After Ctrl-C the job goes on.
 
     Args:
         resume_flags: The flags for the `sentinel job continue` that is advised if the job ends early.
+
+    Returns:
+        The job's number, and its cost in base units, or None if the chain does not answer at the end.
 
     Raises:
         SentinelError: See `Client.post`, `Client.follow` and `Client.result`.
@@ -101,9 +106,12 @@ def train_on_network(
             with suppress(RecoverableError):
                 for sentence in client.describe_pending_refunds():
                     terminal.print_paragraph(sentence)
-    with suppress(RecoverableError):  # The result matters more.
-        terminal.print(f"It cost {show_amount(client.cost(number))}.")
-    return number
+    try:
+        cost = client.cost(number)
+    except RecoverableError:  # The result matters more.
+        return number, None
+    terminal.print(f"It cost {show_amount(cost)}.")
+    return number, cost
 
 
 def _ensure_submitter(settings: Settings) -> None:

@@ -3,7 +3,8 @@
 Start at `tune.py`, which plans a run, trains it with `loop.py`, and reports to `terminal.py`. Each package imports only
 those above it:
 
-- `config` has the user's options, and the `TrainSpec` into which they are resolved.
+- `config` has the user's options, and the `TrainSpec` into which they are resolved. A new hyperparameter is one field
+  of `config.spec.Hyperparameters`.
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
 - `models` finds, checks and stores base models.
 - `data` turns a dataset into token sequences.

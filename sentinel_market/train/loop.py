@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import json
 import logging
 import shutil
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,7 @@ from pydantic import TypeAdapter, ValidationError
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
-from sentinel_market.train.config.spec import ComputeClass, TrainSpec
+from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
 from sentinel_market.train.engine.model import StageModel
@@ -33,7 +34,8 @@ from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, HeldOutPoint, RunRecord, RunSources, read_record
 from sentinel_market.train.output.store import read_verified_file
-from sentinel_market.train.planning.local import LocalPlan, list_local_plans
+from sentinel_market.train.planning.local import LocalPlan, list_local_plans, plan_locally
+from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError
@@ -134,7 +136,7 @@ class LocalRun:
     """
 
     def __init__(self, plan: LocalPlan, runs_folder: Path) -> None:
-        self._saved = _find_saved_run(plan.spec, runs_folder)
+        self._saved = _find_saved_run(plan, runs_folder)
         with ExitStack() as cleanup:
             _lock_folder(self._saved.folder.parent, cleanup)
             self.spec = spec = with_base_digest(plan.spec, plan.source)
@@ -198,7 +200,7 @@ class LocalRun:
         if self.steps == 0:
             raise ConfigError("the run has not trained a step yet")
         blobs = self._trained.to_blobs()
-        state = self._describe(blobs)
+        state = self._make_state(blobs)
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
         with staging_folder(folder) as staging:
             best_steps = self._write_best(staging / BEST_FOLDER, state, source=source, base_folder=base_folder)
@@ -275,13 +277,13 @@ class LocalRun:
             self._evaluate(blobs)
         start = time.monotonic()
         try:
-            self._saved.save(self._describe(blobs), blobs)
+            self._saved.save(self._make_state(blobs), blobs)
         except OSError as error:
             log.warning("The checkpoint could not be saved (%s). Training continues.", error)
         now = time.monotonic()
         self._save_at = now + max(_SAVE_SECONDS, _TRAINING_PER_SAVING * (now - start))
 
-    def _describe(self, blobs: Sequence[bytes]) -> RunState:
+    def _make_state(self, blobs: Sequence[bytes]) -> RunState:
         checkpoint = digest_blob(blobs[-1])
         return RunState(spec=self.spec, losses=self._trained.losses, held_out=self.held_out, checkpoint=checkpoint)
 
@@ -327,32 +329,27 @@ def _write_checkpoint(
     write_result(folder, record, dict(enumerate(state.losses[: record.steps])), base_folder=base_folder)
 
 
-def resume_if_interrupted(plan: LocalPlan, runs_folder: Path) -> LocalPlan:
-    """Return the plan with a warning if the same run was interrupted. It keeps the microbatches, which decide bits."""
-    saved = _find_saved_run(plan.spec, runs_folder)
+def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
+    """Plan a run. If it was interrupted, keep its hyperparameters, whose defaults can follow the machine's load."""
+    plan = plan_locally(run)
+    saved = _find_saved_run(plan, runs_folder)
     if not saved.folder.exists() or (state := _read_own_state(saved, with_base_digest(plan.spec, plan.source))) is None:
         return plan
-    microbatch_size = plan.request.options.microbatch_size or state.spec.training.microbatch_size
-    spec = replace(plan.spec, training=replace(plan.spec.training, microbatch_size=microbatch_size))
+    training = state.spec.training
+    training = replace(training, microbatch_size=run.request.options.microbatch_size or training.microbatch_size)
     warning = (
-        f"This run was interrupted, and resumes after step {spec.start.steps + len(state.losses):,}. "
+        f"This run was interrupted, and resumes after step {state.spec.start.steps + len(state.losses):,}. "
         f"To start it from the beginning, delete {saved.folder}."
     )
-    return replace(plan, spec=spec, warnings=(*plan.warnings, warning))
+    return plan_locally(replace(run, warnings=(*run.warnings, warning)), training)
 
 
-def _find_saved_run(spec: TrainSpec, runs_folder: Path) -> SavedRun:
-    """Return where a run saves its checkpoints. Repeating a command gives the same place.
-
-    The microbatch size does not count, because it depends on the machine's load. Nor does the compute class, so a run
-    can resume after an upgrade or with other threads.
-    """
-    stable_spec = replace(
-        spec,
-        training=replace(spec.training, microbatch_size=1),
-        compute_class=ComputeClass(id="0" * 64, name="any", kind="cpu"),
-    )
-    return SavedRun(runs_folder / f"{spec.name}-{stable_spec.digest()[:16]}" / "checkpoint")
+def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:
+    """Return where a run saves its checkpoints. Repeating a command gives the same place, also after an upgrade."""
+    spec = plan.spec
+    request = [asdict(spec.model), spec.data.digest, spec.start.checkpoint, spec.training.precision]
+    key = digest_blob(json.dumps([*request, plan.request.options.result_values()], sort_keys=True).encode())
+    return SavedRun(runs_folder / f"{spec.name}-{key[:16]}" / "checkpoint")
 
 
 def _read_own_state(saved: SavedRun, spec: TrainSpec) -> RunState | None:

@@ -19,12 +19,12 @@ from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.evaluation.trackers import CurveReporter, read_curves, require_trackers
-from sentinel_market.train.loop import LocalRun, resume_if_interrupted
+from sentinel_market.train.loop import LocalRun, plan_or_resume
 from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation, read_earlier_run
-from sentinel_market.train.planning.local import LocalPlan, local_device, plan_locally
+from sentinel_market.train.planning.local import LocalPlan, local_device
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
@@ -94,7 +94,7 @@ def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Set
     """
     local_device(options)  # A wrong device is reported before the first download.
     run = prepare_run(str(model), data, options, store=RunStore(settings.data_dir))
-    return resume_if_interrupted(plan_locally(run), settings.runs_dir)
+    return plan_or_resume(run, settings.runs_dir)
 
 
 def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings) -> LocalPlan:
@@ -102,7 +102,7 @@ def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings:
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-    return resume_if_interrupted(plan_locally(prepare_continuation(earlier, changes)), settings.runs_dir)
+    return plan_or_resume(prepare_continuation(earlier, changes), settings.runs_dir)
 
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:

@@ -50,7 +50,7 @@ class DownloadError(JobUnavailableError):
 
 
 class InsufficientMemoryError(ConfigError):
-    """A model does not fit the free memory of the device on which it should generate text."""
+    """A model does not fit the free memory of its device."""
 
 
 class JobSpecError(UserError):

@@ -16,8 +16,6 @@ from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
 from sentinel_market.submitter.quoting.summary import describe_job
-from sentinel_market.train.config.fields import list_options
-from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.train.models.hub import hub_restriction
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
@@ -31,11 +29,6 @@ from sentinel_market.utils.text import format_duration, format_gigabytes
 _STARTUP_SECONDS: Final = 30
 # Two requests ask for the same job if they agree in the trainer's options and in these of the market.
 _IN_FINGERPRINT: Final = ("replicas", "audit", "num_audits", "keep_history")
-# The data's digest covers the first three, and the others depend on a machine.
-_NOT_IN_FINGERPRINT: Final = (
-    *("held_out", "map", "chat_template"),
-    *("microbatch_size", "compute_class", "device", "metrics", "metric_examples"),
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,10 +87,12 @@ class EarlierJob(EarlierRun):
     Attributes:
         spec: The earlier job file, or the `TrainSpec` of a local run.
         job: The job on the network, or None if the checkpoint is from a result folder.
+        allowed_workers: The only accounts that could read its data. It is empty if any worker could.
         absent: Its verifiers that are out of contact, or have refused it.
     """
 
     job: Job | None = field(default=None, repr=False)
+    allowed_workers: tuple[str, ...] = ()
     absent: tuple[str, ...] = ()
 
 
@@ -132,8 +127,8 @@ def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], rules: N
     changes = dict(changes)
     if changes.get("verifiers") or changes.get("num_verifiers"):
         changes = {"num_verifiers": None, "threshold": None} | changes
-    if earlier.job is not None and not changes.get("allowed_workers"):  # The data never gets more readers unasked.
-        changes["allowed_workers"] = earlier.job.terms.allowed_workers
+    if not changes.get("allowed_workers"):  # The data never gets more readers unasked.
+        changes["allowed_workers"] = earlier.allowed_workers
     return make_quote(prepare_continuation(earlier, changes, Options), rules, earlier)
 
 
@@ -143,8 +138,8 @@ def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
     origin = earlier_job.id if earlier_job else request.start.checkpoint
     if run.adapter is not None:
         origin = digest_tensors(run.adapter.tensors)
-    names = {*list_options(TrainOptions), *_IN_FINGERPRINT}.difference(_NOT_IN_FINGERPRINT)
-    settings = {name: getattr(request.options, name) for name in names}
+    options = request.options
+    settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
     content = [model.name, model.revision, model.architecture, request.data.digest, origin, settings]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 

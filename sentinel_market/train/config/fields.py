@@ -57,6 +57,7 @@ def option(
     inherit: Inheritance = "resolved",
     flag: str = "",
     metavar: str = "",
+    comma_separated: bool = False,
 ) -> Any:
     """Declare a dataclass field as an option.
 
@@ -64,11 +65,11 @@ def option(
         default: None if the planner chooses the value. The description then explains the choice.
         group: The heading under which the option is listed.
         flag: The command-line flag, if it is not the field's name with dashes.
-        metavar: The placeholder in the help. If it ends in `,...`, the flag takes comma-separated items.
+        metavar: The placeholder in the help.
+        comma_separated: Whether the flag takes several items with commas between them, and may be repeated.
     """
-    metadata = {
-        "option": {"description": description, "group": group, "inherit": inherit, "flag": flag, "metavar": metavar}
-    }
+    on_command_line = {"flag": flag, "metavar": metavar, "comma_separated": comma_separated}
+    metadata = {"option": {"description": description, "group": group, "inherit": inherit, **on_command_line}}
     if isinstance(default, dict):
         return dataclasses.field(default_factory=default.copy, hash=False, metadata=metadata)
     return dataclasses.field(default=default, metadata=metadata)
@@ -85,6 +86,7 @@ class Option:
     inherit: Inheritance
     flag: str
     metavar: str
+    comma_separated: bool
     validator: TypeAdapter[Any]
 
     @cached_property

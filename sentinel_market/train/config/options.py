@@ -29,6 +29,12 @@ from sentinel_market.utils.errors import ConfigError
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
 
+# The digest of the tokenized data covers the first three, and the others concern the machine or the metrics.
+_NOT_IN_RESULT: Final = (
+    *("held_out", "map", "chat_template"),
+    *("microbatch_size", "compute_class", "device", "metrics", "metric_examples"),
+)
+
 T = TypeVar("T")
 
 
@@ -64,7 +70,8 @@ class TrainOptions(spec.Hyperparameters):
         "Column mapping, such as prompt=question,completion=answer or ignore=label. Default: detected.",
         group=DATA,
         inherit="fixed",
-        metavar="ROLE=COLUMN,...",
+        metavar="ROLE=COLUMN",
+        comma_separated=True,
     )
     held_out: Any = option(
         "",
@@ -118,14 +125,16 @@ class TrainOptions(spec.Hyperparameters):
         "mixture-of-experts model.",
         group=MODEL,
         inherit="fixed",
-        metavar="NAME,...",
+        metavar="NAME",
+        comma_separated=True,
     )
     trainable_tokens: Sequence[str] | None = option(
         None,
         "Tokens whose embeddings are trained with the adapter, or none. Default: an untrained end-of-turn token.",
         group=MODEL,
         inherit="fixed",
-        metavar="TOKEN,...",
+        metavar="TOKEN",
+        comma_separated=True,
     )
 
     min_learning_rate: spec.MinLearningRate | None = option(
@@ -222,10 +231,14 @@ class TrainOptions(spec.Hyperparameters):
         """Return the options with these values. Unlike the constructor, it raises ConfigError for an unknown name."""
         return cls(**validate_values(cls, values))
 
-    def given(self) -> dict[str, Any]:
+    def non_defaults(self) -> dict[str, Any]:
         """Return the values that differ from their defaults."""
         options = list_options(type(self)).values()
         return {item.name: value for item in options if _differs(value := getattr(self, item.name), item.default)}
+
+    def result_values(self) -> dict[str, Any]:
+        """Return the trainer's options that identify a request, together with its model and its tokenized data."""
+        return {name: getattr(self, name) for name in list_options(TrainOptions) if name not in _NOT_IN_RESULT}
 
     def allows_class(self, compute_class: spec.ComputeClass) -> bool:
         """Return whether a class matches the option `compute_class`."""
@@ -248,7 +261,9 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(
                 f"the objective {self.objective} needs a reward; add a grader such as --grader number or --grader exact"
             )
-        if not objective.uses_sampling and (names := self.given().keys() & {"graders", "group_size", "temperature"}):
+        if not objective.uses_sampling and (
+            names := self.non_defaults().keys() & {"graders", "group_size", "temperature"}
+        ):
             flag = list_options(type(self))[min(names)].flag
             raise ConfigError(
                 f"{flag} is for GRPO; add --objective grpo, or use --metric to evaluate another objective"

@@ -12,7 +12,7 @@ from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.streaming import StreamedStage
-from sentinel_market.utils.errors import JobUnavailableError
+from sentinel_market.utils.errors import InsufficientMemoryError
 from sentinel_market.utils.memory import free_memory
 
 
@@ -57,16 +57,18 @@ def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, devi
 
 
 def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_bytes: int = sys.maxsize) -> MemoryPlan:
-    """Return the fastest plan that fits the memory that is free now. Raises JobUnavailableError if none does."""
+    """Return the fastest plan that fits the memory that is free now. Raises InsufficientMemoryError."""
     free, free_on_gpu = free_memory(), free_device_memory(device) or 0
     # The estimates include the libraries and the CUDA context, which this process has loaded already.
     device_bytes = min(free_on_gpu + memory.GPU_RUNTIME_BYTES, max_device_bytes)
     plan = choose_memory_plan(plans, host_bytes=free + memory.PROGRAM_BYTES, device_bytes=device_bytes)
     if (needed := plan.host_bytes - memory.PROGRAM_BYTES) > free:
-        raise JobUnavailableError(f"it needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free")
+        raise InsufficientMemoryError(
+            f"the model needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free"
+        )
     if plan.device_bytes > device_bytes:
-        raise JobUnavailableError(
-            f"it needs {plan.device_bytes / 1e9:.1f} GB on {device}, and {free_on_gpu / 1e9:.1f} GB are free"
+        raise InsufficientMemoryError(
+            f"the model needs {plan.device_bytes / 1e9:.1f} GB on {device}, and {free_on_gpu / 1e9:.1f} GB are free"
         )
     return plan
 

@@ -59,8 +59,8 @@ class HeldOutPoint:
     Attributes:
         steps: The steps of this run that are in the checkpoint.
         checkpoint: The digest that names the checkpoint.
-        loss: The held-out loss in nats.
-        accuracy: In DPO, the share of the held-out pairs that are ranked correctly.
+        loss: The held-out loss in nats. In GRPO it is 1 minus the mean reward.
+        accuracy: In DPO, the share of the held-out pairs that are ranked correctly. In GRPO, the mean reward.
     """
 
     steps: int
@@ -154,7 +154,7 @@ class RunRecord(BaseModel):
 
     @property
     def held_out_loss(self) -> float | None:
-        """The held-out loss of the folder's checkpoint, if it was measured."""
+        """The held-out loss of the folder's checkpoint, if it was measured. See `has_rewards`."""
         return next((point.loss for point in self.held_out if point.checkpoint == self.checkpoint), None)
 
     @property

@@ -84,9 +84,11 @@ def prepare_continuation(
                 escape_controls(f"{name} cannot become {value!r:.80} in a continued run; remove it, ")
                 + "or start a new run with --adapter"
             )
+    if changes.get("steps") is None:
+        changes.pop("steps", None)
     if "objective_args" in changes:
         changes["objective_args"] = spec.training.objective_args | changes["objective_args"]
-    if "learning_rate" in changes:
+    if changes.get("learning_rate") is not None:
         del inherited["min_learning_rate"]
     options = options_class(**inherited | _plan_schedule(earlier, changes) | changes)
 
@@ -137,7 +139,7 @@ def _as_list(value: Any) -> Any:
 def _plan_schedule(earlier: EarlierRun, changes: Mapping[str, Any]) -> dict[str, int]:
     """Return the steps and the warmup, which must fit into the steps of both runs."""
     training, steps_done = earlier.spec.training, earlier.start.steps
-    if "epochs" in changes and not changes.get("steps"):  # It is only known that the new run has a step.
+    if "epochs" in changes and "steps" not in changes:  # It is only known that the new run has a step.
         return {"warmup_steps": min(training.warmup_steps, steps_done + 1)}
     steps = changes.get("steps") or earlier.spec.start.steps + training.steps - steps_done
     if steps == 0:

@@ -13,7 +13,7 @@ from sentinel_market.train.compute.classes import class_settings, identify_class
 from sentinel_market.train.compute.device import choose_device, free_device_memory, require_device
 from sentinel_market.train.config.hardware import MAX_RATE, Hardware
 from sentinel_market.train.config.options import PORTABLE, TrainOptions, given_or
-from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
+from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainingSection, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
 from sentinel_market.train.engine.memory import RESIDENT
 from sentinel_market.train.engine.placement import MemoryPlan, choose_memory_plan, list_memory_plans
@@ -70,8 +70,11 @@ def local_device(options: TrainOptions) -> str:
     return device
 
 
-def plan_locally(run: PreparedRun) -> LocalPlan:
+def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> LocalPlan:
     """Choose the spec for this machine, which is measured once a process.
+
+    Args:
+        training: The hyperparameters of an interrupted run, which are then not chosen again.
 
     Raises:
         UserError: The run does not fit the free memory, or its options contradict each other.
@@ -79,7 +82,7 @@ def plan_locally(run: PreparedRun) -> LocalPlan:
     device = local_device(run.request.options)
     compute_class = _choose_class(run.request, device)
     hardware = measure_hardware(device, portable=compute_class.kind == "portable")
-    spec, memory = _choose_spec(run.request, compute_class, hardware)
+    spec, memory = _choose_spec(run.request, compute_class, hardware, training=training)
     if memory.group != RESIDENT:  # Few runs need this measurement.
         hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})
     workload = _fit(spec, hardware)
@@ -133,7 +136,7 @@ def _identify_class_once(device: str, threads: int) -> ComputeClass:
 
 
 def _choose_spec(
-    request: TrainRequest, compute_class: ComputeClass, hardware: Hardware
+    request: TrainRequest, compute_class: ComputeClass, hardware: Hardware, *, training: TrainingSection | None
 ) -> tuple[TrainSpec, MemoryPlan]:
     """Return the first draft that fits. Streaming computes each layer twice, so smaller microbatches come first."""
     options = request.options
@@ -149,9 +152,12 @@ def _choose_spec(
     )
 
     def write(fitted: Workload) -> TrainSpec:
-        return request.to_spec(plan_training(fitted, request.shape, options), fitted.parallelism, compute_class)
+        return request.to_spec(
+            training or plan_training(fitted, request.shape, options), fitted.parallelism, compute_class
+        )
 
-    specs = list(draft_specs(workload, options, write=write, fit=partial(_fit, hardware=hardware)))
+    drafts = draft_specs(workload, options, write=write, fit=partial(_fit, hardware=hardware))
+    specs = list(drafts) if training is None else [write(workload)]
     for may_stream, spec in product((False, True), specs):
         plans = list_local_plans(spec, on_gpu=hardware.has_gpu)[: None if may_stream else 1]
         memory = choose_memory_plan(plans, host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes)

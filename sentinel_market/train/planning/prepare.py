@@ -120,7 +120,9 @@ def make_request(
 def list_inheritable(options: TrainOptions) -> dict[str, Any]:
     """Return the given options that a continued run needs besides the spec. Data in memory is left out."""
     declared = list_options(type(options))
-    values = {name: value for name, value in options.given().items() if declared[name].inherit in ("fixed", "given")}
+    values = {
+        name: value for name, value in options.non_defaults().items() if declared[name].inherit in ("fixed", "given")
+    }
     if not isinstance(options.held_out, str | int | float):
         del values["held_out"]
     return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}

@@ -229,6 +229,8 @@ def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch
         patch.setattr("sentinel_market.submitter.transfers._UPLOAD_ATTEMPTS", 1)
         sam.post(quote)
     sam.coordinator.start()
+    with pytest.raises(ConfigError, match="other --allow-workers"):
+        sam.post(replace(quote, terms=replace(quote.terms, allowed_workers=(sam.worker.account,))))
     sam.client.require_startable(quote)
     assert sam.post(quote) == 1
     assert sam.client.coordinator.get_job_file(sam.client.history(1).job) == quote.spec

@@ -22,6 +22,7 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.submitter import Client
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import pull_result
@@ -32,7 +33,9 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
+from sentinel_market.train.output.store import RunStore
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.jobs_on_chain import accept_job, close_round, make_record
 from tests.support.localnet import Party
@@ -54,7 +57,7 @@ class ScriptedJob:
         self.model = StageModel(base)
         self.worker = market.party()
         self.verifiers = [market.net.party() for _ in range(3)]
-        self.job_id = market.post(self.spec, self.verifiers)
+        self.job_id = market.post(self.spec, self.verifiers, allowed_workers=(self.worker.account,))
         accept_job(self.job_id, self.verifiers)
         self.lease = self.worker.chain.market.claim_slot(self.job_id, 0, self.worker.account)
         self.checkpoints: list[str] = []
@@ -240,6 +243,8 @@ def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: M
     assert [best.checkpoint, record.checkpoint] == script.checkpoints[1:]
     for path in (folder, folder / BEST_FOLDER):
         assert verify_result(path, script.market.chain).confirmed_by_chain
+    RunStore(load_settings().data_dir).save(record.spec, record.source, chats().to_bytes())
+    assert Client().read_checkpoint(folder).allowed_workers == (script.worker.account,)
 
     # Each forgery agrees with the files, and contradicts the receipt.
     receipt = read_receipt(folder)

@@ -11,7 +11,9 @@ import pytest
 from sentinel_market.protocol.costs.fees import planned_storage_bytes
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.workload import computing_share
+from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import quote_continuation
+from sentinel_market.train.config.fields import GRPO, list_options
 from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
 from sentinel_market.train.engine.memory import stage_bytes
 from sentinel_market.train.models.base_model import require_base_model
@@ -170,12 +172,21 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
     expected, actual = job_batch(first.spec, corpus, 0, 7), job_batch(second, corpus, 0, 5)
     assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
     assert (second.training.beta2, continue_from(first, beta2=0.95).spec.training.beta2) == (0.99, 0.95)
-    assert continue_from(first, seed=5, lora_rank=16).spec == second
+    assert continue_from(first, seed=5, lora_rank=16, steps=None).spec == second
     for name, value in (("stages", 2), ("seed", 0), ("held_out", "other.jsonl")):
         with pytest.raises(UserError, match=f"{name} cannot become {value!r}"):
             continue_from(first, **{name: value})
     with pytest.raises(UserError, match="--steps"):
         quote_continuation(interrupt(first, steps=40), {}, NETWORK)
+
+
+def test_each_inherited_option_is_found_in_the_earlier_job() -> None:
+    first = quote(steps=40, stages=2, activation_bits=4, replicas=2, keep_history=True, warmup_steps=1, eps=1e-6)
+    options = continue_from(first).request.options
+    for name, declared in list_options(Options).items():
+        if declared.inherit == "resolved" and declared.group != GRPO:
+            assert getattr(options, name) is not None, name
+    assert (options.replicas, options.keep_history, options.eps) == (2, True, 1e-6)
 
 
 def test_a_continued_job_still_audits_every_step() -> None:

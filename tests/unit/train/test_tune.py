@@ -24,6 +24,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
+from sentinel_market.train.planning import hyperparameters
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import ConfigError, DivergedError
@@ -77,12 +78,20 @@ def test_a_job_that_is_paid_without_a_question_needs_a_budget() -> None:
         sentinel_market.tune("base", "rows.jsonl", network=True)
 
 
+@pytest.mark.parametrize("arguments", [{"key": "sam"}, {"network": ""}])
+def test_a_job_without_its_network_is_not_trained_locally(arguments: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="pass a join line"):
+        sentinel_market.tune("base", "rows.jsonl", steps=1, **arguments)
+
+
 @pytest.mark.parametrize("stages", [1, 2])
 def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages: int) -> None:
     whole = train(plan(stages=stages), "whole")
     abandon(plan(stages=stages), steps=3)
-    again = plan(stages=stages, microbatch_size=None)
-    assert again.warnings and again.spec.training.microbatch_size == 1
+    with pytest.MonkeyPatch.context() as patch:  # A busier machine could get other defaults.
+        patch.setattr(hyperparameters, "choose_batch_size", lambda *_, **__: 5)
+        again = plan(stages=stages, microbatch_size=None)
+    assert again.warnings and (again.spec.training.microbatch_size, again.spec.training.batch_size) == (1, 4)
     with start(again) as run:
         assert run.steps == 2
         with pytest.raises(ConfigError, match="same run"):
@@ -135,6 +144,7 @@ def test_a_stopped_command_writes_a_result_that_continues_to_the_same_bits(
     sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sentinel(*TUNE, "--out", "whole")
+    repeated = ("--max-tokens", "4", "--compute-class", "native")
     train_step = loop.LocalRun._train_step
 
     def stop_in_step_4(run: loop.LocalRun) -> None:
@@ -144,9 +154,9 @@ def test_a_stopped_command_writes_a_result_that_continues_to_the_same_bits(
 
     with monkeypatch.context() as patch:
         patch.setattr(loop.LocalRun, "_train_step", stop_in_step_4)
-        output = sentinel(*TUNE, "--out", "my model", "--merge", "--max-tokens", "4", code=130).output
+        output = sentinel(*TUNE, "--out", "my model", "--merge", *repeated, code=130).output
     advice = shlex.split(output.partition("To resume: sentinel ")[2].splitlines()[0])
-    assert "--max-tokens" in advice
+    assert set(repeated) <= set(advice) and "--steps" not in advice
     result = sentinel.json(*advice, "--yes")
     assert (result["steps_before"], result["steps"]) == (3, 3)
     finished = read_record(Path("my model-2"))
