@@ -154,6 +154,8 @@ def test_mutants(build: Path, mutants: Sequence[Mutant], results: Results) -> No
 
 def run_mutants(mutants: Sequence[Mutant], *, jobs: int) -> dict[Mutant, str | None]:
     """Return the verdict on each mutant. `jobs` test files run at a time."""
+    if not mutants:
+        return {}
     results = Results(mutants)
     pending = [mutant for mutant in mutants if results.get(mutant) is None]
     print(f"{len(mutants)} mutants of the contracts, {len(mutants) - len(pending)} of them seen before", flush=True)
