@@ -464,12 +464,13 @@ def test_a_verifier_ends_the_job_only_after_three_failures_of_its_process(start_
 
 
 def test_the_steps_of_a_suspect_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
-    job = start_job()
-    job.train(2)
+    job = start_job(replicas=2)
+    job.train(2, replica=1)
     job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
-    accuse(job, job.parties[0])
+    job.train(settle=False)
+    accuse(job, job.parties[0], SECOND)
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 1, set())
+    assert (job.records[-1].last, job.paid_steps(SECOND), job.dropped) == (True, 0, set())
 
 
 def test_a_broken_device_is_not_blamed_on_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -259,8 +259,11 @@ def test_rulings_in_the_name_of_others_do_not_close_a_case(start_job: StartJob) 
     assert [slash.countersigners for slash in job.chain.slashes] == [(bench.participant.account,)]
 
 
-def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3)
+@pytest.mark.parametrize("num_reporters", [1, 3])
+def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(
+    start_job: StartJob, num_reporters: int
+) -> None:
+    job = start_job(num_verifiers=num_reporters)
     for party in job.parties:
         post_report(job, party, b"first")
         post_report(job, party, b"second")
@@ -268,7 +271,7 @@ def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(s
     job.clock.advance(10 * TURN_SECONDS)
     bench.advance()
     reporters = [item.case.report.reporter for item in bench.started]
-    assert len(set(reporters)) == len(reporters) == MAX_REPLAYS
+    assert len(set(reporters)) == len(reporters) == min(num_reporters, MAX_REPLAYS)
     assert not any(item.progress.stopping.is_set() for item in bench.started)
 
     job.clock.advance(REPLAY_SHARE * SLASHABLE_SECONDS + 1)

@@ -235,16 +235,16 @@ def test_no_time_counts_while_a_record_is_due(start_job: StartJob) -> None:
 
 
 def test_a_verifier_whose_uploads_are_refused_says_so_and_blames_nobody(start_job: StartJob) -> None:
-    job = start_job(rounds=replace(ROUNDS, seconds=1))
-    job.train()
+    job = start_job()
     job.storage.max_blob_bytes = 10
+    job.verifiers[0].session.outbox.add("evidence", blobs=[bytes(11)])
     job.wait(SLOW_SECONDS + 10)
     status, _ = job.storage.statuses[job.parties[0].key.address]
     assert (status.state, status.reason) == ("queued", "the limit is 10")
 
     job.storage.max_blob_bytes = None
     job.settle()
-    assert (job.paid_steps(), job.wait_for_record()) == (1, after(SLOW_SECONDS))
+    assert job.wait_for_record() == after(SLOW_SECONDS)
 
 
 def test_a_worker_is_not_blamed_for_a_checkpoint_that_it_could_not_rebuild(start_job: StartJob) -> None:
