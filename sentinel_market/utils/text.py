@@ -5,21 +5,14 @@ from __future__ import annotations
 import codecs
 import math
 
-# UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
-_ENCODINGS = {
-    (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
-    (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "utf-16",
-}
-
 
 def decode_text(data: bytes) -> str:
-    """Decode a file that a person saved: UTF-8, or the encoding that its byte-order mark names.
+    """Decode a file that a person saved: UTF-8, or UTF-16 with a byte-order mark.
 
     Raises:
         UnicodeDecodeError: The bytes are not text in that encoding.
     """
-    encoding = next((name for marks, name in _ENCODINGS.items() if data.startswith(marks)), "utf-8-sig")
-    return data.decode(encoding)
+    return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
 
 
 def escape_controls(text: str) -> str:

@@ -25,8 +25,7 @@ from sentinel_market.submitter.quoting.verifiers import eligible_verifiers, is_a
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
-from sentinel_market.train.engine.checks import find_unportable_feature
-from sentinel_market.train.models.checks import require_trainable
+from sentinel_market.train.engine.checks import find_unportable_feature, require_trainable
 from sentinel_market.train.planning.fitting import Obstacle, draft_specs
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration, format_gigabytes

@@ -20,11 +20,7 @@ from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.data.corpus import IGNORED, Corpus
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.sources import Data, get_data_name, open_source
-from sentinel_market.train.data.packing import (
-    pack_documents,
-    pack_pairs,
-    separate_documents,
-)
+from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.report import DataReport, Span
@@ -39,12 +35,7 @@ from sentinel_market.train.data.splitting import (
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
-from sentinel_market.train.data.truncation import (
-    choose_seq_len,
-    cut_single_text,
-    drop_long_pairs,
-    truncate_examples,
-)
+from sentinel_market.train.data.truncation import choose_seq_len, cut_single_text, drop_long_pairs, truncate_examples
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -171,10 +162,10 @@ def prepare(
     report.held_out_tokens = count_tokens(validation)
     report.trained_tokens = int(torch.count_nonzero(corpus.train.targets != IGNORED))
     report.pairs = pairs
-    report.held_out_pairs = len(validation) if pairs else 0
+    report.prompts = task is not None
+    report.held_out_sequences = len(corpus.validation)
     report.example, report.rejected_example = _make_preview(train[0], encoder, pairs=pairs)
     if task:
-        report.prompts, report.held_out_prompts = True, len(validation)
         report.example[-1] = Span(train[0].documents[0].reference, learned=True)
     samples = _untruncated(random.Random(seed).sample(validation, len(validation)), rows)
     chats = [document for group in train for document in group.documents if document.is_chat]
@@ -225,26 +216,7 @@ def _read_splits(
     opened_paths = {Path(file.name).resolve() for file in opened}
     unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
     report.left_out += [f"{name} is neither trained on nor held out" for name in sorted(unopened)]
-    return _apply_split_column(rows, held_out_rows, report, may_hold_out=held_out is not None)
-
-
-def _apply_split_column(
-    rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
-) -> tuple[list[EncodedRow], list[EncodedRow]]:
-    """Take the rows that name another split out of training, unless that would leave nothing to train on."""
-    train_rows = [row for row in rows if row.split in (None, "train")]
-    if not train_rows:
-        report.unused_columns.add("split")
-        return rows, held_out_rows
-    for split in ("validation", "test"):
-        marked = [row for row in rows if row.split == split]
-        if marked and not held_out_rows and may_hold_out:
-            held_out_rows = marked
-            report.held_out_from = f"the rows of the {split} split"
-            continue
-        for row in marked:
-            report.drop(f"the column split says {split}, but that split is not the held-out one", row.group.location)
-    return train_rows, held_out_rows
+    return rows, held_out_rows
 
 
 def _majority_system_message(chats: list[Document]) -> str:

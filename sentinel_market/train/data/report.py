@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.text import escape_controls, format_count
 
 _MAX_SENTENCES: Final = 20
 """The report shows at most this many sentences of one kind. `tune --dry-run --json` prints all."""
@@ -22,7 +22,6 @@ _MAX_SPANS: Final = 8
 _MAX_SPAN_CHARACTERS: Final = 300
 # This matches between a tag that ends a line and one that begins the next, where the turns of a chat usually meet.
 _END_OF_TURN: Final = re.compile(r"(?<=>\n)(?=<)")
-_SCORE_COLUMNS: Final = ("score", "reward", "rating", "rank", "quality")
 
 
 @dataclass(frozen=True)
@@ -43,9 +42,9 @@ class DataReport:
         tokens: Positions of one epoch, without padding.
         trained_tokens: Those of them that have a loss.
         sequences: Sequences of one epoch, each of `seq_len` positions.
+        held_out_sequences: Sequences that are held out.
         pairs: Whether each sequence is a preference pair.
-        held_out_pairs: The number of held-out preference pairs (one in each sequence), or 0 for other data.
-        prompts: Whether each sequence is a prompt whose completions are sampled. `held_out_prompts` are held out.
+        prompts: Whether each sequence is a prompt whose completions are sampled.
         held_out_from: Where the held-out data is from, or "" if it was split off.
         misses_share: Whether the part that was split off is far larger or smaller than was asked for.
         dropped: For each reason, the locations of the rows that were dropped for it.
@@ -61,10 +60,9 @@ class DataReport:
     tokens: int = 0
     trained_tokens: int = 0
     held_out_tokens: int = 0
+    held_out_sequences: int = 0
     pairs: bool = False
-    held_out_pairs: int = 0
     prompts: bool = False
-    held_out_prompts: int = 0
     sequences: int = 0
     seq_len: int = 0
     held_out_from: str = ""
@@ -100,33 +98,32 @@ class DataReport:
 
     def sentences(self) -> list[str]:
         """Return the report in plain sentences, without the example. They are safe to print."""
+        notes = sorted(self.notes.items(), key=lambda item: (-item[1], item[0]))
         sentences = [
-            f"Read {_pluralize(self.rows, 'row')} from {_pluralize(self.files, 'file')}.",
+            f"Read {format_count(self.rows, 'row')} from {format_count(self.files, 'file')}.",
             *self._size_sentences(),
             self._held_out_sentence(),
             *_limit_sentences([_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]),
-            *_limit_sentences([f"In {_pluralize(rows, 'row')}, {note}." for note, rows in _sort_by_count(self.notes)]),
+            *_limit_sentences([f"In {format_count(rows, 'row')}, {note}." for note, rows in notes]),
         ]
         if self.unused_columns:
             sentences.append(f"Columns not used: {_format_names(self.unused_columns)}.")
-        for column in sorted(self.unused_columns):
-            if column.lower().endswith(_SCORE_COLUMNS):
-                sentences.append(f"All rows are trained on, regardless of their {column}.")
-                break
         if self.unused_keys:
             sentences.append(f"Message keys not used: {_format_names(self.unused_keys)}.")
         sentences += _limit_sentences([f"Left out: {sentence}." for sentence in self.left_out])
         return [escape_controls(sentence) for sentence in sentences]
 
     def _size_sentences(self) -> list[str]:
-        tokens = _pluralize(self.tokens, "text token")
+        tokens = format_count(self.tokens, "text token")
         if self.prompts:
-            return [f"The training set has {tokens} in {_pluralize(self.sequences, 'prompt')}."]
+            return [f"The training set has {tokens} in {format_count(self.sequences, 'prompt')}."]
         if self.pairs:
-            return [f"The training set has {tokens} in {_pluralize(self.sequences, 'pair')} of at most {self.seq_len}."]
+            return [
+                f"The training set has {tokens} in {format_count(self.sequences, 'pair')} of at most {self.seq_len}."
+            ]
         share = 100 * self.trained_tokens // self.tokens
         return [
-            f"The training set has {tokens} in {_pluralize(self.sequences, 'sequence')} of {self.seq_len}.",
+            f"The training set has {tokens} in {format_count(self.sequences, 'sequence')} of {self.seq_len}.",
             f"The loss is computed on {self.trained_tokens:,} of these tokens ({share} %).",
         ]
 
@@ -134,13 +131,9 @@ class DataReport:
         if not self.held_out_tokens:
             return "There is no validation set, so you will not see overfitting."
         origin = f" of {self.held_out_from}" if self.held_out_from else ""
-        size = (
-            _pluralize(self.held_out_pairs, "more pair")
-            if self.pairs
-            else _pluralize(self.held_out_tokens, "more token")
-        )
-        if self.prompts:
-            size = _pluralize(self.held_out_prompts, "more prompt")
+        size = format_count(self.held_out_tokens, "more token")
+        if self.pairs or self.prompts:
+            size = format_count(self.held_out_sequences, "more pair" if self.pairs else "more prompt")
         return f"Held out {size}{origin} for validation."
 
     def warnings(self) -> list[str]:
@@ -183,21 +176,13 @@ def _span_lines(spans: list[Span], learned_label: str, width: int) -> list[str]:
         wrapped = [line for turn in turns for line in textwrap.wrap(turn, width - len(label))] or [""]
         lines += [label + wrapped[0], *(" " * len(label) + line for line in wrapped[1:])]
     if len(spans) > _MAX_SPANS:
-        lines.append(f"and {_pluralize(len(spans) - _MAX_SPANS, 'more part')}")
+        lines.append(f"and {format_count(len(spans) - _MAX_SPANS, 'more part')}")
     return lines
-
-
-def _pluralize(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _drop_sentence(reason: str, locations: list[str]) -> str:
     others = f" and {len(locations) - 1:,} more" if len(locations) > 1 else ""
     return f"Dropped {locations[0]}{others}: {reason}."
-
-
-def _sort_by_count(counts: Counter[str]) -> list[tuple[str, int]]:
-    return sorted(counts.items(), key=lambda item: (-item[1], item[0]))
 
 
 def _limit_sentences(sentences: list[str]) -> list[str]:

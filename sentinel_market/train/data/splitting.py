@@ -121,8 +121,5 @@ def remove_overlap(
     removed: list[DocumentGroup] = []
     for group in train:
         overlaps = group.fingerprints[-1] in beginnings or not complete.isdisjoint(group.fingerprints)
-        if overlaps:
-            removed.append(group)
-        else:
-            kept.append(group)
+        (removed if overlaps else kept).append(group)
     return kept, removed

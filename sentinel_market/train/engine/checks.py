@@ -19,9 +19,17 @@ from sentinel_market.train.config.spec import ModelSection, SamplingSection, Tra
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.models.architecture import get_meta_model, shrink_model
-from sentinel_market.train.models.checks import require_trainable
+from sentinel_market.train.models.adapters import get_experts
+from sentinel_market.train.models.architecture import (
+    get_layers,
+    get_meta_model,
+    has_independent_layers,
+    require_valid_architecture,
+    shrink_model,
+)
 from sentinel_market.train.models.families import get_family
+from sentinel_market.train.models.layout import embedding_and_head_names, stage_layers
+from sentinel_market.train.models.quantized_files import get_quantized_parameters
 from sentinel_market.utils.errors import ConfigError
 
 _CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0, microbatch_size=1)
@@ -43,6 +51,28 @@ def require_trainable_job(spec: TrainSpec) -> None:
         )
 
 
+def require_trainable(model: ModelSection, stages: int) -> None:
+    """Raise ConfigError unless the model can be built, computed and cut into this many pipeline stages."""
+    require_valid_architecture(model)
+    if problem := _try_step(shrink_model(model), portable=False, trains_vectors=True):
+        raise ConfigError(f"{model.name} cannot compute {problem} in its config.json; choose another model")
+    if model.quantization != "none" and model.method == "full":
+        raise ConfigError(
+            f"weights in {model.quantization} are frozen, so only adapters can be trained on them; "
+            "use --method lora with a pretrained model, or train without quantization"
+        )
+    get_quantized_parameters(model)
+    if model.method == "full":
+        if model.target_modules or model.trainable_tokens:
+            raise ConfigError("target modules and trainable tokens are settings of LoRA; use --method lora")
+        # Full training would move the routers, and the constant scales of Gemma 4.
+        layers = get_layers(get_meta_model(model))
+        if get_experts(layers) or hasattr(layers[0], "layer_scalar"):
+            raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
+    if problem := _find_partition_problem(model, stages):
+        raise ConfigError(problem)
+
+
 def require_portable(model: ModelSection) -> None:
     """Raise ConfigError unless the portable class can compute a trainable model."""
     if feature := find_unportable_feature(model):
@@ -54,23 +84,52 @@ def find_unportable_feature(model: ModelSection) -> str:
     for module in get_meta_model(model).modules():
         if max(getattr(module, name, 0) for name in ("head_dim", "head_size")) > MAX_TERMS:
             return f"attention heads that are wider than {MAX_TERMS}"
-    return _try_portable_step(shrink_model(model), trains_vectors=model.method == "full")
+    return _try_step(shrink_model(model), portable=True, trains_vectors=model.method == "full")
 
 
-@lru_cache(maxsize=16)
-def _try_portable_step(model: ModelSection, *, trains_vectors: bool) -> str:
-    stage = StageModel(model, portable=True)
-    stage.load_weights(stage.initial_weights(0))
-    # The tiny copy trains all weights, and some that LoRA freezes have no portable gradient: Gemma 4's expert scales.
-    for parameter in stage.trained_parameters:
-        parameter.requires_grad_(trains_vectors or parameter.ndim > 1)
+def _find_partition_problem(model: ModelSection, stages: int) -> str:
+    """Return an error message if the model cannot be split into this many stages, and otherwise ""."""
+    if stages == 1:
+        return ""
+    if stages > model.num_layers:
+        return f"{model.name} has only {model.num_layers} layers for {stages} stages; use fewer stages"
+    if not has_independent_layers(model):
+        return f"the layers of {model.name} pass on more than one activation, so they cannot be cut; use --stages 1"
+    embedding, head = embedding_and_head_names(model)
+    if embedding == head and not model.is_pretrained:
+        return (
+            "a tied embedding is frozen when it lies in two stages, so it cannot start from random weights; "
+            "use one stage, or set tie_word_embeddings to false in config.json"
+        )
+    if embedding == head and model.trainable_tokens:
+        return (
+            f"the embedding of {model.name} is tied to its head, so two stages would train the same tokens; "
+            "use --stages 1, or --trainable-tokens none"
+        )
+    layers = get_layers(get_meta_model(model))
+    for stage in range(stages):
+        own_layers = (layers[index] for index in stage_layers(model, stage, stages))
+        if not any(weight.requires_grad for layer in own_layers for weight in layer.parameters()):
+            return f"stage {stage} of {stages} has none of the target modules; name more of them, or use fewer stages"
+    return ""
+
+
+@lru_cache(maxsize=32)
+def _try_step(model: ModelSection, *, portable: bool, trains_vectors: bool) -> str:
+    """Run a trial forward and backward pass, where many bad settings first show. Name what has failed, or return ""."""
     tokens = torch.arange(2).unsqueeze(0)
     try:
-        stage.run_microbatch(Microbatch(tokens, tokens), _CONFIG, tokens.numel())
+        stage = StageModel(model, portable=portable)
+        stage.load_weights(stage.initial_weights(0))
+        # The tiny copy trains all weights. Some that LoRA freezes have no portable gradient: Gemma 4's expert scales.
+        for parameter in stage.trained_parameters:
+            parameter.requires_grad_(trains_vectors or parameter.ndim > 1)
+        stage.compute_outputs([Microbatch(tokens, tokens)], _CONFIG, tokens.numel())
+        stage.compute_gradient(_CONFIG)
     except UnsupportedOperationError as error:
         return error.operation
     except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)
-        return f"these settings ({error!r:.150})"
+        return f"the settings ({error!r:.150})"
     return ""
 
 

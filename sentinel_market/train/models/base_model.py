@@ -23,11 +23,7 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection, WeightFile
 from sentinel_market.train.models import hub, store
-from sentinel_market.train.models.architecture import (
-    get_meta_model,
-    require_valid_architecture,
-    with_architecture,
-)
+from sentinel_market.train.models.architecture import get_meta_model, require_valid_architecture, with_architecture
 from sentinel_market.train.models.catalog import CATALOG_JSON, MAX_HEADER_BYTES, Catalog, TensorHeader
 from sentinel_market.train.models.families import text_config
 from sentinel_market.train.models.folder import (
@@ -99,20 +95,6 @@ def has_weights(model: ModelSection) -> bool:
     """Return whether a model from `resolve_model` has weights. Otherwise training starts from random ones."""
     in_folder = any(Path(model.name, file).is_file() for file in (SINGLE_FILE, INDEX_FILE))
     return model.is_on_hub or model.is_pretrained or in_folder
-
-
-def unread_weights(model: ModelSection) -> list[str]:
-    """List the safetensors files beside a local model's weights that are not read.
-
-    Raises:
-        ConfigError: The model's index is damaged.
-    """
-    folder = Path(model.name)
-    names = [] if model.is_on_hub else list_files(folder)
-    if SINGLE_FILE not in names and INDEX_FILE not in names:
-        return []
-    files = weight_files(folder, names, model.name)
-    return [name for name in names if name.endswith(".safetensors") and "/" not in name and name not in files]
 
 
 def identify_weights(model: ModelSection) -> ModelSection:

@@ -6,7 +6,6 @@ In each function, `source` is the name of the model in an error: its folder, or 
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import json
 import re
@@ -83,14 +82,8 @@ def read_json(path: Path, source: str) -> dict[str, Any]:
         ConfigError: The file is missing or damaged, or has an encoding that transformers cannot read.
     """
     require_file(path, source)
-    content = path.read_bytes()
-    if content.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise ConfigError(
-            f"{path.name} of {source} starts with a byte-order mark, which transformers cannot read; "
-            "save it as UTF-8 without that mark"
-        )
     try:
-        return {**json.loads(content.decode())}
+        return {**json.loads(path.read_bytes().decode())}
     except (ValueError, TypeError, RecursionError) as error:
         raise ConfigError(f"{path.name} of {source} is no JSON object ({error}); fix it, or get it again") from None
 
@@ -108,10 +101,7 @@ def read_config(folder: Path, source: str) -> dict[str, Any]:
             advice = "move adapter_config.json away to train without the adapter, or merge it first with peft"
         raise ConfigError(f"{source} holds an adapter, which cannot be a base model; {advice}")
     if "config.json" not in names:
-        subfolders = [name.rpartition("/")[0] for name in names if name.endswith("/config.json")]
-        newest = max(subfolders, key=lambda name: (len(name), name), default="")  # checkpoint-1000 follows -500.
-        advice = f"name a subfolder such as {newest}" if newest else "name a model of transformers"
-        raise ConfigError(f"{source} has no config.json; {advice}")
+        raise ConfigError(f"{source} has no config.json; name the folder that has it, such as that of a checkpoint")
     settings = read_json(folder / "config.json", source)
     auto_map = settings.get("auto_map")
     if isinstance(auto_map, dict) and str(auto_map.get("AutoModelForCausalLM")).endswith(_ADOPTED_CODE):
@@ -139,19 +129,9 @@ def weight_files(folder: Path, names: Collection[str], source: str) -> list[str]
         return [SINGLE_FILE]
     if INDEX_FILE in names:
         return _read_shard_names(folder / INDEX_FILE, source)
-    others = sorted(weights_among(names), key=lambda name: ("safetensors" not in name, "model" not in name, name))
-    if not others:
-        raise ConfigError(f"{source} has no {SINGLE_FILE}; name a model with weights")
-    subfolder, _, file = others[0].rpartition("/")
-    if subfolder:
-        advice = f"name the folder of that file, or move the files of the model up from {subfolder}"
-    elif "safetensors" not in file:
-        advice = f"no other format is read, so save it as safetensors: {SAVE_AGAIN}"
-    elif re.search(r"\d-of-\d", file):
-        advice = f"shards need their index, so put it there under the name {INDEX_FILE}"
-    else:
-        advice = f"rename it to {SINGLE_FILE} if it holds the complete model in the format of transformers"
-    raise ConfigError(f"{source} has {others[0]}, but no {SINGLE_FILE}; {advice}")
+    if others := weights_among(names):
+        raise ConfigError(f"{source} has {others[0]}, but neither {SINGLE_FILE} nor {INDEX_FILE}; {SAVE_AGAIN}")
+    raise ConfigError(f"{source} has no {SINGLE_FILE}; name a model with weights")
 
 
 def _read_shard_names(index_path: Path, source: str) -> list[str]:
@@ -235,9 +215,7 @@ def match_parameters(model: ModelSection, tensors: Mapping[str, TensorHeader]) -
         if header is None:
             if name == stored_head and embedding == head:
                 continue
-            only_head = embedding == head and name in published_shapes(model, embedding) and stored_head in tensors
-            advice = SAVE_AGAIN if only_head else "use the config.json that belongs to them, or get them again"
-            raise ConfigError(f"the weights of {model.name} have no {name}; {advice}")
+            raise ConfigError(f"the weights of {model.name} have no {name}; use their own config.json, or {SAVE_AGAIN}")
         if header.dtype not in _FLOAT_TYPES:
             raise ConfigError(
                 f"the tensor {header.name!r:.100} of {model.name} has the type {header.dtype}; "

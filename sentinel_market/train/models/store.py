@@ -206,7 +206,7 @@ def store_tensors(
         wanted = [tensor for tensor in tensors if tensor.file == file.name]
         if not (missing := [tensor for tensor in wanted if not is_stored(file, conversion.describe(tensor))]):
             continue
-        with _write_errors(), _write_lock(folder), _scratch_folder(folder) as scratch:
+        with _write_errors(), _write_lock(folder) as scratch:
             # Another process may have written some meanwhile, and one to convert may be here in its published form.
             missing = [tensor for tensor in missing if not is_stored(file, conversion.describe(tensor))]
             if to_read := {tensor for tensor in missing if not is_stored(file, [tensor])}:
@@ -343,25 +343,18 @@ def _lock(path: Path, operation: int) -> int:
 
 
 @contextmanager
-def _write_lock(folder: Path) -> Iterator[None]:
-    """Let one process write to a base model's folder, while the others wait."""
+def _write_lock(folder: Path) -> Iterator[Path]:
+    """Let one process write to a base model's folder, and give it an empty folder for unfinished files."""
     descriptor = _lock(folder.with_suffix(".lock"), fcntl.LOCK_EX)
-    try:
-        yield
-    finally:
-        os.close(descriptor)
-
-
-@contextmanager
-def _scratch_folder(folder: Path) -> Iterator[Path]:
-    """Give the process that is `_write_lock` an empty folder for unfinished files."""
     scratch = folder / "unfinished"
-    shutil.rmtree(scratch, ignore_errors=True)  # A killed process has left it.
-    scratch.mkdir()
     try:
+        shutil.rmtree(scratch, ignore_errors=True)  # A killed process has left it.
+        folder.mkdir(exist_ok=True, mode=0o700)
+        scratch.mkdir()
         yield scratch
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
+        os.close(descriptor)
 
 
 @contextmanager

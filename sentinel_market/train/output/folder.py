@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -34,11 +35,11 @@ from sentinel_market.train.output.record import (
     TaskMetric,
     digest_file,
     list_result_files,
-    list_versions,
     read_record,
 )
 from sentinel_market.train.output.weights import trained_tensors, write_adapter, write_full_model, write_json
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.version import __version__
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -129,7 +130,8 @@ def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) 
         write_full_model(folder, model, trained)
     (folder / CARD_FILE).write_text(model_card(record), encoding="utf-8")
     files = {name: digest_file(path) for name, path in list_result_files(folder).items()}
-    (folder / RECORD_FILE).write_bytes(record.model_copy(update={"files": files, "code": list_versions()}).to_bytes())
+    code = {"sentinel-market": __version__, **{name: version(name) for name in ("torch", "transformers", "peft")}}
+    (folder / RECORD_FILE).write_bytes(record.model_copy(update={"files": files, "code": code}).to_bytes())
 
 
 def add_evaluation(folder: Path, metrics: tuple[TaskMetric, ...], *, samples: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field, replace
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -14,7 +13,6 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
-from sentinel_market.utils.version import __version__
 
 RECORD_FILE: Final = "run.json"
 BEST_FOLDER: Final = "best"
@@ -182,12 +180,8 @@ def read_record(folder: Path) -> RunRecord:
     try:
         record = RunRecord.model_validate_json(path.read_bytes())
     except ValidationError as error:
-        if any(problem["loc"] == ("version",) for problem in error.errors()):
-            raise ConfigError(
-                f"{path} was written by a different version of this program; use the one that wrote it"
-            ) from None
         reason = escape_controls(error.errors()[0]["msg"][:200])
-        raise ConfigError(f"{path} is damaged ({reason}); get the folder again") from None
+        raise ConfigError(f"{path} is damaged or from another version ({reason}); get the folder again") from None
     record.spec.checked()
     if not 0 <= record.steps <= record.spec.training.steps:
         raise ConfigError(f"{path} is damaged (it claims {record.steps} steps); get the folder again")
@@ -207,8 +201,3 @@ def digest_file(path: Path) -> str:
         while block := file.read(_READ_BYTES):
             hasher.update(block)
     return hasher.hexdigest()
-
-
-def list_versions() -> dict[str, str]:
-    """Return the versions of this package and of the libraries that compute."""
-    return {"sentinel-market": __version__, **{name: version(name) for name in ("torch", "transformers", "peft")}}

@@ -16,11 +16,10 @@ from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.checks import require_trainable, require_trainable_job
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
 from sentinel_market.train.models.architecture import with_architecture
-from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model, unread_weights
-from sentinel_market.train.models.checks import require_trainable
+from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.store import RunStore
@@ -55,7 +54,6 @@ def prepare_run(
     model, folder = resolve_model(ModelSection(name=model_name, revision=options.revision or "", method="full"))
     pretrained = has_weights(model)
     model = _apply_model_options(model, options, name=model_name, pretrained=pretrained)
-    warnings = _check_unread_weights(model)
     model = replace(model, digest=model.digest or (PENDING_DIGEST if pretrained else ""))
     require_trainable(model, given_or(options.stages, 1))
 
@@ -77,6 +75,7 @@ def prepare_run(
     corpus = prepared.corpus
     tokens = choose_trainable_tokens(model, tokenizer, corpus, options.trainable_tokens)
     model = replace(model, trainable_tokens=tokens)
+    warnings = prepared.report.warnings()
     if adapter is not None:
         fitted = fit_model(model, adapter)
         adapters.require_same_settings(model, fitted, options)
@@ -104,7 +103,7 @@ def prepare_run(
         adapter=adapter,
         report=prepared.report,
         samples=tuple(prepared.held_out),
-        warnings=(*warnings, *prepared.report.warnings()),
+        warnings=tuple(warnings),
     )
 
 
@@ -139,7 +138,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     if run.adapter is not None:  # Its files depend on the number of stages.
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
         spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
-    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options), *_check_batch_size(run.request, spec)]
+    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options)]
     try:
         answer_bytes = require_answer_memory(spec, choose_answered(spec.model, run.samples, options), options)
     except InsufficientMemoryError as error:
@@ -158,16 +157,12 @@ def with_base_digest(spec: Spec, source: RunSources) -> Spec:
 
 def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: str, pretrained: bool) -> ModelSection:
     """Return the model with the options' method, LoRA settings and `seq_len`. A `seq_len` of 0 is chosen later."""
-    if OBJECTIVES[options.objective].needs_whole_model and not pretrained:
+    uses_lora = options.method == "lora" or OBJECTIVES[options.objective].needs_whole_model
+    adapts = options.adapter or options.target_modules or options.trainable_tokens or options.quantization == "nf4"
+    if not pretrained and (uses_lora or adapts):
         raise ConfigError(
-            f"{name} has no weights, and the objective {options.objective} needs them; use a pretrained model"
-        )
-    if (options.method == "lora" or options.adapter) and not pretrained:
-        raise ConfigError(f"{name} has no weights to adapt; to train it from random weights, use --method full")
-    if not pretrained and (options.target_modules or options.trainable_tokens or options.quantization == "nf4"):
-        raise ConfigError(
-            f"{name} has no weights, which --quantization, --target-modules and --trainable-tokens need; remove "
-            "them, or use a pretrained model"
+            f"{name} has no weights, which LoRA, DPO, GRPO and quantization need; use a pretrained model, "
+            "or train it from random weights with --method full and none of their options"
         )
     if model.quantized_files and options.quantization not in (None, model.quantization):
         raise ConfigError(f"{name} is published in {model.quantization}, which cannot change; remove --quantization")
@@ -182,22 +177,3 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
         seq_len=given_or(options.seq_len, 0),
     )
     return with_architecture(model, json.loads(model.architecture))
-
-
-def _check_batch_size(request: TrainRequest, spec: TrainSpec) -> tuple[str, ...]:
-    """Return a warning if whole sequences miss the number of examples that was asked for by more than a quarter."""
-    wanted, actual = request.options.batch_size, request.shape.examples_in(spec.training.batch_size)
-    if wanted is None or 4 * abs(actual - wanted) <= wanted:
-        return ()
-    return (
-        f"A step has about {actual} examples, not {wanted}, because a sequence holds about "
-        f"{request.shape.examples_in(1)}. A shorter --seq-len holds fewer.",
-    )
-
-
-def _check_unread_weights(model: ModelSection) -> tuple[str, ...]:
-    """Return a warning if the model's files have weights that are not used."""
-    if not (unread := unread_weights(model)):
-        return ()
-    more = f" and {len(unread) - 3} more" if len(unread) > 3 else ""
-    return (f"Weights ignored, as in transformers: {', '.join(unread[:3])}{more}.",)

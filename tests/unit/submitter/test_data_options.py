@@ -38,8 +38,6 @@ def test_a_short_job_says_which_share_of_the_data_it_reads() -> None:
 
 
 def test_a_batch_size_that_cannot_be_met_is_named() -> None:
-    (warning,) = quote(batch_size=2, seq_len=256).warnings
-    assert "--seq-len" in warning
     with pytest.raises(ConfigError, match="--batch-size 5000"):
         quote(batch_size=5000)
 

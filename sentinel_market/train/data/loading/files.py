@@ -13,7 +13,7 @@ import json
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -27,17 +27,7 @@ _JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 _CSV_SUFFIXES = (".csv", ".tsv")
 _ARROW_SUFFIXES = (".parquet", ".arrow")
 _GZIP_MAGIC = b"\x1f\x8b"
-# A file that begins with these bytes has this format.
-_NOT_TEXT = {
-    b"\xff\xd8\xff": "a JPEG image",
-    b"\x89PNG": "a PNG image",
-    b"%PDF-": "a PDF document",
-    b"PK\x03\x04": "a ZIP archive or an Office document",
-    b"{\\rtf": "an RTF document",
-    b"\xfd7zXZ": "compressed with xz",
-    b"BZh91AY": "compressed with bzip2",
-    b"\x28\xb5\x2f\xfd": "compressed with Zstandard",
-}
+_DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
 _LFS_POINTER = re.compile(rb"version \S+git-lfs\S+\s+oid sha256:")
 # This matches the start of a JSON object, also inside one or two arrays.
 _JSON_ROWS = re.compile(r'\s*(\[\s*){0,2}\{\s*"[^"\n]*"\s*:')
@@ -52,11 +42,6 @@ def get_format_suffix(path: Path) -> str:
 def is_table(path: Path) -> bool:
     """Return whether the file has rows. Any other file is one plain text."""
     return get_format_suffix(path) in (*_JSON_SUFFIXES, *_CSV_SUFFIXES, *_ARROW_SUFFIXES)
-
-
-def is_csv(path: Path) -> bool:
-    """Return whether the file is CSV or TSV, whose first line names the columns."""
-    return get_format_suffix(path) in _CSV_SUFFIXES
 
 
 def read_rows(path: Path) -> Iterator[Row]:
@@ -125,38 +110,24 @@ def _read_bytes(path: Path) -> bytes:
 def _decode(path: Path, data: bytes) -> str:
     # A binary file named like a table is damaged, so the data is refused. Others, such as pictures, are left out.
     error_class = ConfigError if is_table(path) else NoDataError
-    for start, kind in _NOT_TEXT.items():
-        if data.startswith(start):
-            raise error_class(f"{path} is {kind}, not text; use plain text, JSONL, CSV or Parquet")
+    way_out = "use plain text, JSONL or CSV in UTF-8, or Parquet"
+    if data.startswith(_DOCUMENT_MAGIC):
+        raise error_class(f"{path} is a PDF or RTF document; {way_out}")
     try:
         text = decode_text(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise error_class(f"{path} is not UTF-8 text (line {line}); if it is text, save it as UTF-8") from None
+        raise error_class(f"{path} is not UTF-8 text (line {line}); {way_out}") from None
     if "\0" in text:
-        raise error_class(f"{path} has NUL bytes; if it is text, save it as UTF-8 without them")
+        raise error_class(f"{path} has NUL bytes; {way_out}")
     if not text or text.isspace():
         raise NoDataError(f"{path} is empty; put your texts or examples in it")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _require_distinct(path: Path, names: Iterable[str], noun: str) -> None:
-    """Raise ConfigError if a name occurs twice. Of two cells with one name, only the last would be read."""
-    name, count = Counter(names).most_common(1)[0]
-    if count > 1:
-        raise ConfigError(f"{path} has the {noun} {name[:40]!r} twice in one row; rename or remove one of them")
-
-
 def _json_values(path: Path, text: str) -> Iterator[Any]:
     """Read one value after the other, so that JSONL and a JSON array both work under either file name."""
-
-    def to_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        result = dict(pairs)
-        if len(result) < len(pairs):
-            _require_distinct(path, (key for key, _ in pairs), "key")
-        return result
-
-    decoder = json.JSONDecoder(object_pairs_hook=to_dict)
+    decoder = json.JSONDecoder()
     visible = re.compile(r"[^\s\ufeff]")
     end = 0
     while start := visible.search(text, end):
@@ -191,7 +162,8 @@ def _csv_rows(path: Path, text: str) -> Iterator[Row]:
     rows = filter(None, reader)
     try:
         columns = [name.strip() or f"column_{number}" for number, name in enumerate(next(rows), 1)]
-        _require_distinct(path, columns, "column")
+        if repeated := [name for name, count in Counter(columns).items() if count > 1]:
+            raise ConfigError(f"{path} has the column {repeated[0][:40]!r} twice; rename or remove one of them")
         for cells in rows:
             if any(cells[len(columns) :]):
                 raise ConfigError(

@@ -100,8 +100,6 @@ def open_source(data: Data) -> DataSource:
             return DataSource(name, [_open_file(path)])
         if path.is_dir():
             return _files_source(name, path, *_walk(path))
-        if path.exists():
-            raise ConfigError(f"{name} is a pipe or a device; save the data to a file and pass its path")
         matches = sorted(map(Path, glob.glob(str(path), recursive=True)))  # noqa: PTH207 (the pattern may be absolute)
         if files := [match for match in matches if match.is_file()]:
             left_out = [f"{match} is not a file" for match in matches if not match.is_file() and "**" not in name]

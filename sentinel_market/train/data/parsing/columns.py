@@ -40,9 +40,7 @@ Field = Literal[
     "tools",
     "reasoning",
     "chat_template_kwargs",
-    "only_last",
     "label",
-    "split",
     "loss_mask",
     "token_lists",
     # A row with these is dropped or refused.
@@ -80,11 +78,11 @@ REJECTED_COLUMNS: Final = (
 VERDICT_COLUMNS: Final = {"chosen": True, "accepted": True, "rejected": False}
 """These columns usually hold answers. If one holds true or false, the row is learned only if it has the value here."""
 _MASKS: Final = ("completion_mask", "assistant_masks", "loss_mask")
+_MASKING_OPTIONS: Final = ("mask", "only_last", "train_on_inputs", "train_on_input", "roles_to_train")
 _COMMON_COMPANIONS: Final[Layout] = {
-    "split": "split",
     **dict.fromkeys((*LOSS_FLAGS, "labels", "kto_tag", "correct", "is_correct", "desirable"), "label"),
     **dict.fromkeys(MEDIA_KEYS, "media"),
-    **dict.fromkeys((*_MASKS, "mask", "train_on_inputs", "train_on_input", "roles_to_train"), "unsupported"),
+    **dict.fromkeys((*_MASKS, *_MASKING_OPTIONS), "unsupported"),
 }
 _CHAT_COMPANIONS: Final[Layout] = {
     **dict.fromkeys(("system", "system_prompt", "system_message", "system_instruction", "systeminstruction"), "system"),
@@ -93,7 +91,6 @@ _CHAT_COMPANIONS: Final[Layout] = {
     **dict.fromkeys(CONTEXT_COLUMNS, "input"),
     "history": "history",
     "chat_template_kwargs": "chat_template_kwargs",
-    "only_last": "only_last",
 }
 _PROMPT_COMPANIONS: Final[Layout] = dict.fromkeys(("instruction", "question", "inputs", "input_text", "text"), "input")
 _TOKEN_COMPANIONS: Final[Layout] = {

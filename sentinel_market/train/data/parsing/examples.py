@@ -16,7 +16,6 @@ from typing import Any, Final
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.loading.sources import Split, infer_split
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
     as_message_list,
@@ -124,14 +123,6 @@ class RowReader:
             return TextExample(((self._read_plain("text"), True),))
         return self._read_chat()
 
-    def read_split(self) -> Split | None:
-        """Return the split that the row's own column `split` names."""
-        column, cell = self._first_cell("split")
-        split = infer_split(str(cell)) if column else None
-        if column and split is None:
-            self.unused_columns.add(column)
-        return split
-
     def _filled_columns(self, name: Field) -> list[str]:
         """Return the columns of a field that are not empty, with those of the user's map last."""
         return [
@@ -158,8 +149,6 @@ class RowReader:
         cell = self._row[column]
         flag = read_flag(cell)
         if column.lower() in ("label", "labels") and column not in self._column_map.companions:
-            if "input_ids" in self._layout.values() and isinstance(parse_stored(cell), list):
-                raise RefuseDataError(f"has a list in {column}; if these are per-token labels, rename it to labels")
             if "text" in self._layout.values():
                 select = (
                     "" if flag is None else f"to train only on the texts where it is true, add --map label={column}; "
@@ -192,9 +181,6 @@ class RowReader:
         if not answers or answers[-1] == 0:
             raise DropRowError("the conversation has no assistant turn")
         messages[answers[-1]] = self._with_reasoning_column(messages[answers[-1]])
-        if self._is_only_last_learned() and len(answers) > 1:
-            self.notes.add("only the last answer is trained on")
-            messages = as_context(messages[: answers[-1]]) + messages[answers[-1] :]
         if messages[0].learned:
             self.notes.add("the assistant speaks first, so that message is masked")
             messages[0] = replace(messages[0], learned=False)
@@ -365,13 +351,6 @@ class RowReader:
         others = (column for column in self._row if column not in self._layout)
         cells = (self._row[column] for column in others if column.lower() in REJECTED_COLUMNS)
         return next((cell for cell in cells if not is_empty(cell) and not is_boolean(cell)), None)
-
-    def _is_only_last_learned(self) -> bool:
-        column, cell = self._first_cell("only_last")
-        only_last = read_flag(cell) if column else False
-        if only_last is None:
-            raise RefuseDataError(f"has {column} = {cell!r:.40}; write true or false")
-        return only_last
 
     # ---- segments and token ids
 

@@ -10,14 +10,12 @@ is no other.
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Final
 
 from sentinel_market.train.data.errors import ColumnsError
-from sentinel_market.train.data.loading.files import Row, is_csv
+from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_boolean, is_empty
 from sentinel_market.train.data.parsing.columns import (
     CHOSEN_COLUMNS,
@@ -40,12 +38,6 @@ _CLASS_COLUMNS: Final = (
     *("label_text", "label_name", "category", "class", "intent", "sentiment", "emotion", "topic", "tag"),
     *("translation", "correction"),
 )
-_METADATA_WORDS: Final = frozenset(
-    {"id", "uid", "uuid", "idx", "index", "key", "hash", "column", "unnamed", "url", "link", "path", "file", "filename"}
-    | {"source", "subset", "dataset", "dump", "meta", "metadata", "title", "author", "license", "language", "lang"}
-    | {"date", "time", "timestamp", "year", "created", "added", "count", "length", "size", "tokens", "page"}
-)
-"""A column with such a word in its name describes a text, and is no answer to it."""
 _PLACEHOLDER: Final = "COLUMN"
 
 
@@ -64,8 +56,6 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
             f"is preference data ({chosen} and {rejected}); to train on the pairs, add --objective dpo, and for SFT "
             f"on the chosen answers, try --map {shlex.quote(_preference_map(row, chosen))}"
         )
-    if "completion" in fields and (corrected := _first_filled(row, ("corrected",))):
-        return f"has a corrected answer; to train on it, try --map {_prompt_completion_map(row, corrected)}"
     main = next((column for column, meaning in layout.items() if meaning in ("text", "messages")), "")
     if not main or is_empty(row[main]):
         return ""
@@ -78,7 +68,7 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     if get_role(row) in ROLES:
         return 'has single messages as rows; put each whole chat into one row, as {"messages": [...]}'
     # A text is often the other columns, formatted. If it lacks one of them, it is only a half of the example.
-    answer = answer or _find_class_column(row, layout)
+    answer = answer or _first_filled(row, _CLASS_COLUMNS)
     for other in (answer, _first_filled(row, ("prompt", "instruction", "question"))):
         if other and str(row[other]).strip() not in str(row[main]):
             proposal = shlex.quote(_prompt_completion_map(row, answer or main))
@@ -89,47 +79,21 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     return ""
 
 
-def make_unknown_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsError:
+def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsError:
     """Return the error for a table in which no row has a layout. `row` is its first one."""
     if not row:
         return ColumnsError(f"{name} has no rows; put your texts or examples in it")
-    missing = [column for column in column_map.main if column not in row]
-    problem = f"has no column {missing[0]}" if missing else "matches no known dataset format"
+    problem, proposal = "matches no known dataset format", _propose_map(row)
+    if column_map.pairs:
+        problem = "has no preference pairs, which --objective dpo needs"
+        proposal = f"prompt={_PLACEHOLDER},chosen={_PLACEHOLDER},rejected={_PLACEHOLDER}"
+    elif column_map.prompts:
+        problem, proposal = "has no prompt column", f"prompt={_PLACEHOLDER},completion={_PLACEHOLDER}"
+    if missing := [column for column in column_map.main if column not in row]:
+        problem = f"has no column {missing[0]}"
     columns = ", ".join(column[:40] for column in list(row)[:20])
-    proposal = _propose_map(row)
-    nested = [column for column, cell in row.items() if _is_nested(cell)]
-    if _PLACEHOLDER in proposal and not any(as_message_list(row[column]) for column in nested) and nested:
-        longest = max(nested, key=lambda column: len(row[column]))
-        return ColumnsError(
-            f"{name} {problem} (it has: {columns}); if the examples are inside {longest[:40]}, "
-            "write each as a row of its own, with prompt and completion or with messages"
-        )
     advice = f"name yours in place of {_PLACEHOLDER} in" if _PLACEHOLDER in proposal else "try"
-    if _PLACEHOLDER in proposal and is_csv(Path(name)):
-        advice = f"if these are values, add a header row, and otherwise {advice}"
     return ColumnsError(f"{name} {problem} (it has: {columns}); {advice} --map {shlex.quote(proposal)}")
-
-
-def make_no_pairs_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsError:
-    """Return the error for a file in which no row is a preference pair. `row` is its first one."""
-    columns = ", ".join(column[:40] for column in list(row)[:20]) or "nothing"
-    if missing := column_map.main.keys() - row.keys():
-        return ColumnsError(f"{name} has no column {min(missing)!r} (it has: {columns}); name one of these in --map")
-    return ColumnsError(
-        f"{name} has no pairs of a chosen and a rejected answer (it has: {columns}); remove --objective, or name "
-        f"your columns in --map prompt={_PLACEHOLDER},chosen={_PLACEHOLDER},rejected={_PLACEHOLDER}"
-    )
-
-
-def _find_class_column(row: Row, layout: Layout) -> str:
-    """Return the column that may hold the answer to a row's text: by its name, or because it is the only other one."""
-    if named := _first_filled(row, _CLASS_COLUMNS):
-        return named
-    names = (column.lower() for column in row if column not in layout)
-    others = [name for name in names if _METADATA_WORDS.isdisjoint(re.findall("[a-z]+", name))]
-    if len(others) != 1 or others[0] in (*_PROMPT_COLUMNS, *REJECTED_COLUMNS):
-        return ""
-    return _first_filled(row, others)
 
 
 def _propose_map(row: Row) -> str:
@@ -150,7 +114,7 @@ def _propose_map(row: Row) -> str:
         )
     if chats:
         return f"messages={_PLACEHOLDER}"
-    texts = [column for column, cell in usable.items() if isinstance(cell, str) and not _is_identifier(column, cell)]
+    texts = [column for column, cell in usable.items() if isinstance(cell, str) and not cell.isdigit()]
     if len(texts) == 1 and len(usable) == len(row):
         return f"text={texts[0]}"
     return f"prompt={_PLACEHOLDER},completion={_PLACEHOLDER}"
@@ -184,14 +148,6 @@ def _first_filled(row: Row, names: Iterable[str]) -> str:
     return ""
 
 
-def _is_nested(cell: object) -> bool:
-    return isinstance(cell, list) and bool(cell) and isinstance(cell[0], dict | list)
-
-
 def _last_role(cell: object) -> str | None:
     messages = as_message_list(cell)
     return ROLES.get(get_role(messages[-1])) if messages else None
-
-
-def _is_identifier(column: str, cell: str) -> bool:
-    return cell.isdigit() or column.lower() == "id" or column.lower().endswith("_id")

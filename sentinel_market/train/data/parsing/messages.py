@@ -41,7 +41,6 @@ _CALL_ROLES: Final = ("function_call", "tool_call")
 _CONTENT_KEYS: Final = ("content", "value", "text", "parts", "refusal")
 _UNSUPPORTED_FLAGS: Final = ("train_detail", "training_detail", "train_details", "mask")
 _WHOLE_MESSAGES: Final = 'mark whole messages with "weight": 0, or write the row as "segments"'
-_PARTLY_LEARNED: Final = f"masks only part of a message, which is not supported; {_WHOLE_MESSAGES}"
 _TEXT_PARTS: Final = ("text", "input_text", "output_text", "refusal")
 _MEDIA_PART: Final = re.compile("image|audio|video|file|inline_?data|document", re.IGNORECASE)
 _INLINE_REASONING: Final = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
@@ -140,17 +139,15 @@ class MessageReader:
 
         if role == "tool":
             content = raw.get("content") if content is None else content  # An empty list is a result too.
-            text = self._read_text_parts(content, flags) if _is_parts(content) else read_any_as_text(content)
+            text = self._read_text_parts(content) if _is_parts(content) else read_any_as_text(content)
             call_id, name = (read_text(unread.pop(key, None)) for key in ("tool_call_id", "name"))
             message = Message(role, text, tool_call_id=call_id, tool_name=name)
         elif role == "assistant":
-            message = self._read_answer(unread, content, flags, is_call=spelled_role in _CALL_ROLES)
+            message = self._read_answer(unread, content, is_call=spelled_role in _CALL_ROLES)
         else:
-            message = Message(role, self._read_text_parts(content, flags))
+            message = Message(role, self._read_text_parts(content))
         self.unused_keys.update(unread)
 
-        if len(set(flags.values())) > 1:
-            raise RefuseDataError(_PARTLY_LEARNED)
         if role != "assistant" and any(flags.values()):
             raise RefuseDataError(
                 f"unmasks a {role} message, but the loss covers only assistant turns; remove the key "
@@ -160,7 +157,7 @@ class MessageReader:
             raise DropRowError("a message is empty")
         return replace(message, learned=role == "assistant" and all(flags.values()))
 
-    def _read_answer(self, unread: dict[str, Any], content: Any, flags: dict[str, bool], *, is_call: bool) -> Message:
+    def _read_answer(self, unread: dict[str, Any], content: Any, *, is_call: bool) -> Message:
         """Read a message of the assistant, and pop the keys that it uses from `unread`."""
         if (channel := str(unread.pop("channel", "final"))) != "final":
             raise RefuseDataError(
@@ -169,7 +166,7 @@ class MessageReader:
             )
         _, raw_calls = _pop_first(unread, ("tool_calls", "function_call"))
         reasoning_key, raw_reasoning = _pop_first(unread, REASONING_KEYS)
-        reasoning = self._read_text_parts(raw_reasoning, flags)
+        reasoning = self._read_text_parts(raw_reasoning)
         if is_call and raw_calls is None:
             raw_calls, content = content, None
             if isinstance(raw_calls, str) and (inline := _INLINE_REASONING.fullmatch(raw_calls)):
@@ -178,11 +175,11 @@ class MessageReader:
                     reasoning_key, reasoning = "think", read_text(inline[1].strip())
         calls = _as_list(raw_calls)
         texts = []
-        for kind, value in self._read_parts(content, flags):
+        for kind, value in self._read_parts(content):
             if kind == "tool_call":
                 calls += _as_list(value)
             elif kind in REASONING_KEYS:
-                text = self._read_text_parts(value, flags)
+                text = self._read_text_parts(value)
                 reasoning = reasoning if text in reasoning else _join_lines([reasoning, text])
                 reasoning_key = reasoning_key or kind
             else:
@@ -190,20 +187,20 @@ class MessageReader:
         answer = Message("assistant", _join_parts(texts), tool_calls=tuple(map(_read_call, calls)))
         return with_reasoning(answer, reasoning, reasoning_key)
 
-    def _read_text_parts(self, content: Any, flags: dict[str, bool]) -> str:
-        return _join_parts([_text_of_part(kind, value) for kind, value in self._read_parts(content, flags)])
+    def _read_text_parts(self, content: Any) -> str:
+        return _join_parts([_text_of_part(kind, value) for kind, value in self._read_parts(content)])
 
-    def _read_parts(self, content: Any, flags: dict[str, bool]) -> list[tuple[str, Any]]:
-        """Return the type and the value of each part of a content. The parts' loss flags are added to `flags`."""
+    def _read_parts(self, content: Any) -> list[tuple[str, Any]]:
+        """Return the type and the value of each part of a content."""
         if not isinstance(content, list | dict):
             return [("text", content)]
         parts = []
-        part_flags = []
         for part in content if isinstance(content, list) else [content]:
             unread = self._keys_to_read(part) if isinstance(part, dict) else {"text": part}
             if isinstance(part, dict) and isinstance(text := part.get("text"), str) and text.isspace():
                 unread["text"] = text
-            part_flags.append(_pop_loss_flags(unread))
+            if _pop_loss_flags(unread):
+                raise RefuseDataError(f"has a loss flag in a part of a message; {_WHOLE_MESSAGES}")
             kind = str(unread.pop("type", ""))
             if isinstance(part, dict) and part.get("thought") is True:  # This is how Gemini marks reasoning.
                 kind = "thought"
@@ -218,10 +215,6 @@ class MessageReader:
             else:
                 parts.append((kind, value))
                 self.unused_keys.update(unread)
-        # If any part has a flag, each part gets an entry, so that `_read_message` notices parts that disagree.
-        if any(part_flags):
-            for number, flags_of_part in enumerate(part_flags, 1):
-                flags[f"{next(iter(flags_of_part), 'train')} of part {number}"] = all(flags_of_part.values())
         return parts
 
     def _keys_to_read(self, raw: dict[str, Any]) -> dict[str, Any]:

@@ -180,7 +180,7 @@ class Encoder:
         return self._trim_document(replace(document, is_chat=is_chat), notes)
 
     def _encode_token_ids(self, example: TokenizedExample) -> EncodedExample:
-        """Check pre-tokenized ids against the vocabulary, and remove the padding at both ends."""
+        """Check pre-tokenized ids against the vocabulary."""
         if not any(example.learned):
             raise DropRowError(_NOTHING_TO_LEARN)
         for token in example.ids:
@@ -189,29 +189,11 @@ class Encoder:
                     f"has the token id {token}, but the model's tokenizer has only {self._vocab_size:,} tokens; "
                     "tokenize with this model's tokenizer, or pass the raw text"
                 )
-        # Padding without an attention mask is a run of padding or end tokens. One end token stays.
-        length = len(example.ids)
-        while length > 1 and self._is_right_padding(example.ids[length - 1], previous=example.ids[length - 2]):
-            length -= 1
-        first = 0
-        while first < length - 1 and self._is_left_padding(example.ids[first], following=example.ids[first + 1]):
-            first += 1
-        ids, learned = example.ids[first:length], example.learned[first:length]
-        document = Document(np.array(ids, np.int32), np.array(learned, np.bool_))
+        document = Document(np.array(example.ids, np.int32), np.array(example.learned, np.bool_))
         notes = {
             "the token ids are assumed to come from this model's tokenizer; check that the example below is readable"
         }
-        return self._trim_document(replace(document, is_chat=self._is_formatted_chat(self.decode(ids))), notes)
-
-    def _is_right_padding(self, token: int, *, previous: int) -> bool:
-        if token in self._end_ids:
-            return previous in self._end_ids or previous == self._tokenizer.pad_token_id
-        return bool(token == self._tokenizer.pad_token_id)
-
-    def _is_left_padding(self, token: int, *, following: int) -> bool:
-        """Return whether a leading token is padding. If it is the start token too, its last copy is not padding."""
-        is_start = token == self._tokenizer.bos_token_id
-        return bool(token == self._tokenizer.pad_token_id and (not is_start or following == token))
+        return self._trim_document(replace(document, is_chat=self._is_formatted_chat(self.decode(example.ids))), notes)
 
     def _trim_document(self, document: Document, notes: set[str]) -> EncodedExample:
         """Keep one BOS token, and drop the tokens after the last target."""

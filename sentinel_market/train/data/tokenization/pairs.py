@@ -1,6 +1,6 @@
 """Tokenize a preference pair into two documents: the prompt with the chosen answer, and with the rejected one.
 
-`rows` calls `pair_layout` to find the columns, and then `read_pair`. Each side of the pair is read like an ordinary
+`rows` calls `pair_layout` to find the columns, and then `encode_pair`. Each side of the pair is read like an ordinary
 row, so pairs support the same message formats and chat templates.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import takewhile
 from typing import Any, Final
 
@@ -16,7 +16,6 @@ import numpy as np
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.loading.sources import Split
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_empty
 from sentinel_market.train.data.parsing.columns import CHOSEN_COLUMNS, REJECTED_COLUMNS, ColumnMap, Field, Layout
 from sentinel_market.train.data.parsing.examples import ChatExample, RowReader, TextExample, as_context
@@ -53,41 +52,27 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
     return layout if len(sides) == 2 and not are_verdicts else {}
 
 
-@dataclass(frozen=True)
-class EncodedPair:
-    """The documents of a row, with the chosen one first. The other fields are those of `RowReader`."""
-
-    encoded: EncodedExample
-    split: Split | None
-    used_columns: set[str]
-    unused_keys: set[str]
+def side_readers(row: Row, layout: Layout, column_map: ColumnMap) -> list[RowReader]:
+    """Return the readers of the chosen and of the rejected side of a row, according to its `pair_layout`."""
+    columns = {meaning: column for column, meaning in layout.items()}
+    sides: tuple[Field, ...] = ("chosen", "rejected")
+    return [_side_reader(row, columns, side, column_map=column_map) for side in sides]
 
 
-def read_pair(row: Row, layout: Layout, column_map: ColumnMap, *, encoder: Encoder) -> EncodedPair:
-    """Tokenize a row according to its `pair_layout`. The common prefix of the two sides is masked.
+def encode_pair(row: Row, layout: Layout, readers: Sequence[RowReader], encoder: Encoder) -> EncodedExample:
+    """Tokenize a row with its `side_readers`. The common prefix of the two sides is masked.
 
     Raises:
         DropRowError: The row is faulty, or its sides are no two different answers to one prompt.
         RefuseDataError: The row asks for something that training does not support.
     """
-    columns = {meaning: column for column, meaning in layout.items()}
-    chosen_reader = _side_reader(row, columns, "chosen", column_map=column_map)
-    rejected_reader = _side_reader(row, columns, "rejected", column_map=column_map)
-    chosen, rejected = chosen_reader.read(), rejected_reader.read()
+    chosen, rejected = (reader.read() for reader in readers)
     if isinstance(chosen, ChatExample) and isinstance(rejected, ChatExample):
-        encoded = _encode_chats(chosen, rejected, encoder)
-    elif isinstance(chosen, TextExample) and isinstance(rejected, TextExample):
-        _require_no_unknown_prompt(row, layout.keys() | chosen_reader.used_columns)
-        encoded = _encode_texts(chosen, rejected, encoder)
-    else:
-        raise DropRowError("one side of the pair is a chat, and the other a plain text")
-    split = chosen_reader.read_split()
-    return EncodedPair(
-        encoded=EncodedExample(encoded.documents, encoded.notes | chosen_reader.notes | rejected_reader.notes),
-        split=split,
-        used_columns=chosen_reader.used_columns | rejected_reader.used_columns,
-        unused_keys=chosen_reader.unused_keys | rejected_reader.unused_keys,
-    )
+        return _encode_chats(chosen, rejected, encoder)
+    if isinstance(chosen, TextExample) and isinstance(rejected, TextExample):
+        _require_no_unknown_prompt(row, layout.keys() | readers[0].used_columns)
+        return _encode_texts(chosen, rejected, encoder)
+    raise DropRowError("one side of the pair is a chat, and the other a plain text")
 
 
 def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map: ColumnMap) -> RowReader:

@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from sentinel_market.train.data.errors import ColumnsError, DropRowError
+from sentinel_market.train.data.errors import DropRowError
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_empty
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout
@@ -69,15 +69,4 @@ def encode_prompt(reader: RowReader, encoder: Encoder) -> Document:
         system=context[0].content if context[0].role == "system" else "",
         question=context[-1].content,
         reference=chat.messages[last].content.removeprefix(_NO_REFERENCE),
-    )
-
-
-def make_no_prompts_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsError:
-    """Return the error for a file in which no row has a prompt. `row` is its first one."""
-    columns = ", ".join(column[:40] for column in list(row)[:20]) or "nothing"
-    missing = column_map.main.keys() - row.keys()
-    problem = f"no column {min(missing)}" if missing else "no prompt column"
-    return ColumnsError(
-        f"{name} has {problem} (it has: {columns}); select the prompts and the reference answers with --map "
-        "prompt=COLUMN,completion=COLUMN"
     )

@@ -12,24 +12,15 @@ from dataclasses import dataclass, replace
 
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.loading.sources import DataFile, Split
+from sentinel_market.train.data.loading.sources import DataFile
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
-from sentinel_market.train.data.parsing.map_hints import (
-    explain_ambiguous_row,
-    make_no_pairs_error,
-    make_unknown_columns_error,
-)
+from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
 from sentinel_market.train.data.report import DataReport
-from sentinel_market.train.data.tokenization.documents import DocumentGroup
+from sentinel_market.train.data.tokenization.documents import DocumentGroup, EncodedExample
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.data.tokenization.pairs import pair_layout, read_pair
-from sentinel_market.train.data.tokenization.prompts import (
-    encode_prompt,
-    make_no_prompts_error,
-    prompt_layout,
-    with_stand_in,
-)
+from sentinel_market.train.data.tokenization.pairs import encode_pair, pair_layout, side_readers
+from sentinel_market.train.data.tokenization.prompts import encode_prompt, prompt_layout, with_stand_in
 from sentinel_market.utils.errors import ConfigError
 
 
@@ -38,8 +29,6 @@ class EncodedRow:
     """A row that has been tokenized."""
 
     group: DocumentGroup
-    split: Split | None
-    """The split that the row's own column `split` names, or None."""
     is_plain_file: bool = False
     """Whether it is a whole file of text, which may be cut anywhere."""
     is_text: bool = False
@@ -94,18 +83,14 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
     report = DataReport(files=1)
     first_row: Row = {}
     has_layout = False
-    encode_row, make_error = _encode_example, make_unknown_columns_error
-    if column_map.pairs:
-        encode_row, make_error = _encode_pair, make_no_pairs_error
-    if column_map.prompts:
-        encode_row, make_error = _encode_prompt, make_no_prompts_error
+    may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
     for number, full_row in enumerate(map(flatten_openai_input, file.rows), 1):
         report.rows += 1
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"
         row = {column: cell for column, cell in full_row.items() if column not in column_map.ignored}
         first_row = first_row or row
         layout = _find_layout(row, column_map)
-        if not column_map.main and encode_row is _encode_example and (problem := explain_ambiguous_row(row, layout)):
+        if may_be_ambiguous and (problem := explain_ambiguous_row(row, layout)):
             if has_layout:  # After good rows the file cannot be left out any more.
                 raise ConfigError(f"{location} {problem}")
             raise ColumnsError(f"{file.name} {problem}")
@@ -114,7 +99,7 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
             continue
         has_layout = True
         try:
-            rows.append(encode_row(row, layout, column_map, location=location, encoder=encoder, report=report))
+            rows.append(_encode_row(row, layout, column_map, location=location, encoder=encoder, report=report))
         except DropRowError as error:
             report.drop(str(error), location)
             continue
@@ -125,7 +110,7 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
             continue
         report.unused_columns |= full_row.keys() & column_map.ignored
     if not has_layout:
-        raise make_error(file.name, first_row, column_map)
+        raise make_columns_error(file.name, first_row, column_map)
     return [replace(row, is_plain_file=file.is_plain_file) for row in rows], report
 
 
@@ -135,43 +120,27 @@ def _find_layout(row: Row, column_map: ColumnMap) -> Layout:
     return pair_layout(row, column_map) if column_map.pairs else column_map.get_layout(row)
 
 
-def _encode_example(
+def _encode_row(
     row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
 ) -> EncodedRow:
-    reader = RowReader(row, layout, column_map)
-    example = reader.read()
-    encoded = encoder.encode(example)
-    split = reader.read_split()
-    report.used_columns.update(layout)
-    report.unused_columns |= reader.unused_columns
-    report.unused_keys |= reader.unused_keys
-    report.notes.update(reader.notes | encoded.notes)
-    return EncodedRow(
-        DocumentGroup.from_example(encoded.documents, location, example),
-        split,
-        is_text=isinstance(example, TextExample),
-    )
-
-
-def _encode_pair(
-    row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
-) -> EncodedRow:
-    pair = read_pair(row, layout, column_map, encoder=encoder)
-    report.used_columns |= pair.used_columns
-    report.unused_columns |= row.keys() - pair.used_columns
-    report.unused_keys |= pair.unused_keys
-    report.notes.update(pair.encoded.notes)
-    return EncodedRow(DocumentGroup.from_pair(pair.encoded.documents, location), pair.split)
-
-
-def _encode_prompt(
-    row: Row, layout: Layout, column_map: ColumnMap, *, location: str, encoder: Encoder, report: DataReport
-) -> EncodedRow:
-    reader = RowReader(with_stand_in(row, layout), layout, column_map)
-    document = encode_prompt(reader, encoder)
-    split = reader.read_split()
-    report.used_columns |= layout.keys() & row.keys()
-    report.unused_columns |= reader.unused_columns
-    report.unused_keys |= reader.unused_keys
-    report.notes.update(reader.notes)
-    return EncodedRow(DocumentGroup.from_pair([document], location), split)
+    """Tokenize a preference pair, a prompt or an example. Add its notes and its unused parts to the report."""
+    example = None
+    if column_map.pairs:
+        readers = side_readers(row, layout, column_map)
+        encoded = encode_pair(row, layout, readers, encoder)
+        group = DocumentGroup.from_pair(encoded.documents, location)
+    elif column_map.prompts:
+        readers = [RowReader(with_stand_in(row, layout), layout, column_map)]
+        encoded = EncodedExample([encode_prompt(readers[0], encoder)])
+        group = DocumentGroup.from_pair(encoded.documents, location)
+    else:
+        readers = [RowReader(row, layout, column_map)]
+        example = readers[0].read()
+        encoded = encoder.encode(example)
+        group = DocumentGroup.from_example(encoded.documents, location, example)
+    used_columns = {column for reader in readers for column in reader.used_columns}
+    report.used_columns |= row.keys() & {*layout, *used_columns}
+    report.unused_columns |= row.keys() - used_columns
+    report.unused_keys.update(*(reader.unused_keys for reader in readers))
+    report.notes.update(encoded.notes.union(*(reader.notes for reader in readers)))
+    return EncodedRow(group, is_text=isinstance(example, TextExample))

@@ -26,7 +26,6 @@ _FOLD_SYSTEM: Final = (
     "{% set messages = [{'role': 'user', 'content': messages[0].content + '\\n\\n' + messages[1].content}]"
     " + messages[2:] %}{% endif %}\n"
 )
-_MAX_FILE_BYTES: Final = 1 << 20
 _PROBE: Final = "A question of the user"
 
 
@@ -44,7 +43,12 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str
         if not tokenizer.chat_template:
             raise ConfigError("the model has no chat template, so fold-system is not needed; remove --chat-template")
         return _FOLD_SYSTEM + str(tokenizer.get_chat_template())
-    template = _read_file(option)
+    try:
+        template = decode_text(Path(option).expanduser().read_bytes()).replace("\r\n", "\n")
+    except (OSError, ValueError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.
+        raise ConfigError(
+            f"{option} cannot be read ({short_reason(error)}); give --chat-template a Jinja file, none or fold-system"
+        ) from None
     try:
         messages = [{"role": "user", "content": _PROBE}]
         text = tokenizer.apply_chat_template(messages, chat_template=template or " ", tokenize=False)
@@ -58,15 +62,3 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str
             f"{option} is not a valid chat template ({problem}); pass a file such as a model's chat_template.jinja"
         )
     return template
-
-
-def _read_file(name: str) -> str:
-    way_out = "give --chat-template a Jinja file, none or fold-system"
-    try:
-        with Path(name).expanduser().open("rb") as file:
-            content = file.read(_MAX_FILE_BYTES + 1)
-        if len(content) > _MAX_FILE_BYTES:
-            raise ConfigError(f"{name} is too large for a chat template; {way_out}")
-        return decode_text(content).replace("\r\n", "\n")
-    except (OSError, ValueError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.
-        raise ConfigError(f"{name} cannot be read ({short_reason(error)}); {way_out}") from None

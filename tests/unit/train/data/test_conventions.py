@@ -94,12 +94,10 @@ CONTEXT = [user("q"), assistant("WRONG"), user("r")]
         {"prompt": CONTEXT, "completion": "a"},
         {"prompt": CONTEXT, "completion": [*CONTEXT, assistant("a")]},
         {"prompt": json.dumps(CONTEXT), "completion": str([assistant("a")])},
-        {"messages": [*CONTEXT, assistant("a")], "only_last": True},
         {"messages": [*CONTEXT, assistant("a")], "rejected_response": "WRONG too"},
-        {"messages": [user("q"), assistant([text_part("WRONG", train=False)]), user("r"), assistant("a")]},
         {"history": CONTEXT[:2], "instruction": "r", "output": "a"},
     ],
-    ids=["TRL", "text answer", "repeated prompt", "as strings", "only_last", "ms-swift", "part", "history"],
+    ids=["TRL", "text answer", "repeated prompt", "as strings", "ms-swift", "history"],
 )
 def test_answers_in_the_prompt_are_not_learned(row: dict[str, Any]) -> None:
     assert teach(row) == ["U:q$ A:WRONG$ U:r$ A:«a$»"]
@@ -147,7 +145,7 @@ def test_a_label_of_0_or_1_may_be_a_class_so_the_user_decides() -> None:
         ({"prompt": "q", "completion": "WRONG", "label": "bad"}, "has label = 'bad', but"),
         ({"prompt": "q", "completion": "a", "loss_mask": [0, 1]}, "has the column loss_mask"),
         ({"messages": [user("q"), assistant("WRONG", weight=0, train=True)]}, "train and weight contradict"),
-        ({"messages": [user("q"), assistant("a")], "only_last": "maybe"}, "has only_last = 'maybe'"),
+        ({"messages": [user("q"), assistant("a")], "only_last": True}, "has the column only_last"),
         ({"prompt": "q", "chosen": "a", "rejected": "WRONG"}, "is preference data"),
         ({"text": "WRONG", "label": False}, "has a text with a label"),
     ],
@@ -261,7 +259,6 @@ def test_the_rejected_answers_cannot_be_mapped() -> None:
         ({"text": "q", "summary": "a"}, "U:q$ A:«a$»"),
         ({"question": "q", "answer": "a", "text": "c"}, "U:q\n\nc$ A:«a$»"),
         ({"prompt": "q", "text": "a"}, "U:q$ A:«a$»"),
-        ({"instruction": "q", "output": "WRONG", "reflection": "No.", "corrected": "a"}, "U:q$ A:«a$»"),
         ({"sentence": "q", "label": "good"}, "U:q$ A:«good$»"),
         ({"messages": CONTEXT, "answer": "a"}, "U:q$ A:WRONG$ U:r$ A:«a$»"),
         ({"input": [user("q")], "output": "a", "reasoning": "off"}, "U:q$ A:«a$»"),
@@ -298,8 +295,7 @@ def test_context_is_part_of_the_prompt_and_the_rest_is_named() -> None:
     prepared = prepare_rows([row])
     assert taught(prepared) == ["U:q\n\nc$ A:«a$»"]
     assert report_text(prepared).endswith(
-        "In 1 row, the column context is added to the prompt. Columns not used: category, score. All rows are "
-        "trained on, regardless of their score."
+        "In 1 row, the column context is added to the prompt. Columns not used: category, score."
     )
     assert teach(row, mapping="ignore=context,input=category") == ["U:q\n\nx$ A:«a$»"]
     assert "no row of a.jsonl has a column categroy" in get_refusal([row], mapping="input=categroy")
@@ -334,7 +330,6 @@ def test_unusual_rows(row: dict[str, Any], wanted: str) -> None:
     ("row", "sentence"),
     [
         ({"role": "user", "text": "q"}, "has single messages as rows"),
-        ({"data": [{"q": "q", "a": "a"}]}, "if the examples are inside data"),
         ({"prompt": "[{'role': 'user', 'content': array([1])}]", "completion": "a"}, "JSONL"),
         ({"messages": [user("q"), assistant("<think>1</think>a", thinking="2")]}, "<think>"),
         ({"messages": [user("q"), {"role": "function_call", "content": "{'name': 'f', (1,): 2}"}]}, "cannot be read"),
@@ -638,7 +633,7 @@ PAD, END = tokenize("<pad></s>")
         {"input_ids": json.dumps(IDS), "completion_mask": [0, 0, 1, 1]},
         {"input_ids": IDS, "assistant_masks": [0, 0, 1, 1], "completion_mask": [0, 1, 1, 1], "seq_lengths": [4]},
         {"input_ids": [END, *IDS, 7], "labels": [END, -100, -100, *IDS[2:], 7], "attention_mask": [0, 1.0, 1, 1, 1, 0]},
-        {"input_ids": [PAD, *IDS, END, PAD, PAD], "loss_mask": [0, 0, 0, 1, 1, 1, 1, 1]},
+        {"input_ids": [*IDS, END, PAD, PAD], "loss_mask": [0, 0, 1, 1, 0, 0, 0]},
         {"input_ids": IDS[:1] + IDS, "labels": [-100, -100, -100, *IDS[2:]], "position_ids": [0, 1, 2, 3, 4]},
     ],
     ids=["labels", "mask", "two masks", "attention mask", "padding", "two start tokens"],
@@ -668,7 +663,6 @@ def test_token_ids_without_labels_are_all_learned_and_get_no_further_token() -> 
         ({"input_ids": IDS, "labels": [-100] * 4}, "masked"),
         ({"input_ids": IDS, "attention_mask": [0] * 4}, "masked"),
         ({"input_ids": IDS, "loss_mask": [-100, -100, 1, 1]}, "0 and 1"),
-        ({"input_ids": IDS, "label": [-100, -100, *IDS[2:]]}, "rename it to labels"),
         ({"input_ids": [IDS]}, "is not a list of integers"),
     ],
 )

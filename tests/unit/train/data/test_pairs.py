@@ -108,7 +108,7 @@ def test_an_unknown_prompt_column_is_not_left_out(start: str) -> None:
 
 def test_a_map_that_names_a_missing_column_is_refused_with_its_name() -> None:
     row = {"prompt": "q", "chosen": "good", "rejected": "bad"}
-    assert "no column 'nope'" in get_refusal([row], mapping="chosen=nope", **DPO)
+    assert "no column nope" in get_refusal([row], mapping="chosen=nope", **DPO)
 
 
 def test_pairs_without_the_objective_point_to_it() -> None:

@@ -90,7 +90,6 @@ FORMATS = {
     "pairs.jsonl.gz": gzip.compress(jsonl(ROWS).encode()),
     "utf16.csv": CSV.encode("utf-16"),
     "utf16be.csv": ("\ufeff" + CSV).encode("utf-16-be"),
-    "utf32.csv": CSV.encode("utf-32"),
     "bom.csv": CSV.encode("utf-8-sig"),
     "crlf.csv": CSV.replace("\n", "\r\n"),
 }
@@ -109,9 +108,10 @@ def test_every_format_gives_the_same_examples(name: str) -> None:
 
 
 REFUSED = {
-    "cat.jpg": (JPEG, "{} is a JPEG image, not text; use plain text, JSONL, CSV or Parquet"),
-    "nul.txt": ("a\0b", "{} has NUL bytes; if it is text, save it as UTF-8 without them"),
-    "latin.txt": (b"a\ncaf\xe9", "{} is not UTF-8 text (line 2); if it is text, save it as UTF-8"),
+    "cat.jpg": (JPEG, "{} is not UTF-8 text (line 1); use plain text, JSONL or CSV in UTF-8, or Parquet"),
+    "a.pdf": ("%PDF-1.4", "{} is a PDF or RTF document"),
+    "nul.txt": ("a\0b", "{} has NUL bytes"),
+    "latin.txt": (b"a\ncaf\xe9", "{} is not UTF-8 text (line 2)"),
     "empty.jsonl": ("", "{} is empty; put your texts or examples in it"),
     "blank.txt": (" \n", "{} is empty; put your texts or examples in it"),
     "head.csv": ("text\n", "{} has no rows; put your texts or examples in it"),
@@ -128,8 +128,7 @@ REFUSED = {
         'text\n"a\nb',
         '{} has a misplaced " in or before line 3; quote the whole cell and write "" inside it',
     ),
-    "twice.csv": ("text,text\na,b", "{} has the column 'text' twice in one row; rename or remove one of them"),
-    "twice.json": ('{"a": 1, "a": 2}', "{} has the key 'a' twice in one row; rename or remove one of them"),
+    "twice.csv": ("text,text\na,b", "{} has the column 'text' twice; rename or remove one of them"),
     "lfs.txt": (
         "version //git-lfs/v1\noid sha256:00\nsize 9",
         "{} is only a Git LFS pointer; get the data with `git lfs pull`",
@@ -142,7 +141,6 @@ REFUSED = {
         'prompt\tcompletion\na\t"b\nc\td\te"\n',
         '{} has a misplaced " in or before line 3; quote the whole cell and write "" inside it',
     ),
-    "a.jsonl.xz": (b"\xfd7zXZ", "{} is compressed with xz, not text; use plain text, JSONL, CSV or Parquet"),
     "null.jsonl": ('{"text": null}', "no row of {} can be used: the column text is empty; correct the rows"),
     "one.jsonl": (
         jsonl(ROWS[:1] * 5),

@@ -85,8 +85,8 @@ def test_a_file_replaces_the_template() -> None:
 
 @pytest.mark.parametrize(
     "content",
-    [None, "", "Hello", "{% for %}", b"\xff\x00\xff", '{"chat_template": "{{ messages }}"}', " " * 2**20 + TURNS],
-    ids=["missing", "empty", "text", "broken", "binary", "json", "huge"],
+    [None, "", "Hello", "{% for %}", b"\xff\x00\xff", '{"chat_template": "{{ messages }}"}'],
+    ids=["missing", "empty", "text", "broken", "binary", "json"],
 )
 def test_a_file_that_is_no_template_is_named(content: str | bytes | None) -> None:
     if content is not None:
@@ -117,7 +117,6 @@ def test_text_is_not_changed(row: dict[str, Any], text: str) -> None:
     [
         ({"text": "Where is it?", "category": "arrival", "agent": "Ann"}, "arrival"),
         ({"text": "Where is it?", "label": 3, "label_text": "arrival"}, "arrival"),
-        ({"id": 7, "text": "Where is it?", "In German": "Wo ist es?"}, "Wo ist es?"),
         ({"sentence": "Where is it?", "Intent": "arrival"}, "arrival"),
     ],
 )
@@ -147,9 +146,3 @@ def test_a_text_with_metadata_or_with_its_answer_inside_needs_no_map(others: dic
 def test_a_tsv_file_keeps_its_quotation_marks_unless_it_quotes_as_csv(lines: str, texts: list[str]) -> None:
     path = write("a.tsv", f"prompt\tcompletion\n{lines}")
     assert taught(path, tokenizer_with("none")) == [f"{text}<|im_end|>»" for text in texts]
-
-
-def test_examples_inside_one_json_object_get_no_map() -> None:
-    with pytest.raises(ConfigError, match="inside train") as caught:
-        run([{"val": [["a", "b"]], "train": [["c", "d"], ["e", "f"]]}], tokenizer_with(""))
-    assert "--map" not in str(caught.value)

@@ -12,9 +12,9 @@ import torch
 from safetensors.torch import save_file
 
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.checks import require_trainable
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.models.base_model import missing_disk_bytes, require_base_model
-from sentinel_market.train.models.checks import require_trainable
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.models.store import add_base_model, load_stored_tensor, store_folder
 from sentinel_market.utils.errors import ConfigError

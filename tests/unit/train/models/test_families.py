@@ -18,10 +18,10 @@ from lab.harness.pipeline import padding_mask
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import token_ids
+from sentinel_market.train.engine.checks import _find_partition_problem, require_trainable
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.models.adapters import TOKEN_ROWS
 from sentinel_market.train.models.architecture import kept_attention_scores, max_seq_len, with_architecture
-from sentinel_market.train.models.checks import max_stages, require_trainable
 from sentinel_market.train.models.families import FAMILIES, get_family
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.models.layout import get_parameter_specs
@@ -69,6 +69,14 @@ CASES = [
     *(pytest.param(name, "tokens", marks=pytest.mark.soak) for name in ("ministral-3", "gemma-4-e2b", "qwen3.5")),
 ]
 every_case = pytest.mark.parametrize(("family", "variant"), CASES, scope="module")
+
+
+def max_stages(model: ModelSection) -> int:
+    """Return the largest n such that the model can be split into any number of pipeline stages up to n."""
+    stages = 1
+    while not _find_partition_problem(model, stages + 1):
+        stages += 1
+    return stages
 
 
 @pytest.fixture(scope="module")

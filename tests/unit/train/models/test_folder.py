@@ -84,15 +84,15 @@ ODD_FOLDERS = [
         SHARDS,
         set_json(INDEX, weight_map={str(number): f"{number}{A}" for number in range(1001)}),
     ),
-    refused("shards without index", "shards need their index", move(MODEL, "model-00001-of-00002.safetensors")),
-    refused("only a variant", "rename it to model.safetensors", move(MODEL, "model.fp16.safetensors")),
+    refused("shards without index", "nor model.safetensors.index", move(MODEL, "model-00001-of-00002.safetensors")),
+    refused("only a variant", "has model.fp16.safetensors, but", move(MODEL, "model.fp16.safetensors")),
     refused("only consolidated", "has consolidated.safetensors, but", move(MODEL, "consolidated.safetensors")),
-    refused("only a pickle", "save it as safetensors", move(MODEL, "pytorch_model.bin")),
-    refused("only gguf", "save it as safetensors", move(MODEL, "model-Q4.gguf")),
+    refused("only a pickle", "save_pretrained", move(MODEL, "pytorch_model.bin")),
+    refused("only gguf", "save_pretrained", move(MODEL, "model-Q4.gguf")),
     refused("unfinished download", "model.safetensors.part, but", move(MODEL, f"{MODEL}.part")),
-    refused("weights in a subfolder", "up from original", move(MODEL, "original/consolidated.00.pth")),
-    refused("weights in a checkpoint", "up from checkpoint-5", move(MODEL, f"checkpoint-5/{MODEL}")),
-    refused("all in a checkpoint", "subfolder such as checkpoint-5", move(CONFIG, f"checkpoint-5/{CONFIG}")),
+    refused("weights in a subfolder", "has original/consolidated", move(MODEL, "original/consolidated.00.pth")),
+    refused("weights in a checkpoint", "has checkpoint-5/model", move(MODEL, f"checkpoint-5/{MODEL}")),
+    refused("all in a checkpoint", "has no config.json", move(CONFIG, f"checkpoint-5/{CONFIG}")),
     refused("LFS pointer", "git lfs pull", write(MODEL, LFS_POINTER)),
     refused("broken link", "is a broken link", remove(MODEL), link(MODEL, "gone")),
     refused("truncated file", "are damaged", truncate(MODEL, 20_000)),
@@ -153,13 +153,13 @@ ODD_FOLDERS = [
     ),
     refused("versioned config", "configuration_files", set_json(configuration_files=["config.4.0.0.json"])),
     refused("fused layers", "fusion_config", set_json(fusion_config={"patch_embeddings": True})),
-    refused("config with a byte-order mark", "config.json of .* byte-order mark", add_byte_order_mark(CONFIG)),
+    refused("config with a byte-order mark", "config.json of .* BOM", add_byte_order_mark(CONFIG)),
     refused("config is a list", "is no JSON object", write(CONFIG, b"[]")),
     # The tokenizer.
     refused("no tokenizer", "has no tokenizer", remove("tokenizer.json")),
     refused("tokenizer is an LFS pointer", "git lfs pull", write("tokenizer.json", LFS_POINTER)),
     refused("template is a broken link", "is a broken link", remove(TEMPLATE), link(TEMPLATE, "gone")),
-    refused("tokenizer with a byte-order mark", "byte-order mark", add_byte_order_mark(TOKENIZER_CONFIG)),
+    refused("tokenizer with a byte-order mark", "BOM", add_byte_order_mark(TOKENIZER_CONFIG)),
     refused("custom tokenizer", "custom code", set_json(TOKENIZER_CONFIG, auto_map={"AutoTokenizer": ["my.T", None]})),
     refused("class that crashes", "has no tokenizer", set_json(TOKENIZER_CONFIG, tokenizer_class="GemmaTokenizer")),
     refused("tokenizer that drops spaces", "loses parts", set_json("tokenizer.json", pre_tokenizer=None)),
@@ -177,13 +177,6 @@ def test_an_odd_folder_is_read_as_transformers_reads_it_or_refused(folders, tmp_
     else:
         with pytest.raises(ConfigError, match=sentence):
             quote_for(folder, tmp_path)
-
-
-def test_the_quote_names_a_file_that_is_not_read(folders, tmp_path):
-    folder = copy_model(folders["llama-3.2"], tmp_path)
-    assert "model_old" not in str(quote_for(folder, tmp_path))
-    other_weights("model_old.safetensors")(folder)
-    assert "model_old.safetensors" in str(quote_for(folder, tmp_path))
 
 
 def test_a_digest_stands_for_a_single_set_of_tensors(folders, tmp_path):

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from sentinel_market.train.config.spec import ModelSection, WeightFile
+from sentinel_market.train.engine.checks import require_trainable
 from sentinel_market.train.models.architecture import get_meta_model, with_architecture
 from sentinel_market.train.models.base_model import require_base_model
-from sentinel_market.train.models.checks import require_trainable
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import ALL_CONFIGS
 
