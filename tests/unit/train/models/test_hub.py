@@ -128,7 +128,7 @@ def test_only_the_files_of_from_pretrained_are_downloaded_and_not_by_the_submitt
 @pytest.mark.parametrize(
     ("edits", "sentence"),
     [
-        ([folder_edits.move(folder_edits.MODEL, "pytorch_model.bin")], "save it as safetensors"),
+        ([folder_edits.move(folder_edits.MODEL, "pytorch_model.bin")], "save_pretrained"),
         ([folder_edits.remove(folder_edits.MODEL)], "name a model with weights"),
         ([folder_edits.SHARDS, folder_edits.remove(folder_edits.A)], "is missing on the hub"),
         ([folder_edits.write(folder_edits.MODEL, folder_edits.LFS_POINTER)], "are damaged"),
