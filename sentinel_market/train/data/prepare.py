@@ -216,7 +216,26 @@ def _read_splits(
     opened_paths = {Path(file.name).resolve() for file in opened}
     unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
     report.left_out += [f"{name} is neither trained on nor held out" for name in sorted(unopened)]
-    return rows, held_out_rows
+    return _apply_split_column(rows, held_out_rows, report, may_hold_out=held_out is not None)
+
+
+def _apply_split_column(
+    rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
+) -> tuple[list[EncodedRow], list[EncodedRow]]:
+    """Take the rows that name another split out of training, unless that would leave nothing to train on."""
+    train_rows = [row for row in rows if row.split in (None, "train")]
+    if not train_rows:
+        report.unused_columns.add("split")
+        return rows, held_out_rows
+    for split in ("validation", "test"):
+        marked = [row for row in rows if row.split == split]
+        if marked and not held_out_rows and may_hold_out:
+            held_out_rows = marked
+            report.held_out_from = f"the rows of the {split} split"
+            continue
+        for row in marked:
+            report.drop(f"the column split says {split}, but that split is not the held-out one", row.group.location)
+    return train_rows, held_out_rows
 
 
 def _majority_system_message(chats: list[Document]) -> str:

@@ -41,6 +41,7 @@ Field = Literal[
     "reasoning",
     "chat_template_kwargs",
     "label",
+    "split",
     "loss_mask",
     "token_lists",
     # A row with these is dropped or refused.
@@ -80,6 +81,7 @@ VERDICT_COLUMNS: Final = {"chosen": True, "accepted": True, "rejected": False}
 _MASKS: Final = ("completion_mask", "assistant_masks", "loss_mask")
 _MASKING_OPTIONS: Final = ("mask", "only_last", "train_on_inputs", "train_on_input", "roles_to_train")
 _COMMON_COMPANIONS: Final[Layout] = {
+    "split": "split",
     **dict.fromkeys((*LOSS_FLAGS, "labels", "kto_tag", "correct", "is_correct", "desirable"), "label"),
     **dict.fromkeys(MEDIA_KEYS, "media"),
     **dict.fromkeys((*_MASKS, *_MASKING_OPTIONS), "unsupported"),

@@ -16,6 +16,7 @@ from typing import Any, Final
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.sources import Split, infer_split
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
     as_message_list,
@@ -122,6 +123,14 @@ class RowReader:
         if "text" in fields:
             return TextExample(((self._read_plain("text"), True),))
         return self._read_chat()
+
+    def read_split(self) -> Split | None:
+        """Return the split that the row's own column `split` names."""
+        column, cell = self._first_cell("split")
+        split = infer_split(str(cell)) if column else None
+        if column and split is None:
+            self.unused_columns.add(column)
+        return split
 
     def _filled_columns(self, name: Field) -> list[str]:
         """Return the columns of a field that are not empty, with those of the user's map last."""

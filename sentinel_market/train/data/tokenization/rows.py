@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.loading.sources import DataFile
+from sentinel_market.train.data.loading.sources import DataFile, Split
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
 from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
@@ -29,6 +29,8 @@ class EncodedRow:
     """A row that has been tokenized."""
 
     group: DocumentGroup
+    split: Split | None
+    """The split that the row's own column `split` names, or None."""
     is_plain_file: bool = False
     """Whether it is a whole file of text, which may be cut anywhere."""
     is_text: bool = False
@@ -138,9 +140,10 @@ def _encode_row(
         example = readers[0].read()
         encoded = encoder.encode(example)
         group = DocumentGroup.from_example(encoded.documents, location, example)
+    split = readers[0].read_split()
     used_columns = {column for reader in readers for column in reader.used_columns}
     report.used_columns |= row.keys() & {*layout, *used_columns}
     report.unused_columns |= row.keys() - used_columns
     report.unused_keys.update(*(reader.unused_keys for reader in readers))
     report.notes.update(encoded.notes.union(*(reader.notes for reader in readers)))
-    return EncodedRow(group, is_text=isinstance(example, TextExample))
+    return EncodedRow(group, split, is_text=isinstance(example, TextExample))

@@ -66,7 +66,7 @@ def test_everything_can_be_trained_on(rows: list[Any], pairs: bool, held_out: An
 
 @pytest.mark.parametrize(("held_out", "num_held_out"), [(0, 0), (0.2, 4)])
 def test_a_share_replaces_the_own_split_which_is_still_not_trained_on(held_out: float, num_held_out: int) -> None:
-    write("d/train.jsonl", jsonl(FACTS[:20]))
+    write("d/train.jsonl", jsonl([*FACTS[:20], FACTS[20] | {"split": "test"}]))
     write("d/test.jsonl", jsonl(FACTS[21:]))
     prepared = run("d", held_out=held_out)
     assert (len(prepared.corpus.train), len(prepared.held_out)) == (20 - num_held_out, num_held_out)

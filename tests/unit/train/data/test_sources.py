@@ -155,6 +155,14 @@ def test_a_saved_data_set_is_read_without_its_cache_and_with_its_class_names() -
     assert words_by_split(run("d")) == ({"saved"}, {"saved"})
 
 
+def test_a_column_can_name_the_split() -> None:
+    rows = [row for split in ("train", "test", "validation") for row in rows_about(split, split=split)]
+    prepared = run(rows)
+    assert words_by_split(prepared) == ({"train"}, {"validation"})
+    assert "Dropped row 4 of the list and 2 more: the column split says test" in report_text(prepared)
+    assert "Columns not used: split." in report_text(run(rows[3:6]))
+
+
 def test_every_file_of_a_folder_is_used_or_named() -> None:
     write("d/chats.jsonl", jsonl(rows_about("chats")))
     others = {
