@@ -28,7 +28,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo bench bench-programs test test-unit test-contracts test-python test-services wheel
-.PHONY: docs test-docs test-slow test-ptx triton hooks reference
+.PHONY: docs test-docs test-kernels triton hooks reference
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
@@ -151,7 +151,7 @@ bench-programs: setup ## the real programs: pace on a home link, cost of replica
 
 # ---- test
 
-test: setup-dev ## the contracts' tests, then the Python ones; the longest are in make test-slow and make soak
+test: setup-dev ## the contracts' tests, then the Python ones; further variants are in make soak
 	@$(MAKE) --no-print-directory test-contracts
 	@$(MAKE) --no-print-directory test-python
 
@@ -163,9 +163,6 @@ test-python: setup-dev
 	@echo "Python: pytest $(PYTEST_ARGS)"
 	@$(BIN)/python -m pytest -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder $(PYTEST_ARGS)
 
-test-slow: setup-dev ## the live tests of a minute or more, which CI runs too
-	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'slow and not soak' $(PYTEST_ARGS)"
-
 test-unit: setup-dev ## the tests that need no chain and no server; a few minutes
 	@$(BIN)/python -m pytest -rfE -n 2 --dist loadgroup tests/unit $(PYTEST_ARGS)
 
@@ -175,8 +172,8 @@ test-docs: setup-dev ## run the commands of all pages, and the examples, on a ti
 test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Chromium, llama.cpp and Ollama; it names those that are not installed
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
 
-test-ptx: setup-dev triton ## compile the kernels of the portable class for an NVIDIA GPU, and check their instructions
-	@$(BIN)/python -m pytest -rfE -n 2 -m ptx tests/unit/train/compute/test_ptx.py $(PYTEST_ARGS)
+test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
+	@$(BIN)/python -m pytest -rfE -n 2 -m 'compiler and not soak' tests/unit/train $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py

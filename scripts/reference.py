@@ -15,7 +15,7 @@ import http_reference
 from sentinel_market.cli import reference
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.submitter.options import Options
-from sentinel_market.train.config.fields import list_options
+from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.models.families import FAMILIES
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -26,7 +26,7 @@ END = "<!-- End of the generated part. -->"
 def render_options() -> str:
     """Return a table for each group of options."""
     lines = []
-    for group, options in itertools.groupby(list_options(Options).values(), key=lambda option: option.group):
+    for group, options in itertools.groupby(get_options(Options).values(), key=lambda option: option.group):
         lines += ["", f"## {group}", "", "| Option | Flag | Values | Meaning |", "|---|---|---|---|"]
         lines += [f"| `{item.name}` | `{item.flag}` | {item.allowed} | {item.help} |" for item in options]
     return "\n".join(lines).strip()

@@ -24,7 +24,7 @@ from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.inputs import read_corpus, require_valid_reference
 from sentinel_market.train.engine.memory import PROGRAM_BYTES
 from sentinel_market.train.engine.placement import choose_memory_plan
@@ -128,7 +128,7 @@ def _inspect(
     require_valid_architecture(spec.model)
     if policy.public_only:
         require_public_model(spec.model)
-    require_trainable_job(spec)
+    require_trainable_spec(spec)
     if data is not None:
         require_valid_reference(spec, read_corpus(spec, data))
     _require_disk(spec, policy)

@@ -33,12 +33,12 @@ from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.utils.errors import (
     ConfigError,
     DeviceError,
-    JobSpecError,
     JobUnavailableError,
     MalformedError,
     ProcessFailedError,
     ProtocolMismatchError,
     RecoverableError,
+    SpecError,
     StoppedError,
     TransactionRejectedError,
 )
@@ -349,7 +349,7 @@ class JobTable:
             entry.failures += 1
             self._set_status(entry, "queued" if task == "verify" else entry.status[0], str(error))
         except Exception as error:
-            if not isinstance(error, ConfigError | JobSpecError | MalformedError | ProcessFailedError):
+            if not isinstance(error, ConfigError | SpecError | MalformedError | ProcessFailedError):
                 log.exception("Job %d: unexpected error.", entry.job.number)
             if self._availability.reason is None:  # A pause is not the fault of the submitter.
                 self._refusals[entry.job.submitter] += 1

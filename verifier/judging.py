@@ -37,9 +37,9 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     DeviceError,
-    JobSpecError,
     ProcessFailedError,
     RecoverableError,
+    SpecError,
     TransactionRejectedError,
 )
 from sentinel_market.verification.cases import Case, collect_cases
@@ -165,7 +165,7 @@ class Judge:
                 self._read_feed(job_id, docket)
                 if not docket.is_settled:
                     due += self._advance_job(job_id, docket)
-            except (RecoverableError, TransactionRejectedError, JobSpecError) as error:
+            except (RecoverableError, TransactionRejectedError, SpecError) as error:
                 self._warnings.warn(error)
         return due
 

@@ -20,7 +20,7 @@ from sentinel_market.protocol.messages import DIVERGED_REASON
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError
@@ -283,7 +283,7 @@ class ReplicaTracker:
             self.replica_plan,
             members=self.members,
             cursor=self.cursor,
-            batch=job_batch(context.session.spec, context.corpus, self.replica_plan.replica, self.cursor),
+            batch=train_batch(context.session.spec, context.corpus, self.replica_plan.replica, self.cursor),
             states=self.states,
             previous=self._newest_updates,
         )

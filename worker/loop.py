@@ -24,7 +24,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.payloads import (
     decode_update,
     encode_update,
@@ -101,7 +101,7 @@ class TrainingRun:
             while True:
                 # The batch follows from the job and the cursor alone, so the verifiers build the same one.
                 self._wait_until_step_is_due()
-                batch = job_batch(spec, self._corpus, self._replica.replica, self._cursor)
+                batch = train_batch(spec, self._corpus, self._replica.replica, self._cursor)
                 position = self._round.position(self._replica, self._cursor)
 
                 # After a restart, the steps that are in the feed are replayed, and not computed again.

@@ -29,7 +29,7 @@ from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.spec import Precision
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.precision import DTYPES
 from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
@@ -54,7 +54,7 @@ def run_plain_loop(spec: JobSpec, model: str, data: bytes) -> PlainRun:
     loop = PeftLoop(resolve_model(replace(spec.model, name=model))[1], spec.model, weights, config=config)
     start = time.process_time()
     for step in range(spec.training.steps):
-        loop.train_step(job_batch(spec, corpus, 0, step), step)
+        loop.train_step(train_batch(spec, corpus, 0, step), step)
     steps_seconds = time.process_time() - start
 
     loop.model.float()

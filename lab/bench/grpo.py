@@ -26,7 +26,7 @@ from sentinel_market.submitter import Client, Options
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import PADDING, pad_rows
-from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.models.architecture import lora_config
 from sentinel_market.train.models.base_model import require_base_model, resolve_model
@@ -103,7 +103,7 @@ def compare_speed(spec: TrainSpec, corpus: Corpus, folder: Path, *, batches: int
 
     rates: dict[str, list[float]] = {"sample": [], "generate": []}
     for index in range(batches):
-        prompts = job_batch(spec, corpus, 0, index).prompts
+        prompts = train_batch(spec, corpus, 0, index).prompts
         assert prompts is not None
         for function in (sample, generate):
             start = time.process_time()

@@ -21,7 +21,7 @@ from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import Completions, Prompts
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import make_policy_batch
 from sentinel_market.train.engine.step import run_passes
@@ -45,7 +45,7 @@ def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Compariso
     config, model = training_config(spec), StageModel(spec.model)
     weights = model.initial_weights(0) + 0.002 * torch.randn(model.size, generator=torch.Generator().manual_seed(0))
     model.load_weights(weights)
-    prompts = job_batch(spec, corpus, 0, 0).prompts
+    prompts = train_batch(spec, corpus, 0, 0).prompts
     assert prompts is not None
     completions = model.compute_completions(prompts, config)
     batch = make_policy_batch(prompts, completions, config)

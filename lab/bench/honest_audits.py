@@ -32,7 +32,7 @@ from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import DataSection, ModelSection, ParallelismSection, Precision, TrainingSection
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.precision import DTYPES
 from sentinel_market.train.engine.step import compute_update
 from sentinel_market.utils.memory import free_memory
@@ -132,7 +132,7 @@ def train(run: Run) -> list[tuple[int, StepClaim]]:
     with JobProcess(spec, range(spec.parallelism.stages), Devices()) as process:
         checkpoints = [Checkpoint.initial(stage, spec.seed) for stage in process.stages]
         for cursor in range(spec.training.steps):
-            batch, weights = job_batch(spec, run.corpus, 0, cursor), checkpoints[0].weights
+            batch, weights = train_batch(spec, run.corpus, 0, cursor), checkpoints[0].weights
             if config.sampling is None:
                 step = compute_claims(process.stages, checkpoints, batch, config=config)
             else:

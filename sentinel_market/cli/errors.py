@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from sentinel_market.cli.output import to_json
-from sentinel_market.utils.errors import JobSpecError, SentinelError, TransactionRejectedError, UserError
+from sentinel_market.utils.errors import SentinelError, SpecError, TransactionRejectedError, UserError
 from sentinel_market.utils.files import describe_os_error
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import escape_controls
@@ -92,7 +92,7 @@ def _describe_own_error(error: SentinelError) -> dict[str, Any]:
     report = {"type": type(error).__name__, "message": str(error), "exit_code": error.exit_code}
     if isinstance(error, TransactionRejectedError):
         report |= {"contract_error": error.name, "values": error.values}
-    if isinstance(error, JobSpecError):
+    if isinstance(error, SpecError):
         report["problems"] = error.problems
         if len(error.problems) > 1:
             report["message"] = "several problems:\n" + "\n".join(f"  - {problem}" for problem in error.problems)

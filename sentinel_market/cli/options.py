@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 
-from sentinel_market.train.config.fields import COMMON, Option, list_options, read_config, validate_values
+from sentinel_market.train.config.fields import COMMON, Option, get_options, read_config, validate_values
 from sentinel_market.train.config.options import TrainOptions
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
@@ -76,14 +76,14 @@ class TrainCommand(click.Command):
 
     @cached_property
     def _trainer_flags(self) -> list[OptionFlag]:
-        return self._make_flags(list_options(TrainOptions).values())
+        return self._make_flags(get_options(TrainOptions).values())
 
     @cached_property
     def _market_flags(self) -> list[OptionFlag]:
         from sentinel_market.submitter.options import Options
 
-        shared = list_options(TrainOptions)
-        return self._make_flags(option for name, option in list_options(Options).items() if name not in shared)
+        shared = get_options(TrainOptions)
+        return self._make_flags(option for name, option in get_options(Options).items() if name not in shared)
 
     def _make_flags(self, options: Iterable[Option]) -> list[OptionFlag]:
         return [OptionFlag(option) for option in options if not (self.is_continuation and option.inherit == "fixed")]
@@ -108,7 +108,7 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
 
 def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
     """Return the words of a command line that give some options their present values."""
-    declared, given = list_options(type(options)), options.non_defaults()
+    declared, given = get_options(type(options)), options.non_defaults()
     words = []
     for name in filter(given.__contains__, names):
         for item in given[name] if isinstance(given[name], list | tuple) else [given[name]]:

@@ -12,7 +12,7 @@ import click
 
 from sentinel_market.cli.common import add_options
 from sentinel_market.cli.options import format_flags
-from sentinel_market.train.config.fields import list_options
+from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.options import TrainOptions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -37,7 +37,7 @@ class RunFlags:
 
     def format_for_resume(self, options: TrainOptions, out: Path) -> str:
         """Return the flags with which `sentinel job continue` repeats the choices that a run does not inherit."""
-        names = [name for name, item in list_options(type(options)).items() if item.inherit == "never"]
+        names = [name for name, item in get_options(type(options)).items() if item.inherit == "never"]
         names = [*(name for name in names if name not in _NOT_REPEATED), "max_tokens"]  # Metrics use it too.
         words = ["--out", str(out), *(["--merge"] if self.merge else []), *format_flags(options, names)]
         for tracker in self.report_to:

@@ -38,7 +38,7 @@ def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Re
 
     Raises:
         RecoverableError: A part is missing or too large, or a server does not answer.
-        JobSpecError: The job file is not one of this version.
+        SpecError: The job file is not one of this version.
     """
     job = chain.market.get_job(report.job)
     if (spec := coordinator.get_job_file(job)) is None:

@@ -28,7 +28,7 @@ from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
@@ -102,7 +102,7 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
         plan = require_free_memory(list_rank_plans(spec, _device, role=role, num_ranks=num_ranks), _device)
     except InsufficientMemoryError as error:
         raise JobUnavailableError(str(error)) from None
-    require_trainable_job(spec)
+    require_trainable_spec(spec)
     return plan
 
 

@@ -45,7 +45,7 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
 
     Raises:
         CoordinatorUnavailableError: The coordinator does not answer, or lacks the file.
-        JobSpecError: The file is not valid, or is of another protocol version.
+        SpecError: The file is not valid, or is of another protocol version.
     """
     local_copy = read_blob(participant.directory / job.id, job.terms.job_file)
     spec = parse_job_file(local_copy, job.terms) if local_copy else participant.coordinator.get_job_file(job)

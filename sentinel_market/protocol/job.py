@@ -23,7 +23,7 @@ from sentinel_market.train.config.spec import (
     TrainSpec,
     describe_errors,
 )
-from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
@@ -103,10 +103,10 @@ class JobSpec(TrainSpec):
         A file of an earlier protocol version is read too, so that a job's history and result outlive an upgrade.
 
         Raises:
-            JobSpecError: The job file is invalid. The message lists all problems.
+            SpecError: The job file is invalid. The message lists all problems.
         """
         if len(data) > MAX_JOB_FILE_BYTES:
-            raise JobSpecError([f"the job file has {len(data):,} bytes, and the limit is {MAX_JOB_FILE_BYTES:,}"])
+            raise SpecError([f"the job file has {len(data):,} bytes, and the limit is {MAX_JOB_FILE_BYTES:,}"])
         version = PROTOCOL_VERSION
         try:
             version = _VERSION.validate_json(data).version
@@ -118,7 +118,7 @@ class JobSpec(TrainSpec):
             problems = describe_errors(error)
         if problems or version > PROTOCOL_VERSION:
             require_current_version(version)
-            raise JobSpecError(problems)
+            raise SpecError(problems)
         return spec
 
     @classmethod
@@ -133,7 +133,7 @@ class JobSpec(TrainSpec):
         """Validate the spec by writing and reading it, and return it as workers and verifiers will read it.
 
         Raises:
-            JobSpecError: The job file is invalid. The message lists all problems.
+            SpecError: The job file is invalid. The message lists all problems.
         """
         return self.from_bytes(self.to_bytes())
 
@@ -170,7 +170,7 @@ def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, tes
 
 
 def require_current_version(version: int) -> None:
-    """Raise JobSpecError unless a job has this program's protocol version. No other job is trained or judged."""
+    """Raise SpecError unless a job has this program's protocol version. No other job is trained or judged."""
     if version != PROTOCOL_VERSION:
         advice = "update this program" if version > PROTOCOL_VERSION else "close the job, and post it again"
-        raise JobSpecError([f"the job has protocol version {version}, not {PROTOCOL_VERSION}; {advice}"])
+        raise SpecError([f"the job has protocol version {version}, not {PROTOCOL_VERSION}; {advice}"])

@@ -16,7 +16,7 @@ from sentinel_market.protocol.waits import describe_wait, verifier_silence, veri
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
-from sentinel_market.train.engine.inputs import job_batch, read_corpus
+from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.evaluation.progress import (
     TrainProgress,
     add_losses,
@@ -140,7 +140,7 @@ class SampleReader:
             return self._sample
         with suppress(RecoverableError, MalformedError):  # A sample is not worth an interruption.
             if (data := self._read_data(spec.data.digest)) and (completions := download_completions(history, update)):
-                prompts = job_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
+                prompts = train_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
                 assert prompts is not None
                 self._sample = choose_group(
                     prompts, completions, step=spec.start.steps + step, stop_tokens=spec.training.sampling.stop_tokens

@@ -90,7 +90,7 @@ class Receipt(BaseModel):
 
 
 def read_receipt(folder: Path) -> Receipt | None:
-    """Return the receipt of a result, or None for that of a local run. Raises ConfigError, JobSpecError."""
+    """Return the receipt of a result, or None for that of a local run. Raises ConfigError, SpecError."""
     path = folder / RECEIPT_FILE
     if not path.is_file():
         return None

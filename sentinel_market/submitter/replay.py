@@ -22,7 +22,7 @@ from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, read_
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
-from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.payloads import decode_update, max_update_bytes
 from sentinel_market.train.engine.stage import Stage, StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError
@@ -148,7 +148,7 @@ class _Replay:
         for signed in recorded_updates(self.updates, round_, replica, stage=model.stage):
             message = signed.message
             step = (replica.replica, message.cursor)
-            batch = job_batch(self.spec, self.corpus, *step)
+            batch = train_batch(self.spec, self.corpus, *step)
             blob = read_blob(self.folder, message.blob, max_bytes=max_update_bytes(model, self.config))
             update = decode_update(blob, model, batch, config=self.config)
             if step in drawn:

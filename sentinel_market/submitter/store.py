@@ -7,7 +7,7 @@ from contextlib import suppress
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
@@ -26,6 +26,6 @@ class JobStore(RunStore):
         job_files = (self.read(path.name.split(".")[1]) for path in self.folder.glob(f"{fingerprint}.*.request"))
         specs = []
         for job_file in filter(None, job_files):
-            with suppress(JobSpecError):
+            with suppress(SpecError):
                 specs.append(JobSpec.from_bytes(job_file))
         return [spec for spec in specs if spec.version == PROTOCOL_VERSION]

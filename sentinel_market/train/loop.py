@@ -21,7 +21,7 @@ from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation, require_implementation
@@ -250,7 +250,7 @@ class LocalRun:
         return Checkpoint.from_bytes(blobs[stage.stage], size=stage.size)
 
     def _train_step(self) -> None:
-        batch = job_batch(self.spec, self._corpus, 0, self.steps)
+        batch = train_batch(self.spec, self._corpus, 0, self.steps)
         with class_settings(self.spec.compute_class.threads):
             checkpoints, update = train_pipeline_step(
                 self._stages, self._trained.checkpoints, batch, config=self._config, position=self.steps

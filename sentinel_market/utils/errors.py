@@ -6,7 +6,7 @@ SentinelError                       1
             JobUnavailableError
                 DownloadError
             InsufficientMemoryError
-        JobSpecError
+        SpecError
         KeystoreError
         ChainMismatchError
         TransactionRejectedError    3
@@ -53,7 +53,7 @@ class InsufficientMemoryError(ConfigError):
     """A model does not fit the free memory of its device."""
 
 
-class JobSpecError(UserError):
+class SpecError(UserError):
     """A job cannot be run. `problems` lists all that is wrong with it."""
 
     def __init__(self, problems: list[str]) -> None:

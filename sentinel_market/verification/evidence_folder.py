@@ -60,7 +60,7 @@ def read_case_file(folder: Path) -> CaseFile:
 
 
 def read_job_file(folder: Path, case: CaseFile) -> JobSpec:
-    """Return the job that a case belongs to. Raises ConfigError or JobSpecError."""
+    """Return the job that a case belongs to. Raises ConfigError or SpecError."""
     return JobSpec.from_bytes(read_file(folder / JOB_FILE, MAX_JOB_FILE_BYTES, case.job_file))
 
 

@@ -22,7 +22,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.train.config.fields import read_config
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, flatten_tensors, read_tensors
@@ -79,7 +79,7 @@ def assert_equals_peft_loop(folder: Path, plan: LocalPlan) -> None:
     first_weights = to_state_dict(spec.model, [make_initial_weights(spec.model, 0, 1, spec.seed)])
     loop = PeftLoop(Path("base"), spec.model, first_weights, config=training_config(spec))
     corpus = read_corpus(spec, plan.data)
-    losses = [loop.train_step(job_batch(spec, corpus, 0, step), step) for step in range(spec.training.steps)]
+    losses = [loop.train_step(train_batch(spec, corpus, 0, step), step) for step in range(spec.training.steps)]
     assert record.last_loss == pytest.approx(losses[-1], abs=1e-4)
     weights = to_state_dict(spec.model, [flatten_tensors(spec.model, read_tensors(folder, ADAPTER_FILE))])
     for actual, expected in zip(weights.values(), loop.parameters, strict=True):

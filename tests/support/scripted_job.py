@@ -51,7 +51,7 @@ from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_update, save_output
 from sentinel_market.train.engine.stage import Stage
@@ -475,7 +475,7 @@ class _ScriptedStep:
     def publish(self, stages: Sequence[LocalStage], position: int) -> None:
         spec, states = self.job.spec, self.run.states
         config = training_config(spec)
-        batches = [job_batch(spec, self.job.corpus, self.replica.replica, self.run.cursor)]
+        batches = [train_batch(spec, self.job.corpus, self.replica.replica, self.run.cursor)]
         outputs: Sequence[MicrobatchOutput] = ()
         try:
             for model in stages[:-1]:

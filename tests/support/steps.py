@@ -18,9 +18,9 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.gradient import present_tensors
-from sentinel_market.train.engine.inputs import held_out_batch, job_batch, training_config
+from sentinel_market.train.engine.inputs import held_out_batch, train_batch, training_config
 from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.models.families import get_family
@@ -54,7 +54,7 @@ class TinyJob:
         starts = [Checkpoint.initial(stage, spec.seed) for stage in stages]
         # The noise moves the adapters away from zero, where half of their gradients vanish.
         starts = [replace(start, weights=start.weights + _noise("weights", len(start.weights))) for start in starts]
-        batch = job_batch(spec, self.corpus, 0, 0)
+        batch = train_batch(spec, self.corpus, 0, 0)
         if self.has_reference_adapter:
             batch = replace(batch, reference_adapter=_noise("reference", len(starts[0].weights)))
         ends, update = train_pipeline_step(stages, starts, batch, config=config, position=0)
@@ -95,7 +95,7 @@ def make_tiny_job(
             corpus.train.tokens.copy_(torch.where(corpus.train.tokens < 0, ~corpus.train.tokens, corpus.train.tokens))
     spec = with_corpus(make_job_spec(replace(model, seq_len=corpus.seq_len), **settings), corpus)
     spec = (replace(spec, compute_class=portable_class()) if portable else spec).checked()
-    require_trainable_job(spec)
+    require_trainable_spec(spec)
     return TinyJob(spec=spec, corpus=corpus, layers=layers, has_reference_adapter=has_reference_adapter)
 
 

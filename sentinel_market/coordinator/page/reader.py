@@ -18,9 +18,9 @@ from sentinel_market.coordinator.history.queries import History, JobCase
 from sentinel_market.coordinator.page.views.account import AccountFacts, AccountView, build_account_view
 from sentinel_market.coordinator.page.views.case import Accusation, CaseView, build_case_view, case_matches_finding
 from sentinel_market.coordinator.page.views.job import (
+    FeedProgress,
     JobDetailView,
     JobListView,
-    JobProgress,
     JobSummary,
     build_job_view,
     explain_wait,
@@ -95,7 +95,7 @@ class ViewReader:
         parties = [job.submitter, *job.terms.verifiers, *(accusation.worker for accusation in accusations)]
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
-        progress = JobProgress(
+        progress = FeedProgress(
             record=record,
             recorded_at=job.posted_at if record is None else self._chain.reader.block_time(job.newest_record_block),
             wait=self._explain_wait(job, spec),

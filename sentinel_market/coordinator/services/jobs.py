@@ -35,7 +35,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.errors import SpecError
 
 _LOOKUP_INTERVAL_SECONDS: Final = 0.2
 _MAX_WAITING_LOOKUPS: Final = 10
@@ -228,5 +228,5 @@ def parse_stored_job_file(file: bytes | None, terms: Terms) -> JobSpec | None:
         return None
     try:
         return parse_job_file(file, terms)
-    except JobSpecError:
+    except SpecError:
         return None

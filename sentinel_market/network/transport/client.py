@@ -48,7 +48,7 @@ from sentinel_market.protocol.messages import Envelope, Message, Signed, open_en
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
 from sentinel_market.utils.blobs import JsonModel, digest_blob
-from sentinel_market.utils.errors import CoordinatorUnavailableError, JobSpecError, MalformedError
+from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, SpecError
 from sentinel_market.utils.text import escape_controls
 from sentinel_market.utils.throttle import Throttle
 
@@ -97,7 +97,7 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
     """Parse a job file, and compare it with the job's terms on the chain. The caller must check its digest.
 
     Raises:
-        JobSpecError: The file is not valid, or contradicts the terms.
+        SpecError: The file is not valid, or contradicts the terms.
     """
     spec = JobSpec.from_bytes(data)
     pairs = {
@@ -111,7 +111,7 @@ def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
         if in_file != on_chain
     ]
     if problems:
-        raise JobSpecError(problems)
+        raise SpecError(problems)
     return spec
 
 
@@ -243,7 +243,7 @@ class CoordinatorClient:
         """Download a job's file, which is public. Return None if it is absent.
 
         Raises:
-            JobSpecError: The file is not valid, or contradicts the job's terms.
+            SpecError: The file is not valid, or contradicts the job's terms.
         """
         response = self._request("GET", f"/jobs/{job.id}/file", max_bytes=MAX_JOB_FILE_BYTES)
         if response.status == 404:

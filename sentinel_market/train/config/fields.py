@@ -122,7 +122,7 @@ class Option:
             raise ConfigError(escape_controls(f"{self.name} is {value!r:.80}; it must be {self.allowed}")) from None
 
 
-def list_options(options_class: type) -> Mapping[str, Option]:
+def get_options(options_class: type) -> Mapping[str, Option]:
     """Return the options of a dataclass by name, in the order of the help."""
     return _collect_options(options_class)
 
@@ -144,7 +144,7 @@ def _collect_options(options_class: type) -> Mapping[str, Option]:
 
 def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of some options in their normal form. Raises ConfigError for a wrong name or value."""
-    options = list_options(options_class)
+    options = get_options(options_class)
     for name in values:
         if name not in options:
             shown = escape_controls(name[:80])
@@ -162,7 +162,7 @@ def read_config(path: Path, options_class: type) -> dict[str, Any]:
     """
     values = _read_toml(path)
     for name, value in values.items():
-        if isinstance(value, dict) and name not in list_options(options_class):
+        if isinstance(value, dict) and name not in get_options(options_class):
             table = escape_controls(name[:80])
             raise ConfigError(f"{path} has the table [{table}]; write all options at the top, without tables")
     try:

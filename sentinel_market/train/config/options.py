@@ -18,7 +18,7 @@ from sentinel_market.train.config.fields import (
     GRPO,
     MODEL,
     OPTIMIZER,
-    list_options,
+    get_options,
     option,
     validate_values,
 )
@@ -214,7 +214,7 @@ class TrainOptions(spec.Hyperparameters):
     )
 
     def __post_init__(self) -> None:
-        for name, declared in list_options(type(self)).items():
+        for name, declared in get_options(type(self)).items():
             object.__setattr__(self, name, declared.validate(getattr(self, name)))
         if len(self.graders) > MAX_GRADERS:
             raise ConfigError(f"graders has {len(self.graders)} entries; give at most {MAX_GRADERS}")
@@ -233,12 +233,12 @@ class TrainOptions(spec.Hyperparameters):
 
     def non_defaults(self) -> dict[str, Any]:
         """Return the values that differ from their defaults."""
-        options = list_options(type(self)).values()
+        options = get_options(type(self)).values()
         return {item.name: value for item in options if _differs(value := getattr(self, item.name), item.default)}
 
     def result_values(self) -> dict[str, Any]:
         """Return the trainer's options that identify a request, together with its model and its tokenized data."""
-        return {name: getattr(self, name) for name in list_options(TrainOptions) if name not in _NOT_IN_RESULT}
+        return {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
 
     def allows_class(self, compute_class: spec.ComputeClass) -> bool:
         """Return whether a class matches the option `compute_class`."""
@@ -264,7 +264,7 @@ class TrainOptions(spec.Hyperparameters):
         if not objective.uses_sampling and (
             names := self.non_defaults().keys() & {"graders", "group_size", "temperature"}
         ):
-            flag = list_options(type(self))[min(names)].flag
+            flag = get_options(type(self))[min(names)].flag
             raise ConfigError(
                 f"{flag} is for GRPO; add --objective grpo, or use --metric to evaluate another objective"
             )

@@ -25,7 +25,7 @@ from sentinel_market.train.config.objectives import (
     check_args,
     with_default_args,
 )
-from sentinel_market.utils.errors import JobSpecError
+from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.text import escape_controls
 
 MAX_LAYERS: Final = 1024
@@ -392,14 +392,14 @@ class TrainSpec:
         """Return the spec as it is read back from JSON.
 
         Raises:
-            JobSpecError: The spec is invalid. The message lists all problems.
+            SpecError: The spec is invalid. The message lists all problems.
         """
         try:
             spec: TrainSpec = _json_adapter(self).validate_json(self.to_bytes())
         except ValidationError as error:
-            raise JobSpecError(describe_errors(error)) from None
+            raise SpecError(describe_errors(error)) from None
         if problems := spec.find_contradictions():
-            raise JobSpecError(problems)
+            raise SpecError(problems)
         return spec
 
     def find_contradictions(self) -> list[str]:

@@ -24,16 +24,16 @@ _UNPACKED: Final = "sentinel_rows"
 _PORTABLE: Final = "sentinel_portable"
 
 
-def use_own_attention(network: Any, *, portable: bool, is_recurrent: bool) -> None:
+def use_own_attention(transformer: Any, *, portable: bool, is_recurrent: bool) -> None:
     """Replace the attention of a model. A native one keeps its own if it cannot use `sdpa`."""
-    config = network.config
+    config = transformer.config
     if portable:
         config._attn_implementation = _PORTABLE
     elif config._attn_implementation == "sdpa":
         config._attn_implementation = _UNPACKED if is_recurrent else _NATIVE
-    if hasattr(network.base_model, "_maybe_slice_kv_shared_inputs"):
+    if hasattr(transformer.base_model, "_maybe_slice_kv_shared_inputs"):
         # Gemma 4 slices its masks to the tokens whose logits are needed. In a stage, those are all.
-        network.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
+        transformer.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
 
 
 def _make_causal_mask(

@@ -35,7 +35,7 @@ from sentinel_market.utils.errors import ConfigError
 _CONFIG: Final = TrainingConfig(steps=1, learning_rate=1.0, microbatch_size=1)
 
 
-def require_trainable_job(spec: TrainSpec) -> None:
+def require_trainable_spec(spec: TrainSpec) -> None:
     """Raise ConfigError unless the spec's model can be trained with its stages, compute class and objective."""
     model, objective = spec.model, spec.training.objective
     require_trainable(model, spec.parallelism.stages)

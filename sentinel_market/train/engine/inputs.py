@@ -55,7 +55,7 @@ def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
         raise ConfigError(f"its reference adapter is not {size} finite numbers in fp32")
 
 
-def job_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int) -> Batch:
+def train_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int) -> Batch:
     """Return the batch that a replica reads after it has read `cursor` batches of this run."""
     # A run that continues earlier ones skips the batches that they have read.
     first_index = spec.start.sequences // spec.training.batch_size

@@ -340,10 +340,10 @@ def _frozen_bytes(model: ModelSection, stage: int, num_stages: int, *, precision
         elif ".lora_" not in name:
             keeps_type = precision == "fp32" or name == embedding
             sizes[name] = parameter.numel() * (model.base_bits if keeps_type else 16) // 8
-    network = get_meta_model(model)
+    transformer = get_meta_model(model)
     # The cached parameters may belong to an earlier instance of the meta model, so they are matched by name.
-    sizes_here = {network.get_parameter(name): size for name, size in sizes.items()}
-    layers = [sum(sizes_here.get(weight, 0) for weight in layer.parameters()) for layer in get_layers(network)]
+    sizes_here = {transformer.get_parameter(name): size for name, size in sizes.items()}
+    layers = [sum(sizes_here.get(weight, 0) for weight in layer.parameters()) for layer in get_layers(transformer)]
     return _FrozenBytes(layers, sum(sizes.values()) - sum(layers))
 
 

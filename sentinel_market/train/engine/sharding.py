@@ -65,11 +65,11 @@ def require_shardable(model: ModelSection, num_ranks: int, *, tensor_parallel: b
         raise ConfigError("it trains all weights, and several devices train only adapters; use each device on its own")
     if not tensor_parallel:
         return
-    network = get_meta_model(model)
-    config, layer = network.config, get_layers(network)[0]
+    transformer = get_meta_model(model)
+    config, layer = transformer.config, get_layers(transformer)[0]
     styles = _tensor_parallel_styles(config)
     # The plans of the newer families also divide experts, recurrent layers, or layers that differ from the first.
-    has_plain_layers = not (get_experts(network) or get_family(model).is_recurrent or config.is_heterogeneous)
+    has_plain_layers = not (get_experts(transformer) or get_family(model).is_recurrent or config.is_heterogeneous)
     if not has_plain_layers or styles.keys() != {
         name for name, module in layer.named_modules() if hasattr(module, "base_layer")
     }:

@@ -16,11 +16,11 @@ from torch.nn import functional
 from sentinel_market.train.models.adapters import TOKEN_ROWS
 
 
-def use_token_rows(network: Any, tokens: Sequence[int]) -> None:
+def use_token_rows(transformer: Any, tokens: Sequence[int]) -> None:
     """Make the embedding and the head of a model use their trained rows for these token ids."""
     if tokens:
-        network.get_input_embeddings().register_forward_hook(partial(_replace_embeddings, tokens))
-        network.get_output_embeddings().register_forward_hook(partial(_replace_logits, tokens))
+        transformer.get_input_embeddings().register_forward_hook(partial(_replace_embeddings, tokens))
+        transformer.get_output_embeddings().register_forward_hook(partial(_replace_logits, tokens))
 
 
 def _replace_embeddings(tokens: Sequence[int], layer: Any, args: tuple[Tensor], embeddings: Tensor) -> Tensor:

@@ -23,7 +23,7 @@ _NEVER_ADAPTED: Final = ("indexer", "attn_hyper_connection", "mlp_hyper_connecti
 """Like a router, these parts of Qwen4 only select or weight the outputs of others, so they stay frozen."""
 
 
-def add_adapters(network: Any, layers: nn.ModuleList, model: ModelSection) -> None:
+def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -> None:
     """Freeze a model on the meta device, and add the adapters and the trainable tokens of `model`.
 
     Raises:
@@ -41,12 +41,14 @@ def add_adapters(network: Any, layers: nn.ModuleList, model: ModelSection) -> No
         lora_alpha=model.lora_alpha,
         target_modules=[name for name in targets if name != EXPERTS],
         target_parameters=[f"{EXPERTS}.{name}" for name in EXPERT_MATRICES] if EXPERTS in targets else None,
-        fan_in_fan_out=network.config.model_type == "gpt2",  # It keeps its matrices transposed.
+        fan_in_fan_out=transformer.config.model_type == "gpt2",  # It keeps its matrices transposed.
         task_type="CAUSAL_LM",
     )
-    inject_adapter_in_model(config, network)
+    inject_adapter_in_model(config, transformer)
     if model.trainable_tokens:
-        network.peft_config["default"].trainable_token_indices = _add_token_rows(network, list(model.trainable_tokens))
+        transformer.peft_config["default"].trainable_token_indices = _add_token_rows(
+            transformer, list(model.trainable_tokens)
+        )
 
 
 def get_experts(module: nn.Module) -> list[Any]:
@@ -68,12 +70,12 @@ def _list_projections(layers: nn.ModuleList) -> list[str]:
     return sorted(names)
 
 
-def _add_token_rows(network: Any, tokens: list[int]) -> dict[str, list[int]]:
+def _add_token_rows(transformer: Any, tokens: list[int]) -> dict[str, list[int]]:
     """Add `TOKEN_ROWS` to the embedding and the head, and return the same as `trainable_token_indices` of `peft`.
 
     The layer of `peft` copies the whole table in each pass, so `engine.tokens` computes with these rows instead.
     """
-    embedding, head = network.get_input_embeddings(), network.get_output_embeddings()
+    embedding, head = transformer.get_input_embeddings(), transformer.get_output_embeddings()
     vocab_size, dim = embedding.weight.shape
     if len(set(tokens)) < len(tokens) or max(tokens) >= vocab_size:
         raise ConfigError(f"the trainable tokens are {tokens!r:.80}; name different ids below {vocab_size}")
@@ -82,4 +84,4 @@ def _add_token_rows(network: Any, tokens: list[int]) -> dict[str, list[int]]:
     embedding.register_parameter(TOKEN_ROWS, rows)
     head.register_parameter(TOKEN_ROWS, rows if is_tied else nn.Parameter(torch.empty_like(rows)))
     tables = [embedding] if is_tied else [embedding, head]
-    return {name.rpartition(".")[2]: tokens for name, module in network.named_modules() if module in tables}
+    return {name.rpartition(".")[2]: tokens for name, module in transformer.named_modules() if module in tables}

@@ -192,23 +192,23 @@ def _build_meta_model(model: ModelSection) -> Any:
         attention = "eager" if _needs_eager_attention(settings) else "sdpa"
         with _BUILD_LOCK, _portable_logarithms():
             with torch.device("meta"):
-                network = AutoModelForCausalLM.from_config(  # type: ignore[no-untyped-call]
+                transformer = AutoModelForCausalLM.from_config(  # type: ignore[no-untyped-call]
                     config, attn_implementation=attention, experts_implementation="eager"
                 )
-                _register_saved_buffers(network)
+                _register_saved_buffers(transformer)
                 if model.method == "lora":
-                    add_adapters(network, get_layers(network), model)
-            _compute_buffers(network)
+                    add_adapters(transformer, get_layers(transformer), model)
+            _compute_buffers(transformer)
     except ConfigError:
         raise
     except Exception as error:
         raise make_build_error(error) from error
-    return network.eval()  # A step with dropout could not be replayed.
+    return transformer.eval()  # A step with dropout could not be replayed.
 
 
-def get_layers(network: Any) -> nn.ModuleList:
+def get_layers(transformer: Any) -> nn.ModuleList:
     """Return the transformer blocks of a model."""
-    return next(child for child in network.base_model.children() if isinstance(child, nn.ModuleList))
+    return next(child for child in transformer.base_model.children() if isinstance(child, nn.ModuleList))
 
 
 def has_independent_layers(model: ModelSection) -> bool:
@@ -221,23 +221,23 @@ def has_independent_layers(model: ModelSection) -> bool:
     return not any(map(settings.get, ("num_kv_shared_layers", "hidden_size_per_layer_input", "hc_count")))
 
 
-def _register_saved_buffers(network: Any) -> None:
+def _register_saved_buffers(transformer: Any) -> None:
     """Turn the buffers that a checkpoint holds into parameters, so that they are loaded like all other weights."""
-    for layer in get_layers(network):
+    for layer in get_layers(transformer):
         for name, buffer in list(layer.named_buffers(recurse=False)):
             if name not in layer._non_persistent_buffers_set:
                 setattr(layer, name, nn.Parameter(buffer))
 
 
-def _compute_buffers(network: Any) -> None:
+def _compute_buffers(transformer: Any) -> None:
     """Fill buffers such as the rotary frequencies. They follow from the configuration, and no file has them."""
-    for module in network.modules():
+    for module in transformer.modules():
         if buffers := dict(module.named_buffers(recurse=False)):
             for name, buffer in buffers.items():
                 setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
             with _PortablePowers():
-                network._init_weights(module)
-    for name, buffer in network.named_buffers():
+                transformer._init_weights(module)
+    for name, buffer in transformer.named_buffers():
         if not buffer.isfinite().all():
             raise ConfigError(f"the model cannot compute {name} from its config.json; choose another model")
 
@@ -274,19 +274,19 @@ def _needs_eager_attention(settings: Mapping[str, Any]) -> bool:
 
 
 def _with_sizes(model: ModelSection) -> ModelSection:
-    network = get_meta_model(model)
+    transformer = get_meta_model(model)
     if model.seq_len > max_seq_len(model):
         raise ConfigError(f"seq_len = {model.seq_len} is too long: {model.name} reads at most {max_seq_len(model)}")
-    layers = get_layers(network)
+    layers = get_layers(transformer)
     num_weights = sum(weight.numel() for weight in layers.parameters() if weight.ndim > 1)
-    num_experts, num_active = count_experts(network.config)
+    num_experts, num_active = count_experts(transformer.config)
     in_experts = sum(weight.numel() for experts in get_experts(layers) for weight in experts.parameters())
     num_idle = in_experts * (num_experts - num_active) // num_experts if num_experts else 0
     return dataclasses.replace(
         model,
-        dim=network.config.hidden_size,
+        dim=transformer.config.hidden_size,
         num_layers=len(layers),
-        vocab_size=network.config.vocab_size,
+        vocab_size=transformer.config.vocab_size,
         layer_weights=num_weights // len(layers),
         layer_active_weights=(num_weights - num_idle) // len(layers),
         layer_trained=max(

@@ -69,9 +69,9 @@ def has_frozen_embedding(spec: TrainSpec) -> bool:
 @lru_cache(maxsize=16)
 def embedding_and_head_names(model: ModelSection) -> tuple[str, str]:
     """Return the names of the embedding [V, D] and of the head [V, D]. They are equal if the two are tied."""
-    network = get_meta_model(model)
-    names = {id(parameter): name for name, parameter in network.named_parameters()}
-    return names[id(network.get_input_embeddings().weight)], names[id(network.get_output_embeddings().weight)]
+    transformer = get_meta_model(model)
+    names = {id(parameter): name for name, parameter in transformer.named_parameters()}
+    return names[id(transformer.get_input_embeddings().weight)], names[id(transformer.get_output_embeddings().weight)]
 
 
 @lru_cache(maxsize=256)
@@ -80,15 +80,17 @@ def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> di
 
     Parameters before the layers belong to the first stage, and those after them to the last.
     """
-    network = get_meta_model(model)
+    transformer = get_meta_model(model)
     own_layers = stage_layers(model, stage, num_stages)
     layer_indices = {
-        id(parameter): number for number, layer in enumerate(get_layers(network)) for parameter in layer.parameters()
+        id(parameter): number
+        for number, layer in enumerate(get_layers(transformer))
+        for parameter in layer.parameters()
     }
     head = embedding_and_head_names(model)[1]
     parameters = {}
     layer_index = 0
-    for name, parameter in network.named_parameters():
+    for name, parameter in transformer.named_parameters():
         # A parameter outside the layers goes with the layer before it, or with layer 0.
         layer_index = layer_indices.get(id(parameter), layer_index)
         if layer_index in own_layers or (name == head and stage == num_stages - 1):

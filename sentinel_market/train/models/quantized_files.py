@@ -53,14 +53,14 @@ def get_quantized_parameters(model: ModelSection) -> dict[str, nn.Module]:
     """
     if model.quantization == "none":
         return {}
-    network = get_meta_model(model)
-    if model.quantization == "mxfp4" and not (model.quantized_files and network.config.model_type == "gpt_oss"):
+    transformer = get_meta_model(model)
+    if model.quantization == "mxfp4" and not (model.quantized_files and transformer.config.model_type == "gpt_oss"):
         raise ConfigError(f"only the published files of gpt-oss can have MXFP4, and not {model.name}; {_WAY_OUT}")
     block = NF4_BLOCK if model.quantization == "nf4" else MXFP4_BLOCK
     quantized = {}
-    for name, parameter in network.named_parameters():
-        module = network.get_submodule(name.rpartition(".")[0])
-        if ".lora_" in name or module is network.get_output_embeddings():
+    for name, parameter in transformer.named_parameters():
+        module = transformer.get_submodule(name.rpartition(".")[0])
+        if ".lora_" in name or module is transformer.get_output_embeddings():
             continue
         is_linear = parameter.ndim == 2 and type(module) in (nn.Linear, Conv1D)
         if (is_linear and model.quantization == "nf4") or (parameter.ndim == 3 and is_experts(module)):

@@ -173,7 +173,7 @@ class RunRecord(BaseModel):
 
 
 def read_record(folder: Path) -> RunRecord:
-    """Read the record of a result. Raises ConfigError, or JobSpecError for a spec that contradicts itself."""
+    """Read the record of a result. Raises ConfigError, or SpecError for a spec that contradicts itself."""
     path = folder / RECORD_FILE
     if not path.is_file():
         raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")

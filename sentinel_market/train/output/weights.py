@@ -83,8 +83,8 @@ def full_model_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> It
 
     A base of 4 bits is decoded first, because the adapters were trained on those values.
     """
-    network = get_meta_model(model)
-    for name, _ in network.named_parameters():
+    transformer = get_meta_model(model)
+    for name, _ in transformer.named_parameters():
         if ".lora_" in name:
             continue
         saved = _name_in_file(model, name)
@@ -93,11 +93,11 @@ def full_model_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> It
             continue
         weight = load_decoded(model, name)
         owner, _, kind = name.rpartition(".")
-        if kind == "weight" and hasattr(network.get_submodule(owner), TOKEN_ROWS):
+        if kind == "weight" and hasattr(transformer.get_submodule(owner), TOKEN_ROWS):
             weight[list(model.trainable_tokens)] = trained[_name_in_file(model, f"{owner}.{TOKEN_ROWS}")]
         while owner.endswith(".base_layer"):  # Experts lie within one wrapper for each of their matrices.
             owner = owner.removesuffix(".base_layer")
-            layer = network.get_submodule(owner)
+            layer = transformer.get_submodule(owner)
             if kind == getattr(layer, "parameter_name", "weight"):
                 down, up = (trained[_name_in_file(model, f"{owner}.{part}.weight")] for part in ("lora_A", "lora_B"))
                 _merge_adapter(model, layer, weight, down=down, up=up)

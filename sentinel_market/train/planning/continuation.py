@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from sentinel_market.train.config.fields import list_options, validate_values
+from sentinel_market.train.config.fields import get_options, validate_values
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import StartSection, TrainSpec
 from sentinel_market.train.engine.inputs import read_corpus
@@ -21,7 +21,7 @@ from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_re
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.data import measure_shape, prepare_again, rebuild_data
 from sentinel_market.train.planning.plan import DataShape, PreparedRun
-from sentinel_market.train.planning.prepare import list_inheritable, make_request
+from sentinel_market.train.planning.prepare import get_inheritable, make_request
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -78,7 +78,7 @@ def prepare_continuation(
     corpus = read_corpus(spec, earlier.data)
     inherited = _inherit_values(earlier, measure_shape(corpus, spec.training.objective), options_class)
     for name, value in changes.items():
-        is_fixed = list_options(options_class)[name].inherit == "fixed" or (sampling and name == "max_tokens")
+        is_fixed = get_options(options_class)[name].inherit == "fixed" or (sampling and name == "max_tokens")
         if is_fixed and _as_list(value) not in (_as_list(inherited.get(name)), earlier.source.options.get(name)):
             raise ConfigError(
                 escape_controls(f"{name} cannot become {value!r:.80} in a continued run; remove it, ")
@@ -98,7 +98,7 @@ def prepare_continuation(
     request = make_request(spec.model, corpus, earlier.data, options=options, sampling=sampling)
     return PreparedRun(
         request=replace(request, start=earlier.start),
-        source=replace(earlier.source, options=list_inheritable(options) | _fixed_values(earlier, options_class)),
+        source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, options_class)),
         data=earlier.data,
         start_blobs=earlier.blobs,
         samples=tuple(samples),
@@ -111,7 +111,7 @@ def _inherit_values(earlier: EarlierRun, shape: DataShape, options_class: type[T
     resolved["batch_size"] = shape.examples_in(earlier.spec.training.batch_size)
     resolved["graders"] = tuple(map(str, resolved.get("graders", ())))
     inherited = {}
-    for name, declared in list_options(options_class).items():
+    for name, declared in get_options(options_class).items():
         values = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}
         # Some resolved values are no valid option, such as token ids or 0 sequences. They follow from model and data.
         with suppress(KeyError, ConfigError):
@@ -121,7 +121,7 @@ def _inherit_values(earlier: EarlierRun, shape: DataShape, options_class: type[T
 
 def _fixed_values(earlier: EarlierRun, options_class: type[TrainOptions]) -> dict[str, Any]:
     """Return the fixed options as the user first gave them, so that the same config file suits every continuation."""
-    fixed = {name for name, declared in list_options(options_class).items() if declared.inherit == "fixed"}
+    fixed = {name for name, declared in get_options(options_class).items() if declared.inherit == "fixed"}
     return {name: value for name, value in earlier.source.options.items() if name in fixed}
 
 

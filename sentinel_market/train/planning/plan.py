@@ -71,7 +71,7 @@ class TrainRequest:
     def to_spec(
         self, training: TrainingSection, parallelism: ParallelismSection, compute_class: ComputeClass
     ) -> TrainSpec:
-        """Return the spec with the planner's choices. Raises JobSpecError if they contradict each other."""
+        """Return the spec with the planner's choices. Raises SpecError if they contradict each other."""
         model_name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(self.model.name).name).strip(".-") or "model"
         return TrainSpec(
             name=given_or(self.options.name, model_name[: _MAX_NAME_LENGTH - len(_NAME_SUFFIX)] + _NAME_SUFFIX),

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sentinel_market.train.config.fields import list_options
+from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
@@ -16,7 +16,7 @@ from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.checks import require_trainable, require_trainable_job
+from sentinel_market.train.engine.checks import require_trainable, require_trainable_spec
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model
@@ -92,7 +92,7 @@ def prepare_run(
         chat_template=chat_template,
         system=prepared.system,
         adapter=adapter.name if adapter else "",
-        options=list_inheritable(options),
+        options=get_inheritable(options),
     )
     model = replace(model, name=model.name if model.is_on_hub else Path(model.name).name, seq_len=corpus.seq_len)
     data_file = corpus.to_bytes()
@@ -116,9 +116,9 @@ def make_request(
     return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling)
 
 
-def list_inheritable(options: TrainOptions) -> dict[str, Any]:
+def get_inheritable(options: TrainOptions) -> dict[str, Any]:
     """Return the given options that a continued run needs besides the spec. Data in memory is left out."""
-    declared = list_options(type(options))
+    declared = get_options(type(options))
     values = {
         name: value for name, value in options.non_defaults().items() if declared[name].inherit in ("fixed", "given")
     }
@@ -133,7 +133,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     Raises:
         ConfigError: The model cannot be trained with this spec, or the metrics cannot be measured.
     """
-    require_trainable_job(spec)
+    require_trainable_spec(spec)
     options = run.request.options
     if run.adapter is not None:  # Its files depend on the number of stages.
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))

@@ -22,7 +22,7 @@ from sentinel_market.protocol.market import Domain
 from sentinel_market.protocol.messages import HeldOutLossMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, JobSpecError, MalformedError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError, SpecError
 from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
 KEY = SigningKey(bytes(31) + b"\x01")
@@ -171,7 +171,7 @@ def test_a_job_file_must_match_the_terms(hostile: HostileServer, client: Coordin
     hostile.answer = lambda: [response(spec.to_bytes())]
     with pytest.raises(CoordinatorUnavailableError, match="wrong file"):
         client.get_job_file(SimpleNamespace(id=DIGEST, number=1, terms=make_terms(make_spec(stages=2))))
-    with pytest.raises(JobSpecError, match="steps is 20 in the job file, but 5 on the chain"):
+    with pytest.raises(SpecError, match="steps is 20 in the job file, but 5 on the chain"):
         client.get_job_file(SimpleNamespace(id=DIGEST, number=1, terms=replace(make_terms(spec), steps=5)))
 
 

@@ -24,7 +24,7 @@ from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable
 from sentinel_market.train.engine.stage import Stage
@@ -61,7 +61,7 @@ def make_inputs(model: Stage, spec: JobSpec) -> tuple[Tensor, Batch]:
     """Return weights at which all adapters have a gradient, and a batch with the neighbours' tensors."""
     torch.manual_seed(0)
     weights = (model.initial_weights(0) + 0.02 * torch.randn(model.size)).masked_fill(padding_mask(model), 0)
-    batch = job_batch(spec, chats(), 0, 0)
+    batch = train_batch(spec, chats(), 0, 0)
     microbatches = []
     for microbatch in batch.microbatches:
         activation, gradient = torch.randn(2, *microbatch.tokens.shape, spec.model.dim)

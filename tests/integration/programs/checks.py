@@ -12,7 +12,7 @@ from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import train_pipeline_step, train_step
 from sentinel_market.verification.claims import StepClaim
@@ -36,7 +36,7 @@ def train_honestly(spec: JobSpec, records: Sequence[RoundRecord], stages: Sequen
         for replica in plan.replicas:
             result = states
             for cursor in range(replica.cursor, record.cursors[replica.replica]):
-                batch = job_batch(spec, corpus, replica.replica, cursor)
+                batch = train_batch(spec, corpus, replica.replica, cursor)
                 result, _ = train_pipeline_step(
                     stages, result, batch, config=config, position=plan.position(replica, cursor)
                 )
@@ -51,7 +51,7 @@ def compute_first_claims(spec: JobSpec) -> list[StepClaim]:
     config, state = training_config(spec), Checkpoint.initial(stage, spec.seed)
     claims = []
     for cursor in range(2):
-        batch, weights = job_batch(spec, chats(), 0, cursor), state.weights
+        batch, weights = train_batch(spec, chats(), 0, cursor), state.weights
         state, update = train_step(stage, state, batch, config=config, position=cursor)
         claims.append(StepClaim(weights, batch, update))
     return claims

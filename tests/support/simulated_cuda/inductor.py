@@ -1,8 +1,8 @@
 """`torch.compile` on the simulated device: inductor generates its Triton kernels for an RTX 4090, and none is run.
 
 A launch only shows in `trace_kernels`, so use a device without values. `compile_to_ptx` gives the instructions that a
-card would execute. All this needs the `triton` of `requirements/triton.lock`. `make test-ptx` installs it beside the
-virtual environment's packages, because torch behaves differently once it can import it.
+card would execute. All this needs the `triton` of `requirements/triton.lock`. `make test-kernels` installs it beside
+the virtual environment's packages, because torch behaves differently once it can import it.
 """
 
 from __future__ import annotations

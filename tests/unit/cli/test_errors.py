@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.network.keys import Keystore
-from sentinel_market.utils.errors import FatalError, JobSpecError
+from sentinel_market.utils.errors import FatalError, SpecError
 from tests.support.command_line import CommandLine
 
 
@@ -64,7 +64,7 @@ def test_a_home_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     ("error", "code", "part"),
     [
         (RuntimeError("a bug"), 1, "unexpected RuntimeError: a bug"),
-        (JobSpecError(["first", "second"]), 2, "  - first\n  - second"),
+        (SpecError(["first", "second"]), 2, "  - first\n  - second"),
         (FatalError("a verifier is gone"), 4, "a verifier is gone"),
         (KeyboardInterrupt(), 130, "interrupted"),
     ],

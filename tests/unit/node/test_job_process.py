@@ -21,7 +21,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.memory import RESIDENT, streamed_bytes_per_step
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import choose_memory_plan
@@ -37,7 +37,7 @@ from tests.support.streaming import stream_as_verifier
 
 def digest_step(model: Stage, spec: JobSpec) -> str:
     weights = model.initial_weights(0) + 0.01 * ~padding_mask(model)
-    return digest_update(compute_update(model, weights, job_batch(spec, chats(), 0, 0), config=training_config(spec)))
+    return digest_update(compute_update(model, weights, train_batch(spec, chats(), 0, 0), config=training_config(spec)))
 
 
 @pytest.mark.parametrize(("precision", "portable"), [("fp32", False), ("bf16", False), ("fp32", True)])

@@ -19,7 +19,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Envelope, EvidenceIndex, VoteMessage, open_envelope, sign_message
 from sentinel_market.protocol.signing import SigningKey, collect_signatures
 from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.utils.errors import JobSpecError, MalformedError
+from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
 
@@ -73,14 +73,14 @@ def test_a_mutated_job_file_is_read_or_refused_in_printable_words(data: st.DataO
     content = json.dumps(mutate(json.loads(make_spec().to_bytes()), data), indent=1).encode()
     try:
         assert JobSpec.from_bytes(content).to_bytes() == content
-    except JobSpecError as error:
+    except SpecError as error:
         assert str(error).isprintable()
 
 
 @pytest.mark.parametrize("content", [b"[" * 100_000, b'"' * 100_000, b"9" * 100_000, b"\xff\xfe", b""])
 def test_junk_is_refused(content: bytes) -> None:
     for reader in (JobSpec, CheckpointManifest, EvidenceIndex, Envelope):
-        with pytest.raises((JobSpecError, MalformedError)):
+        with pytest.raises((SpecError, MalformedError)):
             reader.from_bytes(content)
 
 
@@ -90,7 +90,7 @@ def test_a_sentence_cannot_end_with_a_line_break() -> None:
 
 
 def test_a_job_of_another_version_says_who_must_update() -> None:
-    with pytest.raises(JobSpecError, match="update this program"):
+    with pytest.raises(SpecError, match="update this program"):
         replace(make_spec(), version=PROTOCOL_VERSION + 1).checked()
 
 
@@ -98,7 +98,7 @@ def test_a_job_of_an_earlier_version_is_read_but_not_served(tmp_path: Path) -> N
     spec = replace(make_spec(), version=PROTOCOL_VERSION - 1)
     assert spec.checked() == spec
     participant = Mock(directory=tmp_path, **{"coordinator.get_job_file.return_value": spec})
-    with pytest.raises(JobSpecError, match=str(spec.version)):
+    with pytest.raises(SpecError, match=str(spec.version)):
         require_job_file(participant, Mock(id="job", **{"terms.job_file": spec.digest()}))
 
 

@@ -11,7 +11,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.train.config.fields import read_config
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.inputs import job_batch, read_corpus
+from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -20,7 +20,7 @@ from tests.unit.submitter.support import ROWS, continue_from, quote, summary_tex
 
 
 def examples_in_first_step(quoted: Quote) -> int:
-    microbatches = job_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0, 0).microbatches
+    microbatches = train_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0, 0).microbatches
     return sum(len(part.tokens) + int((part.tokens < 0).sum()) for part in microbatches)
 
 

@@ -10,7 +10,7 @@ import pytest
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import job_batch, read_corpus
+from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.utils.errors import UserError
@@ -37,7 +37,7 @@ def test_the_quote_counts_pairs_and_shows_one(base: Path) -> None:
     assert "chosen Yes.<|end|> rejected No.<|end|>" in text
     assert "DPO with beta 0.2." in text
     assert "loss is computed on" not in text
-    assert job_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0, 0).num_targets == 8
+    assert train_batch(quoted.spec, read_corpus(quoted.spec, quoted.data), 0, 0).num_targets == 8
 
 
 def test_the_reference_costs_a_forward_pass_and_the_learning_rate_is_lower(base: Path) -> None:

@@ -13,8 +13,8 @@ from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.workload import computing_share
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import quote_continuation
-from sentinel_market.train.config.fields import GRPO, list_options
-from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.config.fields import GRPO, get_options
+from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.memory import stage_bytes
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.planning.prepare import with_base_digest
@@ -57,7 +57,7 @@ def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
     long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
     quoted = plan(rows=[*ROWS, *long_rows])
     corpus = read_corpus(quoted.spec, quoted.data)
-    batches = [job_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
+    batches = [train_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
     tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
     assert quoted.spec.model.seq_len > 960 and tokens[10] < 300
     assert quoted.spec.training.steps >= plan().spec.training.steps
@@ -169,7 +169,7 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
     continued, whole = training_config(second), training_config(first.spec)
     assert list(map(continued.learning_rate_at, range(38))) == list(map(whole.learning_rate_at, range(2, 40)))
     corpus = read_corpus(second, first.data)
-    expected, actual = job_batch(first.spec, corpus, 0, 7), job_batch(second, corpus, 0, 5)
+    expected, actual = train_batch(first.spec, corpus, 0, 7), train_batch(second, corpus, 0, 5)
     assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
     assert (second.training.beta2, continue_from(first, beta2=0.95).spec.training.beta2) == (0.99, 0.95)
     assert continue_from(first, seed=5, lora_rank=16, steps=None).spec == second
@@ -183,7 +183,7 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
 def test_each_inherited_option_is_found_in_the_earlier_job() -> None:
     first = quote(steps=40, stages=2, activation_bits=4, replicas=2, keep_history=True, warmup_steps=1, eps=1e-6)
     options = continue_from(first).request.options
-    for name, declared in list_options(Options).items():
+    for name, declared in get_options(Options).items():
         if declared.inherit == "resolved" and declared.group != GRPO:
             assert getattr(options, name) is not None, name
     assert (options.replicas, options.keep_history, options.eps) == (2, True, 1e-6)

@@ -14,7 +14,7 @@ import torch
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON, FindingMessage, TensorMessage, UpdateMessage
 from sentinel_market.train.engine.checkpoint import merge_replicas
-from sentinel_market.train.engine.inputs import job_batch
+from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.draw import is_drawn
@@ -73,7 +73,7 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
         replica,
         members=[snapshot.leases[member] for member in replica.members],
         cursor=0,
-        batch=job_batch(job.spec, job.corpus, 0, 0),
+        batch=train_batch(job.spec, job.corpus, 0, 0),
         states=job.rebuild(),
         previous=replica.previous,
     )

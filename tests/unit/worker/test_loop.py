@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from sentinel_market.protocol.messages import DIVERGED_REASON, TensorMessage, UpdateMessage
-from sentinel_market.train.engine.inputs import job_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.payloads import load_output
 from sentinel_market.train.engine.step import compute_update, with_output_gradients
 from sentinel_market.verification.claims import StepClaim, digest_claim
@@ -108,7 +108,11 @@ def test_a_tensor_from_before_a_restart_is_never_signed_with_other_weights(start
     holder = Holder(job)
     train_until(holder, lambda: job.messages(UpdateMessage))
 
-    config, batch, weights = training_config(job.spec), job_batch(job.spec, job.corpus, 0, 0), job.rebuild()[0].weights
+    config, batch, weights = (
+        training_config(job.spec),
+        train_batch(job.spec, job.corpus, 0, 0),
+        job.rebuild()[0].weights,
+    )
     received = load_output(job.storage.blobs[backward.blob], holder.stage, batch.microbatches[0], config)
     batch = with_output_gradients(batch, [received])
     claim = StepClaim(weights, batch, compute_update(holder.stage, weights, batch, config=config))

@@ -138,7 +138,7 @@ class JobDetailView:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobProgress:
+class FeedProgress:
     """A job's progress, from its newest round record and its feed. Losses are in millionths of a nat.
 
     Attributes:
@@ -189,7 +189,7 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: str, *, fee_bps: int) ->
     )
 
 
-def build_job_view(job: Job, spec: JobSpec | None, progress: JobProgress, *, fee_bps: int) -> JobDetailView:
+def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fee_bps: int) -> JobDetailView:
     """Return the view of a job."""
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
     seconds_left = None
@@ -286,7 +286,7 @@ def _list_terms(job: Job) -> list[tuple[str, str]]:
     ]
 
 
-def _build_grid(job: Job, progress: JobProgress) -> list[list[SlotView]]:
+def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
     """Return the slots by replica and stage. The roster decides who shares a pipeline."""
     stages, holders = job.terms.stages, job.holders
     roster = progress.record.roster[: len(job.slots)] if progress.record is not None else ()

@@ -46,7 +46,7 @@ def test_a_kernel_runs_eagerly_if_the_compiler_fails(
     assert caplog.text.count("no space left") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.compiler
 @pytest.mark.timeout(1500)
 @pytest.mark.usefixtures("compiled")
 def test_compiled_steps_have_the_known_digests_and_new_lengths_need_no_graph(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from sentinel_market.train.compute import attention, fusion  # noqa: F401 (this 
 from tests.support.simulated_cuda import Gpu, call_on_gpu
 from tests.support.simulated_cuda.inductor import compile_to_ptx, generate_triton, require_triton
 
-pytestmark = [pytest.mark.ptx, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.compiler, pytest.mark.timeout(1200)]
 
 # Without `.rn`, the assembler may fuse a product and a sum. Atomic additions flush subnormal numbers.
 INEXACT = re.compile(

@@ -13,7 +13,7 @@ from pydantic import Field
 from sentinel_market.cli.options import OptionFlag, collect_values, format_flags
 from sentinel_market.cli.tune import continue_job, tune
 from sentinel_market.submitter import Options
-from sentinel_market.train.config.fields import OPTIMIZER, list_options, option
+from sentinel_market.train.config.fields import OPTIMIZER, get_options, option
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import TrainingSection
 from sentinel_market.utils.errors import ConfigError
@@ -23,7 +23,7 @@ ADDRESS = "0x" + "1" * 40
 
 def parse(*arguments: str) -> dict[str, Any]:
     flags = tune.make_context("tune", ["model", "data", *arguments]).params
-    known = {name: value for name, value in flags.items() if name in list_options(Options)}
+    known = {name: value for name, value in flags.items() if name in get_options(Options)}
     return collect_values(known, flags["config"], Options)
 
 
@@ -38,7 +38,7 @@ def test_every_option_has_a_flag_and_a_continuation_has_none_for_the_fixed_ones(
 
 
 def test_every_training_setting_is_an_option() -> None:
-    assert {field.name for field in fields(TrainingSection)} - {"sampling"} <= list_options(TrainOptions).keys()
+    assert {field.name for field in fields(TrainingSection)} - {"sampling"} <= get_options(TrainOptions).keys()
 
 
 def test_one_declaration_gives_a_flag_a_help_and_a_range() -> None:
@@ -46,7 +46,7 @@ def test_one_declaration_gives_a_flag_a_help_and_a_range() -> None:
     class Trial(TrainOptions):
         z_loss: Annotated[float, Field(ge=0, le=1)] = option(0.0, "Weight of the z-loss.", group=OPTIMIZER)
 
-    flag = OptionFlag(list_options(Trial)["z_loss"])
+    flag = OptionFlag(get_options(Trial)["z_loss"])
     assert flag.help == "Weight of the z-loss. Default: 0.0."
     assert click.Command("trial", params=[flag]).make_context("trial", ["--z-loss", "0.5"]).params == {"z_loss": 0.5}
     with pytest.raises(ConfigError, match=r"^z_loss is 2; it must be a number from 0 to 1$"):
@@ -107,4 +107,4 @@ def test_a_repeated_flag_keeps_all_its_items() -> None:
 
 def test_formatted_flags_give_the_same_options() -> None:
     options = Options(metrics=("exact", "number"), budget="0.5", verifiers=(ADDRESS,))
-    assert Options(**parse(*format_flags(options, list_options(Options)))) == options
+    assert Options(**parse(*format_flags(options, get_options(Options)))) == options

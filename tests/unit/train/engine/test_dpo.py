@@ -24,7 +24,7 @@ from sentinel_market.train.engine.objectives.dpo import ranking_accuracy
 from sentinel_market.train.engine.step import compute_gradient, evaluate, mean_loss, train_step
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.models.architecture import lora_config
-from sentinel_market.utils.errors import ConfigError, JobSpecError, MalformedError
+from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import digest_claim
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
@@ -173,9 +173,9 @@ def test_the_targets_of_a_step_are_its_pairs(section: ModelSection, num_targets:
 def test_the_job_file_needs_adapters_and_one_stage(section: ModelSection) -> None:
     spec = dpo_spec(section, pairs(), objective_args={"beta": 0.5}).checked()
     assert training_config(spec).objective_args == {"beta": 0.5}
-    with pytest.raises(JobSpecError, match="needs --stages 1"):
+    with pytest.raises(SpecError, match="needs --stages 1"):
         dpo_spec(section, pairs(), stages=2).checked()
-    with pytest.raises(JobSpecError, match="use --method lora"):
+    with pytest.raises(SpecError, match="use --method lora"):
         dpo_spec(replace(section, method="full"), pairs()).checked()
 
 

@@ -24,13 +24,13 @@ from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
-from sentinel_market.train.engine.inputs import held_out_batch, job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import make_policy_batch
 from sentinel_market.train.engine.payloads import decode_gradient, decode_update, encode_update
 from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate, train_step
 from sentinel_market.train.engine.tensors import NonFiniteError, load_tensors, save_tensors
-from sentinel_market.utils.errors import ConfigError, JobSpecError, MalformedError
+from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
@@ -55,7 +55,7 @@ class Job:
         self.weights = self.model.initial_weights(0)
 
     def claim(self, cursor: int = 0) -> StepClaim:
-        batch = job_batch(self.spec, CORPUS, 0, cursor)
+        batch = train_batch(self.spec, CORPUS, 0, cursor)
         return StepClaim(self.weights, batch, compute_update(self.model, self.weights, batch, config=self.config))
 
 
@@ -91,7 +91,7 @@ def test_the_portable_class_learns_the_same_from_the_same_completions(lora: Mode
 
 def test_each_step_of_each_replica_has_its_own_prompts_and_seed(lora: ModelSection) -> None:
     spec = grpo_spec(lora, replicas=2)
-    steps = [job_batch(spec, CORPUS, replica, cursor).prompts for replica in (0, 1) for cursor in range(8)]
+    steps = [train_batch(spec, CORPUS, replica, cursor).prompts for replica in (0, 1) for cursor in range(8)]
     assert len({prompts.index for prompts in steps if prompts}) == 16
     seen = [row for prompts in steps if prompts for row in prompts.rows()]
     assert sorted(seen) == sorted(CORPUS.train.prompt(row) for row in range(64))
@@ -192,7 +192,7 @@ def test_500_honest_steps_replay_on_another_model_in_another_order(lora: ModelSe
     job = Job(lora, batch_size=8, bits=32, learning_rate=1e-4)
     state, claims = Checkpoint.initial(job.model, 0), []
     for cursor in range(500):
-        batch, weights = job_batch(job.spec, CORPUS, 0, cursor), state.weights
+        batch, weights = train_batch(job.spec, CORPUS, 0, cursor), state.weights
         state, update = train_step(job.model, state, batch, config=job.config, position=cursor)
         claims.append(StepClaim(weights, batch, update))
     assert sum(map(can_qualify, claims)) > 400
@@ -252,7 +252,7 @@ def test_the_screen_watches_rewards_and_lengths_and_passes_a_step_without_a_grad
 
 def test_an_overflow_in_sampling_is_a_divergence(job: Job) -> None:
     with pytest.raises(NonFiniteError):
-        compute_update(job.model, job.weights + 1e30, job_batch(job.spec, CORPUS, 0, 0), config=job.config)
+        compute_update(job.model, job.weights + 1e30, train_batch(job.spec, CORPUS, 0, 0), config=job.config)
 
 
 @pytest.mark.parametrize(
@@ -268,14 +268,14 @@ def test_an_overflow_in_sampling_is_a_divergence(job: Job) -> None:
     ],
 )
 def test_a_job_that_cannot_sample_is_refused(lora: ModelSection, settings: dict[str, Any], named: str) -> None:
-    with pytest.raises(JobSpecError, match=named):
+    with pytest.raises(SpecError, match=named):
         grpo_spec(lora, **settings).checked()
 
 
 def test_full_training_and_tensor_parallelism_are_refused(job: Job, full: ModelSection) -> None:
-    with pytest.raises(JobSpecError, match="--method lora"):
+    with pytest.raises(SpecError, match="--method lora"):
         grpo_spec(full).checked()
-    with pytest.raises(JobSpecError, match="tensor parallelism"):
+    with pytest.raises(SpecError, match="tensor parallelism"):
         replace(job.spec, compute_class=replace(job.spec.compute_class, tensor_parallel=2)).checked()
 
 
@@ -309,7 +309,7 @@ def test_data_that_is_not_bounded_prompts_is_refused(job: Job, make_corpus: Call
 def test_prompts_may_have_no_reference_answers(job: Job) -> None:
     corpus = replace(CORPUS, train=pack_prompts([[1], [2]], ["", ""], 16))
     spec = with_corpus(job.spec, corpus)
-    batch = job_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
+    batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
     claim = StepClaim(job.weights, batch, compute_update(job.model, job.weights, batch, config=job.config))
     evidence = decode_evidence(encode_evidence(claim), job.model, job.config)
     digest = partial(digest_claim, job.model, config=job.config, class_id=job.spec.compute_class.id)

@@ -12,7 +12,7 @@ from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.inputs import job_batch, read_corpus, training_config
+from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.engine.step import compute_update, evaluate, train_step
@@ -38,7 +38,7 @@ def test_an_objective_lowers_its_loss_and_can_be_audited(lora: ModelSection, obj
     assert spec.training.describe_objective()
     config = training_config(spec)
     model = StageModel(spec.model)
-    batch = job_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
+    batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
 
     state = Checkpoint.initial(model, seed=0)
     loss_before = evaluate([model], [state.weights], batch, config=config).loss

@@ -12,7 +12,7 @@ import torch
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.checks import require_trainable_job
+from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.completions import PADDING
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.sampling import draw_tokens
@@ -124,4 +124,4 @@ def test_a_model_that_cannot_sample_is_refused(family: str, settings: dict[str, 
     model = with_architecture(ModelSection(name="base", method="full", seq_len=16), ALL_CONFIGS[family] | settings)
     spec = make_job_spec(model, objective="grpo", sampling=SAMPLING)
     with pytest.raises(ConfigError, match=r"cannot (sample|compute)"):
-        require_trainable_job(replace(spec, compute_class=portable_class()) if portable else spec)
+        require_trainable_spec(replace(spec, compute_class=portable_class()) if portable else spec)

@@ -96,7 +96,7 @@ def run_with_compiler(compiler: Path) -> dict[str, Any]:
     return outcome
 
 
-@pytest.mark.slow
+@pytest.mark.compiler
 @pytest.mark.timeout(900)
 @needs_compiler
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this CPU has no multiply-add")
