@@ -9,10 +9,10 @@ import itertools
 import json
 from pathlib import Path
 
+import cli_reference
 import click
 import http_reference
 
-from sentinel_market.cli import reference
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.fields import get_options
@@ -50,7 +50,7 @@ def render_pages() -> dict[Path, str]:
     options, models, http = FOLDER / "options.md", FOLDER / "models.md", FOLDER / "http.md"
     schema = get_openapi_schema()
     return {
-        FOLDER / "cli.md": reference.render(),
+        FOLDER / "cli.md": cli_reference.render(),
         options: replace_generated_part(options, render_options()),
         models: replace_generated_part(models, render_model_types()),
         http: replace_generated_part(http, http_reference.render(schema)),

@@ -14,7 +14,7 @@ from typing import Any, Final
 from lab.harness.machines import MACHINES, TEST_RULES
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
-from sentinel_market.network.hosting.manifest_options import ManifestOptions
+from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.protocol.costs.hardware import usual_hourly_price
 from sentinel_market.protocol.costs.workload import JobWorkload
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
@@ -98,7 +98,7 @@ def market_of(machine: Machine, verifier: Machine | None = None) -> NetworkRules
         )
         for number, listed in enumerate([verifier] + [worker] * _NUM_WORKERS)
     ]
-    gas_price, storage_price = ManifestOptions().parse_prices(TEST_CURRENCY)
+    gas_price, storage_price = ShareOptions().parse_prices(TEST_CURRENCY)
     return replace(
         TEST_RULES,
         gas_price=gas_price,

@@ -13,6 +13,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 
 if TYPE_CHECKING:
+    from sentinel_market.network.chain.client import ChainClient
     from sentinel_market.network.transport.client import CoordinatorClient
     from sentinel_market.protocol.market import Job
     from sentinel_market.verification.cases import Case
@@ -44,7 +45,7 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
             jobs = [context.reader.market.get_job(job_id) for job_id in coordinator.get_reported_jobs()]
         else:
             jobs = [get_job(context.reader, number)]
-        cases = [(job, entry) for job in jobs for entry in _read_cases(context, coordinator, job)]
+        cases = [(job, entry) for job in jobs for entry in read_cases(context.reader, coordinator, job)]
     rows = [
         (
             job.number,
@@ -56,7 +57,7 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
         for job, entry in cases
     ]
     text = format_table(("JOB", "CASE", "SLOT", "REPORTER", "OUTCOME"), rows) if rows else "There are no cases."
-    context.print_result([_to_result(job, entry) for job, entry in cases], text)
+    context.print_result([case_to_json(job, entry) for job, entry in cases], text)
 
 
 @subcommand(case, "show", example="sentinel case show alice 1 $CASE")
@@ -67,18 +68,8 @@ def show(context: CommandContext, name: str, number: int, case_id: str) -> None:
     """Show a case's report and the other verifiers' rulings. CASE can be a prefix of its id."""
     with _connect(context, name) as coordinator:
         job, entry = _find_case(context, coordinator, number, case_id)
-    lines = [
-        ("case", entry.id),
-        ("outcome", entry.outcome),
-        ("accused", f"{entry.report.accused} of job {job.number}, with the key {entry.report.key}"),
-        ("reporter", entry.report.reporter),
-    ]
-    for ruling in entry.rulings:
-        lines.append((ruling.outcome, f"by {context.display_name(ruling.verifier)}: {ruling.reason}"))
-    if entry.slash is not None:
-        lines.append(("slashed", f"{show_amount(entry.slash.amount)} of {entry.slash.worker}"))
-    text = f"{format_fields(lines)}\n\n{format_paragraph(_MEANINGS[entry.outcome])}"
-    context.print_result(_to_result(job, entry), text)
+    text = f"{format_case(job, entry)}\n\n{format_paragraph(_MEANINGS[entry.outcome])}"
+    context.print_result(case_to_json(job, entry), text)
 
 
 @subcommand(case, "pull", example="sentinel case pull alice 1 $CASE evidence/")
@@ -128,7 +119,8 @@ def _connect(context: CommandContext, name: str) -> CoordinatorClient:
     return connect_coordinator(context.reader, context.keystore.open_cold(name, context.get_password(name)))
 
 
-def _read_cases(context: CommandContext, coordinator: CoordinatorClient, job: Job) -> list[Case]:
+def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> list[Case]:
+    """Return a job's cases, from the reports and rulings in its feed and the slashes on the chain."""
     from sentinel_market.protocol.messages import CASES_TOPIC, ReportMessage, RulingMessage
     from sentinel_market.verification.cases import collect_cases
 
@@ -137,8 +129,29 @@ def _read_cases(context: CommandContext, coordinator: CoordinatorClient, job: Jo
     while has_more:
         page = coordinator.read_feed(job.id, after=position, topic=CASES_TOPIC)
         messages += [signed for signed in page.messages if isinstance(signed.message, ReportMessage | RulingMessage)]
-        position, has_more = page.position, page.more
-    return collect_cases(messages, context.reader.court.list_slashes(job), context.reader.domain)
+        position, has_more = page.position, page.more and page.position > position
+    return collect_cases(messages, chain.court.list_slashes(job), chain.domain)
+
+
+def format_case(job: Job, entry: Case) -> str:
+    """Lay out a case's report, its rulings and its slash."""
+    lines = [
+        ("case", entry.id),
+        ("outcome", entry.outcome),
+        ("accused", f"{entry.report.accused} of job {job.number}, with the key {entry.report.key}"),
+        ("reporter", entry.report.reporter),
+    ]
+    for ruling in entry.rulings:
+        lines.append((ruling.outcome, f"by {ruling.verifier}: {ruling.reason}"))
+    if entry.slash is not None:
+        lines.append(("slashed", f"{show_amount(entry.slash.amount)} of {entry.slash.worker}"))
+    return format_fields(lines)
+
+
+def case_to_json(job: Job, entry: Case) -> dict[str, Any]:
+    """Return a case for `--json`."""
+    rulings = [ruling.model_dump(include={"verifier", "outcome", "reason", "result"}) for ruling in entry.rulings]
+    return {**vars(entry), "job": job.number, "outcome": entry.outcome, "rulings": rulings}
 
 
 def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: int, text: str) -> tuple[Job, Case]:
@@ -146,12 +159,7 @@ def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: 
 
     job = get_job(context.reader, number)
     digits = text.lower().removeprefix("0x")
-    matches = [entry for entry in _read_cases(context, coordinator, job) if entry.id.startswith(digits)]
+    matches = [entry for entry in read_cases(context.reader, coordinator, job) if entry.id.startswith(digits)]
     if len(matches) != 1:
         raise ConfigError(f"{len(matches)} cases of job {number} match {text}; `sentinel case list` shows the ids")
     return job, matches[0]
-
-
-def _to_result(job: Job, entry: Case) -> dict[str, Any]:
-    rulings = [ruling.model_dump(include={"verifier", "outcome", "reason", "result"}) for ruling in entry.rulings]
-    return {**vars(entry), "job": job.number, "outcome": entry.outcome, "rulings": rulings}

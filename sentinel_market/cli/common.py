@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -78,13 +78,12 @@ class CommandContext:
         return TransactionPlan(self._announce)
 
     def cold_client(self, name: str) -> ChainClient:
-        """Return a client that sends with an identity's cold key. In a dry run it needs no password."""
+        """Return a client that sends with an identity's cold key."""
         from sentinel_market.network.chain.client import ChainClient
 
-        identity = self.keystore.get(name)
-        if self.dry_run:
-            return ChainClient.connect(self.network, account=identity.account, plan=self.plan)
-        self.reader.block_number()  # If the chain does not answer, the user need not type a password first.
+        # If the key is missing or the chain does not answer, the user need not type a password first.
+        self.keystore.get(name)
+        self.reader.block_number()
         key = self.keystore.open_cold(name, self.get_password(name))
         return ChainClient.connect(self.network, key=key, journal_dir=self.settings.journal_dir, plan=self.plan)
 
@@ -122,9 +121,11 @@ class CommandContext:
         return typed
 
     def print_result(self, data: Mapping[str, Any] | Sequence[Any], text: str) -> None:
-        """Print `data` with --json, and otherwise `text`. A dry run prints nothing here."""
-        if not self.dry_run:
-            click.echo(json.dumps(to_json(data), indent=2) if self.as_json else text)
+        """Print `data` with --json, and otherwise `text`. A dry run prints its transaction instead."""
+        if self.dry_run:
+            (planned,) = self.plan.transactions
+            data, text = {"dry_run": True, "transaction": planned.to_json()}, f"Nothing is sent. {planned.describe()}"
+        click.echo(json.dumps(to_json(data), indent=2) if self.as_json else text)
 
     def print_note(self, text: str) -> None:
         """Print a note to stderr, unless the output is JSON."""
@@ -157,14 +158,12 @@ def command(
     Args:
         example: Command lines for the help.
         json_flag: Whether to add `--json`. A program that only logs has no use for it.
-        dry_run_flag: Whether the command has `--dry-run`, which shows its transactions without sending them.
+        dry_run_flag: Whether the command has `--dry-run`, which shows its transaction without sending it.
     """
 
     def decorate(function: _F) -> click.Command:
         def run(*args: Any, as_json: bool = False, dry_run: bool = False, **kwargs: Any) -> Any:
             context = CommandContext(as_json=as_json, dry_run=dry_run)
-            if dry_run:
-                return _run_dry(context, partial(function, context, *args, **kwargs))
             result = function(context, *args, **kwargs)
             has_used_plan = "plan" in vars(context)  # Reading `context.plan` would import the slow chain package.
             if has_used_plan:
@@ -184,13 +183,11 @@ def command(
     return decorate
 
 
-def subcommand(
-    group: click.Group, name: str, *, example: str, json_flag: bool = True, dry_run_flag: bool = False
-) -> Callable[[_F], click.Command]:
+def subcommand(group: click.Group, name: str, *, example: str, json_flag: bool = True) -> Callable[[_F], click.Command]:
     """Like `command`, but also add the command to a group."""
 
     def decorate(function: _F) -> click.Command:
-        new_command = command(name, example=example, json_flag=json_flag, dry_run_flag=dry_run_flag)(function)
+        new_command = command(name, example=example, json_flag=json_flag)(function)
         group.add_command(new_command)
         return new_command
 
@@ -202,11 +199,6 @@ def add_options(function: _F, options: Sequence[Callable[[_F], _F]]) -> _F:
     for option in reversed(options):
         function = option(function)
     return function
-
-
-def _run_dry(context: CommandContext, function: Callable[[], Any]) -> None:
-    function()
-    click.echo(json.dumps(context.plan.to_json(), indent=2) if context.as_json else context.plan.describe())
 
 
 def _format_examples(example: str) -> str:

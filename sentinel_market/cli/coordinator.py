@@ -87,7 +87,6 @@ _GB = 10**9
     type=click.IntRange(10, 1_000_000),
     help="Maximum requests per second per client address.",
 )
-@click.option("--limit-loopback", is_flag=True, help="Apply the limits to programs on this machine too.")
 def coordinator(
     context: CommandContext,
     *,
@@ -107,7 +106,6 @@ def coordinator(
     max_connections: int,
     max_address_connections: int,
     address_rate: int,
-    limit_loopback: bool,
 ) -> None:
     """Store and relay the data of the network's jobs, and serve their public page. It needs no key."""
     from sentinel_market.coordinator.server import CoordinatorServer
@@ -131,7 +129,6 @@ def coordinator(
         tls_certificate=tls_certificate,
         tls_key=tls_key,
         trusted_proxies=trusted_proxies,
-        exempt_loopback=not limit_loopback,
         max_connections=max_connections,
         max_address_connections=max_address_connections,
         address_rate=address_rate,

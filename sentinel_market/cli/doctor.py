@@ -24,10 +24,9 @@ _SHOWN_DIGITS: Final = 16
 
 @command(
     "doctor",
-    example="sentinel doctor\nsentinel doctor alice --job 1 --json\nsentinel doctor --device cuda --burn-in 10",
+    example="sentinel doctor\nsentinel doctor alice --json\nsentinel doctor --device cuda --burn-in 10",
 )
 @click.argument("name", required=False)
-@click.option("--job", "number", type=int, help="Check that this machine can serve the job.")
 @click.option("--device", help="Check only this device, such as cuda, and write a report on its bits and its speed.")
 @click.option(
     "--burn-in",
@@ -37,17 +36,17 @@ _SHOWN_DIGITS: Final = 16
     metavar="MINUTES",
     help="With --device, repeat a large step for this long, and fail at the first digest that differs.",
 )
-def doctor(context: CommandContext, name: str | None, *, number: int | None, device: str | None, minutes: float) -> int:
+def doctor(context: CommandContext, name: str | None, *, device: str | None, minutes: float) -> int:
     """Diagnose this machine, the network and optionally the identity NAME. Exits with code 2 on a problem."""
     from sentinel_market.cli.membership.diagnostics import run_checks
 
     if device is not None:
-        if name is not None or number is not None:
-            raise UserError("--device checks only the device; run doctor again for NAME or --job")
+        if name is not None:
+            raise UserError("--device checks only the device; run doctor again for NAME")
         return _report_on_device(context, device, minutes)
     if minutes:
         raise UserError(f"--burn-in {minutes:g} needs a device; add --device cuda or --device cpu")
-    checks = run_checks(context.settings, name=name, job_number=number)
+    checks = run_checks(context.settings, name=name)
     fixes = [f"\n{check.name}: {check.fix}" for check in checks if check.fix]
     rows = [("FAIL" if check.fix else "ok", check.name, check.result) for check in checks]
     context.print_result(

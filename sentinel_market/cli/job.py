@@ -15,7 +15,13 @@ import click
 from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.cli.tune import continue_job
-from sentinel_market.network.chain.submitter import close_and_refund, get_job, get_job_state, require_submitter
+from sentinel_market.network.chain.submitter import (
+    close_and_refund,
+    get_job,
+    get_job_state,
+    list_newest_jobs,
+    require_submitter,
+)
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.books import acceptance_fees, describe_refund
@@ -36,9 +42,7 @@ def job_group() -> None:
 @click.option("--limit", type=click.IntRange(1), default=20, show_default=True, help="Maximum number of jobs to list.")
 def list_jobs(context: CommandContext, limit: int) -> None:
     """List jobs, newest first."""
-    from sentinel_market.cli.membership.status import read_job_list
-
-    jobs = read_job_list(context.reader, limit)
+    jobs = list_newest_jobs(context.reader, limit)
     rows = [
         (
             job.number,
@@ -89,11 +93,8 @@ def show(context: CommandContext, number: int) -> None:
 @subcommand(job_group, "watch", example="sentinel job watch 1")
 @_job_number
 @_key
-@click.option(
-    "--interval", type=click.FloatRange(0.1, 3600), default=2.0, show_default=True, help="Seconds between polls."
-)
 @click.option("--once", is_flag=True, help="Print the current progress and exit.")
-def watch(context: CommandContext, *, number: int, key: str, interval: float, once: bool) -> None:
+def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None:
     """Follow a job's progress and audits, and reclaim the unspent budget when it ends.
 
     Only the job's participants can read its progress. With --json, each update is printed as one line.
@@ -105,7 +106,7 @@ def watch(context: CommandContext, *, number: int, key: str, interval: float, on
 
     previous = None
     with unlocked_client(context, key) as client, ProgressPrinter(open_terminal(context)) as printer:
-        for progress in client.follow(number, interval):
+        for progress in client.follow(number):
             if not context.as_json:
                 printer.show(progress)
             elif progress != previous:

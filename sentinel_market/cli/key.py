@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 import click
 
 from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_table
-from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
     from sentinel_market.network.keys import Identity
@@ -44,20 +43,17 @@ def list_keys(context: CommandContext) -> None:
     context.print_result(identities, format_table(("NAME", "ACCOUNT", "HOT KEY"), rows) if rows else nothing)
 
 
-@subcommand(key, "rotate", example="sentinel key rotate alice", dry_run_flag=True)
+@subcommand(key, "rotate", example="sentinel key rotate alice")
 @click.argument("name")
 def rotate(context: CommandContext, name: str) -> None:
     """Replace the hot key, for example if it was stolen. If this is interrupted, run it again.
 
     Stop the identity's worker or verifier first. The old key can still sign for the slots that it has claimed.
     """
-    from sentinel_market.network.identity import rotate_hot_key, simulate_rotation
+    from sentinel_market.network.identity import rotate_hot_key
 
     retired = context.keystore.get(name)
     chain = context.cold_client(name)
-    if context.dry_run:
-        simulate_rotation(chain)
-        return
     file = rotate_hot_key(chain, context.keystore, name, password=context.get_password(name))
     identity = context.keystore.get(name)
     context.print_result(
@@ -80,35 +76,17 @@ def export(context: CommandContext, name: str, file: Path) -> None:
     )
 
 
-@subcommand(
-    key, "import", example="sentinel key import alice.json\nsentinel key import wallet.json --as cold --name alice"
-)
+@subcommand(key, "import", example="sentinel key import alice.json")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--name", help="The name of the identity. The default is the one in the file.")
-@click.option("--as", "kind", type=click.Choice(("cold", "hot")), help="The file is a wallet's key of this kind.")
-def import_keys(context: CommandContext, *, file: Path, name: str | None, kind: Literal["cold", "hot"] | None) -> None:
-    """Import an exported identity or a wallet's key, without overwriting existing keys.
+def import_keys(context: CommandContext, *, file: Path, name: str | None) -> None:
+    """Import an exported identity, without overwriting existing keys. Your password must decrypt all its keys."""
+    from sentinel_market.network.keys.transfer import import_identity, read_export
 
-    Your password must decrypt all the keys in the file.
-    """
-    from sentinel_market.network.keys.transfer import import_identity, import_key, read_transfer
-
-    data = read_transfer(file)
-    if kind is None:
-        identity = import_identity(
-            context.keystore, data, file, name=name, password=context.get_password(name or "the identity")
-        )
-        context.print_result(vars(identity), _describe(identity))
-        return
-    if name is None:
-        raise ConfigError("give --name, to say whose key it is")
-    address = import_key(context.keystore, data, file, name=name, kind=kind, password=context.get_password(name))
-    other: Literal["cold", "hot"] = "hot" if kind == "cold" else "cold"
-    is_complete = context.keystore.path(name, other).exists()
-    note = "" if is_complete else f"; its {other} key is missing, so import that too (--as {other} --name {name})"
-    context.print_result(
-        {"name": name, "kind": kind, "address": address, "complete": is_complete}, f"{name}: {address}{note}"
-    )
+    exported = read_export(file)
+    name = name or exported.name
+    identity = import_identity(context.keystore, exported, name=name, password=context.get_password(name))
+    context.print_result(vars(identity), _describe(identity))
 
 
 @subcommand(key, "backup", example="sentinel key backup ../sentinel-keys")

@@ -72,18 +72,6 @@ class LazyGroup(click.Group):
         assert isinstance(command, click.Command)
         return command
 
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the subcommand. If its name exists only within a group, the error names that group."""
-        name = args[0]
-        if name not in self.table and not ctx.resilient_parsing:
-            for group_name in self.table:
-                group = self.get_command(ctx, group_name)
-                if isinstance(group, click.Group) and name in group.commands:
-                    ctx.fail(f"No such command {name!r}. Did you mean `{self.name} {group_name} {name}`?")
-        return super().resolve_command(ctx, args)
-
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands without importing them."""
         del ctx

@@ -10,11 +10,10 @@ from urllib.parse import urlsplit
 import click
 
 from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
-from sentinel_market.cli.faucet import faucet
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.owner import COMMANDS as OWNER_COMMANDS
 from sentinel_market.cli.verifiers import verifiers
-from sentinel_market.utils.amounts import brief_amount
+from sentinel_market.utils.amounts import brief_amount, show_amount
 
 if TYPE_CHECKING:
     from sentinel_market.network.chain.deployment import Deployment
@@ -29,7 +28,7 @@ def network() -> None:
     """Start, stop, inspect and administer a network."""
 
 
-for _command in (faucet, verifiers, *OWNER_COMMANDS):
+for _command in (verifiers, *OWNER_COMMANDS):
     network.add_command(_command)
 
 
@@ -171,6 +170,21 @@ def down(context: CommandContext) -> None:
     from sentinel_market.network.hosting.home import stop_network
 
     context.print_result({"stopped": stop_network(context.settings.home)}, "The network is down.")
+
+
+@subcommand(network, "faucet", example="sentinel network faucet submitter")
+@click.argument("name")
+def faucet(context: CommandContext, name: str) -> None:
+    """Fund an identity with test tokens and gas. An account gets a fixed amount once a day."""
+    from sentinel_market.network.funds import use_faucet
+
+    identity = context.keystore.get(name)
+    use_faucet(context.reader, identity)
+    wallet = context.reader.token.balance_of(identity.account)
+    context.print_result(
+        {"account": identity.account, "hot": identity.hot, "wallet": str(wallet)},
+        f"{name} has {show_amount(wallet)} in the wallet {identity.account}, and gas for both keys.",
+    )
 
 
 @subcommand(network, "status", example="sentinel network status --json")

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
+from sentinel_market.cli.case import case_to_json, format_case, read_cases
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
-    from sentinel_market.cli.membership.reports import ReportedCase
     from sentinel_market.network.chain.registry import VerifierRegistry
     from sentinel_market.network.keys import Identity
 
@@ -83,7 +83,6 @@ def reports(context: CommandContext, key: str | None) -> None:
     case`, and remove the culprit with `sentinel network remove`. A multisig owner can authenticate with its registered
     hot key.
     """
-    from sentinel_market.cli.membership.reports import read_unslashed_cases
     from sentinel_market.network.connect import connect_coordinator
 
     chain = context.reader
@@ -94,9 +93,10 @@ def reports(context: CommandContext, key: str | None) -> None:
     home, identity = local_key
     signing_key = home.keystore.open_cold(identity.name, home.get_password(identity.name))
     with connect_coordinator(chain, signing_key, account=account) as coordinator:
-        cases = read_unslashed_cases(chain, coordinator)
-    text = "\n\n".join(format_fields(_describe_case(case)) for case in cases)
-    context.print_result([_case_to_json(case) for case in cases], text or "No report is open, undecided or refused.")
+        jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
+        cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.slash is None]
+    text = "\n\n".join(format_case(job, case) for job, case in cases) or "No report is open, undecided or refused."
+    context.print_result([case_to_json(job, case) for job, case in cases], text)
 
 
 COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)
@@ -147,27 +147,3 @@ def _find_identity(context: CommandContext, account: str | None) -> tuple[Comman
             )
             return operator, identity
     return None
-
-
-def _describe_case(reported: ReportedCase) -> list[tuple[str, str]]:
-    case = reported.case
-    reporter = case.report.reporter + ("" if reported.is_reporter_admitted else " (removed)")
-    return [
-        ("Case", f"{case.id}, {case.outcome}"),
-        ("Accused", f"job {reported.job}, {case.report.accused}"),
-        ("Reporter", reporter),
-        *((ruling.outcome.capitalize(), f"by {ruling.verifier}: {ruling.reason}") for ruling in case.rulings),
-    ]
-
-
-def _case_to_json(reported: ReportedCase) -> dict[str, Any]:
-    case = reported.case
-    return {
-        "case": case.id,
-        "outcome": case.outcome,
-        "job": reported.job,
-        "accused": case.report.accused,
-        "reporter": case.report.reporter,
-        "is_reporter_admitted": reported.is_reporter_admitted,
-        "rulings": [ruling.model_dump(include={"verifier", "outcome", "reason"}) for ruling in case.rulings],
-    }

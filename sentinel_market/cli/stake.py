@@ -25,12 +25,7 @@ def stake() -> None:
     """Deposit, unbond and withdraw stake. Use `sentinel status` to see your balances."""
 
 
-@subcommand(
-    stake,
-    "deposit",
-    example="sentinel stake deposit alice 100\nsentinel stake deposit alice 0 --limit 20",
-    dry_run_flag=True,
-)
+@subcommand(stake, "deposit", example="sentinel stake deposit alice 100\nsentinel stake deposit alice 0 --limit 20")
 @click.argument("name")
 @click.argument("amount")
 @click.option(
@@ -61,9 +56,7 @@ def deposit(context: CommandContext, *, name: str, amount: str, limit: str | Non
     _show_account(context, chain, name)
 
 
-@subcommand(
-    stake, "unbond", example="sentinel stake unbond alice 40\nsentinel stake unbond alice all", dry_run_flag=True
-)
+@subcommand(stake, "unbond", example="sentinel stake unbond alice 40\nsentinel stake unbond alice all")
 @click.argument("name")
 @click.argument("amount", metavar="AMOUNT|all")
 def unbond(context: CommandContext, name: str, amount: str) -> None:
@@ -75,14 +68,13 @@ def unbond(context: CommandContext, name: str, amount: str) -> None:
     chain = context.cold_client(name)
     if base_units is None:
         base_units = chain.vault.get_account(chain.address).free_stake
-    if base_units > 0:
-        chain.vault.unbond(chain.address, base_units)
-    elif not context.dry_run:
+    if base_units == 0:
         raise ConfigError(f"there is nothing to unbond; `sentinel status {name}` shows what the slots reserve")
+    chain.vault.unbond(chain.address, base_units)
     _show_account(context, chain, name)
 
 
-@subcommand(stake, "withdraw", example="sentinel stake withdraw alice", dry_run_flag=True)
+@subcommand(stake, "withdraw", example="sentinel stake withdraw alice")
 @click.argument("name")
 def withdraw(context: CommandContext, name: str) -> None:
     """Withdraw your balance, your unbonded stake and the refunds of ended jobs."""

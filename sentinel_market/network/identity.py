@@ -91,9 +91,3 @@ def rotate_hot_key(chain: ChainClient, keystore: Keystore, name: str, *, passwor
         if account.hot_key != hot_key:
             chain.vault.set_hot_key(hot_key, account.hot_key_limit)
         return keystore.rotate(name)
-
-
-def simulate_rotation(chain: ChainClient) -> None:
-    """Add the transaction of a rotation to the plan of a dry run, without making a key."""
-    placeholder = "0x" + "f" * 40
-    chain.vault.set_hot_key(placeholder, chain.vault.get_account(chain.address).hot_key_limit)

@@ -5,16 +5,12 @@ Amounts are in base units, times are Unix seconds of the chain's clock, and addr
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
-from typing import Annotated, Final, Literal
-
-from pydantic import AfterValidator, Field
+from typing import Literal
 
 from sentinel_market.protocol.market import Address, Job
 from sentinel_market.utils.blobs import JsonModel
 
-JOBS_PER_PAGE: Final = 20
 JobEventKind = Literal["posted", "accepted", "round", "claimed", "left", "dropped", "slashed", "closed", "refunded"]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
 
@@ -108,20 +104,6 @@ class Leader:
     earned: int
     steps: int
     jobs: int
-
-
-def _require_printable(job: Job) -> Job:
-    if not re.fullmatch("0x[0-9a-fA-F]{40}", job.submitter) or not 0 <= job.budget < 2**128:
-        raise ValueError("the contract cannot hold this job")
-    return job
-
-
-class JobPage(JsonModel):
-    """One page of jobs, newest first. Jobs that are not indexed yet are missing."""
-
-    jobs: Annotated[
-        tuple[Annotated[Job, AfterValidator(_require_printable)], ...], Field(max_length=JOBS_PER_PAGE, fail_fast=True)
-    ]
 
 
 class VerifierHistories(JsonModel):

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from sentinel_market.protocol.market import Job, Lease, LeaseId, Terms, coordinator_fee
+from sentinel_market.protocol.market import Job, Terms, coordinator_fee
 from sentinel_market.utils.text import format_duration
 
 
@@ -17,11 +15,6 @@ def spent(job: Job, fee_bps: int) -> int:
 def acceptance_fees(terms: Terms) -> int:
     """Return the start fees and the storage fee, which the acceptance pays and which are not refunded."""
     return terms.start_fee * len(terms.verifiers) + terms.storage_fee
-
-
-def burnt_deposits(terms: Terms, leases: Iterable[Lease]) -> dict[LeaseId, int]:
-    """Return the deposit that each dropped lease has forfeited."""
-    return {lease.id: terms.deposit for lease in leases if lease.dropped}
 
 
 def describe_refund(job: Job) -> str:

@@ -280,9 +280,8 @@ class Client:
         """
         account = self.identity.account
         if self._store.find_specs(quote.fingerprint):
-            self._find_unfinished_upload(
-                quote, with_base_digest(quote.spec, quote.source)
-            )  # This raises if the job is paid and uploaded.
+            # This raises if the job is paid and uploaded.
+            self._find_unfinished_upload(quote, with_base_digest(quote.spec, quote.source))
         if self.chain.token.balance_of(account) < quote.budget and not self._may_have_paid(quote):
             self._require_balance(quote)
 

@@ -31,7 +31,6 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
-from sentinel_market.submitter.books import burnt_deposits
 from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, losses_by_position
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.output.record import HeldOutPoint
@@ -184,7 +183,7 @@ class JobHistory:
     @property
     def burnt_deposits(self) -> dict[LeaseId, int]:
         """The deposit that each dropped lease has forfeited, in base units."""
-        return burnt_deposits(self.job.terms, self.leases.values())
+        return {lease.id: self.job.terms.deposit for lease in self.leases.values() if lease.dropped}
 
     @property
     def votes(self) -> list[RecordedVote]:

@@ -30,12 +30,7 @@ from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import write_blob
-from sentinel_market.train.output.folder import (
-    prepare_base,
-    require_empty_folder,
-    staging_folder,
-    write_result,
-)
+from sentinel_market.train.output.folder import prepare_base, require_empty_folder, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError

@@ -20,7 +20,6 @@ import pytest
 from lab.bench.seeds import describe_runs
 from lab.demo.summary import Summary, find_failures
 from lab.harness.network import PASSWORD
-from sentinel_market.network.hosting.manifest_options import DEFAULT_GAS_PRICE
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.market import coordinator_fee
@@ -100,7 +99,7 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     assert (early_cheat.steps, last_stage.steps) == (0, summary.steps)
     assert first_stage.paid > 0 < last_stage.paid
     assert summary.job.fee > coordinator_fee(summary.job.paid, ShareOptions().fee_bps), "storage is paid for"
-    assert min(verifier.paid for verifier in summary.verifiers) > parse_amount(DEFAULT_GAS_PRICE)
+    assert min(verifier.paid for verifier in summary.verifiers) > parse_amount(ShareOptions().gas_price)
 
     assert [victim.role for victim in summary.killed] == ["verifier", "worker"]
     for victim in summary.killed:

@@ -1,42 +1,33 @@
 """The checks of `sentinel doctor`. Each failed check names its fix.
 
-`run_checks` checks the machine and the network, and optionally a job and an identity. No check sends a transaction.
+`run_checks` checks the machine and the network, and optionally an identity. No check sends a transaction.
 """
 
 from __future__ import annotations
 
 import importlib.metadata
-import math
 import shlex
-import shutil
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.plan import format_coin
 from sentinel_market.network.chain.staking import gas_reserve
-from sentinel_market.network.chain.submitter import get_job
-from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity, Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.health import find_coordinator_problem
-from sentinel_market.train.compute.device import BACKENDS, Devices
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import format_amount, show_amount
-from sentinel_market.utils.errors import ConfigError, SentinelError
+from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.files import describe_os_error
-from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.settings import Settings
 
 _MAX_HEAD_AGE_SECONDS: Final = 60.0
 """The maximum age of the newest block, by this machine's clock."""
 _MAX_CLOCK_LAG_SECONDS: Final = 15.0
 """The maximum lag of this machine's clock behind the newest block."""
-_MIB: Final = 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +45,8 @@ class Check:
     fix: str = ""
 
 
-def run_checks(settings: Settings, *, name: str | None, job_number: int | None) -> list[Check]:
-    """Check this machine and the network, and optionally an identity and a job. Errors become failed checks."""
+def run_checks(settings: Settings, *, name: str | None) -> list[Check]:
+    """Check this machine and the network, and optionally an identity. Errors become failed checks."""
     keystore = Keystore(settings.keys_dir)
     checks = _collect("machine", _check_machine(settings, keystore))
     try:
@@ -65,11 +56,8 @@ def run_checks(settings: Settings, *, name: str | None, job_number: int | None) 
 
     with closing(chain):
         checks += _collect("network", _check_network(chain))
-        if any(check.name == "network" and check.fix for check in checks):
-            return checks
-        if job_number is not None:
-            checks += _collect(f"job {job_number}", _check_job(chain, job_number))
-        if name is not None:
+        is_reachable = not any(check.name == "network" and check.fix for check in checks)
+        if name is not None and is_reachable:
             checks += _collect("identity", _check_identity(chain, keystore, name))
             checks += _collect("keystore", _check_password(settings, keystore, name))
     return checks
@@ -119,55 +107,6 @@ def _check_network(chain: ChainClient) -> Iterator[Check]:
     else:
         fix = "start one with `sentinel run coordinator`, and set SENTINEL_COORDINATOR to its URL"
         yield Check("coordinator", problem, fix)
-
-
-def _check_job(chain: ChainClient, number: int) -> Iterator[Check]:
-    """Check that a job is open, and that this machine has the compute class, the memory and the disk space for it."""
-    # These import torch, which no other check needs.
-    from sentinel_market.train.engine.memory import group_sizes, replay_bytes, stage_bytes
-    from sentinel_market.train.models.base_model import missing_disk_bytes
-    from sentinel_market.train.models.store import store_folder
-
-    job = get_job(chain, number)
-    if job.is_closed:
-        yield Check(f"job {number}", "closed", "choose another job")
-    else:
-        yield Check(f"job {number}", "open")
-    with connect_coordinator(chain) as coordinator:
-        spec = coordinator.get_job_file(job)
-    if spec is None:
-        yield Check("job file", "missing", "wait until the submitter has uploaded it")
-        return
-    yield _check_class(spec.compute_class)
-    memory = free_memory()
-    fix = "end other programs, raise the container's limit, or choose a smaller job"
-    for role, estimate in (("worker", stage_bytes), ("verifier", replay_bytes)):
-        needed = min(estimate(spec, group) for group in group_sizes(spec))
-        yield _check_bytes(f"memory of a {role}", memory, needed=needed, fix=fix)
-    fix = "make room, or set XDG_CACHE_HOME to a folder on another disk"
-    yield _check_bytes("disk for the model", _free_disk(store_folder()), needed=missing_disk_bytes(spec.model), fix=fix)
-
-
-def _check_class(wanted: ComputeClass) -> Check:
-    """Check that this machine has a job's compute class, with the thread and device settings of that class."""
-    from sentinel_market.node.job_process import native_class
-    from sentinel_market.train.compute.classes import portable_class
-
-    fix = f"the job needs {wanted}; choose another job, or install the submitter's release if only the id differs"
-    try:
-        if wanted.kind == "portable":
-            own = portable_class()
-        else:
-            devices = Devices(
-                BACKENDS[wanted.kind].device_type,
-                count=wanted.tensor_parallel,
-                tensor_parallel=wanted.tensor_parallel > 1,
-            )
-            own = native_class(devices, threads=wanted.threads or None)
-    except ConfigError:
-        return Check("compute class", "no such device", f"the job needs {wanted}; choose another job")
-    threads = f", with OMP_NUM_THREADS={own.threads}" if own.threads else ""
-    return Check("compute class", f"{own}{threads}", "" if own == wanted else fix)
 
 
 def _check_identity(chain: ChainClient, keystore: Keystore, name: str) -> Iterator[Check]:
@@ -221,14 +160,3 @@ def _check_password(settings: Settings, keystore: Keystore, name: str) -> Iterat
     else:
         keystore.open_hot(name, password)
         yield Check("password", "opens the keystore")
-
-
-def _check_bytes(name: str, free: int, *, needed: int, fix: str) -> Check:
-    result = f"{free // _MIB:,} MiB free, {math.ceil(needed / _MIB):,} MiB needed"
-    return Check(name, result, "" if free >= needed else fix)
-
-
-def _free_disk(folder: Path) -> int:
-    """Return the free bytes on the disk of a folder. The folder need not exist yet."""
-    existing = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
-    return shutil.disk_usage(existing).free

@@ -1,4 +1,4 @@
-"""Read the data of `sentinel status`, `sentinel job list` and `sentinel network verifiers`.
+"""Read the data of `sentinel status` and `sentinel network verifiers`.
 
 `read_status` reads the money and the jobs of accounts from the chain. `rank_verifiers` sorts the verifiers that a
 submitter can choose from. Nothing here sends a transaction.
@@ -7,21 +7,17 @@ submitter can choose from. Nothing here sends a transaction.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from sentinel_market.cli.membership.control import Program, read_program
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.staking import Reservation, gas_reserve, list_reservations
-from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.chain.vault import Account
-from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity
-from sentinel_market.protocol.history import JOBS_PER_PAGE, AccountHistory
+from sentinel_market.protocol.history import AccountHistory
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.settings import Settings
 
 
@@ -109,20 +105,6 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
 
 def _holds_slot(account: str, job: Job) -> bool:
     return any(slot.worker == account for slot in job.holders.values())
-
-
-def read_job_list(chain: ChainClient, limit: int) -> list[Job]:
-    """Return up to `limit` jobs, newest first. They are for display only, because they come from the coordinator.
-
-    Jobs that the event index does not give are read from the chain one by one, so that a submitter can find its job
-    and collect the refund while the coordinator is down.
-    """
-    numbers = range(chain.market.job_count(), 0, -1)[:limit]
-    indexed: dict[int, Job] = {}
-    with suppress(SentinelError), connect_coordinator(chain) as coordinator:
-        for number in numbers[::JOBS_PER_PAGE]:
-            indexed |= {job.number: job for job in coordinator.get_job_page(before=number + 1)}
-    return [indexed.get(number) or get_job(chain, number) for number in numbers]
 
 
 def rank_verifiers(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -80,14 +80,15 @@ def install_unit(settings: Settings, consent: Consent, environment: Mapping[str,
     if settings.password.file is not None:
         variables["SENTINEL_PASSWORD_FILE"] = str(settings.password.file)
     environment_file = settings.roles_dir / f"{consent.name}.env"
-    write_atomically(environment_file, _render_variables(variables))
+    lines = [f"{name}={_quote(value)}\n" for name, value in sorted(variables.items())]
+    write_atomically(environment_file, "".join(lines))
 
-    arguments = consent.options.to_run_arguments(consent.name)
+    words = [sys.executable, "-P", "-m", "sentinel_market", *consent.options.to_run_arguments(consent.name)]
     unit = _UNIT.format(
         role=consent.options.role,
         name=consent.name,
         environment_file=str(environment_file).replace("%", "%%"),
-        command=_render_command([sys.executable, "-P", "-m", "sentinel_market", *arguments]),
+        command=" ".join(map(_render_argument, words)),
         fatal=FatalError.exit_code,
         stop_seconds=min_hold_period + STOP_SECONDS + _EXIT_SECONDS,
     )
@@ -102,14 +103,6 @@ def install_unit(settings: Settings, consent: Consent, environment: Mapping[str,
 def _environment_line(unit: str) -> list[str]:
     """Return a unit's first `EnvironmentFile` line, if any. Its path shows which home the unit belongs to."""
     return re.findall(r"^EnvironmentFile=.*", unit, re.MULTILINE)[:1]
-
-
-def _render_variables(variables: Mapping[str, str]) -> str:
-    return "".join(f"{name}={_quote(value)}\n" for name, value in sorted(variables.items()))
-
-
-def _render_command(words: Sequence[str]) -> str:
-    return " ".join(map(_render_argument, words))
 
 
 def _render_argument(word: str) -> str:

@@ -32,7 +32,7 @@ MESSAGES: Final = Table(
     Column("signer", String, nullable=False),
     Column("party", String, nullable=False),
     Column("kind", String, nullable=False),
-    Column("topic", String),  # Readers select by it. Steps from before protocol version 11 have none.
+    Column("topic", String),  # Readers select by it.
     Column("replica", BigInteger),
     Column("cursor", BigInteger),  # The cursor of a worker's step, or the steps of a vote's checkpoint.
     Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.

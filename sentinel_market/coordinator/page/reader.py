@@ -28,12 +28,12 @@ from sentinel_market.coordinator.page.views.job import (
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_market_view
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.protocol.history import JOBS_PER_PAGE
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import FindingMessage
 
+JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
 _LEADERS: Final = 10
 _MAX_POINTS: Final = 500

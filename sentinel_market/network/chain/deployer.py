@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from pydantic.alias_generators import to_camel
 from web3.exceptions import BadFunctionCallOutput
 
 from sentinel_market.network.chain.abis import abi_version, load_contract
@@ -175,7 +176,6 @@ def _measure_block_seconds(reader: ChainReader, newest: int) -> float:
 
 def _build_config(parameters: DeploymentParameters, token: str) -> dict[str, Any]:
     """Return the struct `Config`, which the Court's constructor takes."""
-    bounds = parameters.bounds
     return {
         "token": token,
         "owner": parameters.owner,
@@ -188,13 +188,5 @@ def _build_config(parameters: DeploymentParameters, token: str) -> dict[str, Any
         "minStake": parameters.min_stake,
         "minDeposit": parameters.min_deposit,
         "countersignatures": parameters.countersignatures,
-        "bounds": {
-            "maxStages": bounds.max_stages,
-            "maxSlots": bounds.max_slots,
-            "maxSteps": bounds.max_steps,
-            "maxDuration": bounds.max_duration,
-            "maxAllowedWorkers": bounds.max_allowed_workers,
-            "maxPrice": bounds.max_price,
-            "maxStake": bounds.max_stake,
-        },
+        "bounds": {to_camel(name): value for name, value in vars(parameters.bounds).items()},
     }

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from pydantic.alias_generators import to_snake
+
 from sentinel_market.network.chain.reader import ChainReader
 
 
@@ -72,13 +74,5 @@ def read_deployment(reader: ChainReader) -> Deployment:
         slashable_period=reader.call(market.slashablePeriod(), block=block),
         coordinator=reader.call(market.coordinator(), block=block),
         coordinator_fee_bps=reader.call(market.coordinatorFeeBps(), block=block),
-        bounds=Bounds(
-            max_stages=bounds["maxStages"],
-            max_slots=bounds["maxSlots"],
-            max_steps=bounds["maxSteps"],
-            max_duration=bounds["maxDuration"],
-            max_allowed_workers=bounds["maxAllowedWorkers"],
-            max_price=bounds["maxPrice"],
-            max_stake=bounds["maxStake"],
-        ),
+        bounds=Bounds(**{to_snake(name): value for name, value in bounds.items()}),
     )

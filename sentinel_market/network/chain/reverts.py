@@ -78,25 +78,6 @@ SENTENCES: Final[Mapping[str, str]] = {
     "NoLongerSlashable": "the slashable period of this worker ended at {since:time}",
     "BadConfig": "the contracts refuse the value of {field}; see `sentinel network up --help`",
 }
-_TERM_NAMES: Final = {
-    "auctionPeriod": "auction period in seconds",
-    "verifierPrice": "verifier price",
-    "highestPrice": "highest price",
-    "openingPrice": "opening price",
-    "allowedWorkers": "number of allowed workers",
-    "stages": "number of stages",
-    "replicas": "number of replicas",
-    "steps": "number of steps",
-    "verifiers": "number of verifiers",
-}
-_TERM_FORMATS: Final = {
-    "deadline": "time",
-    "verifierPrice": "amount",
-    "highestPrice": "amount",
-    "openingPrice": "amount",
-    "stake": "amount",
-    "deposit": "amount",
-}
 _BUILT_IN_ERRORS: Final[list[AbiEntry]] = [
     {"type": "error", "name": "Error", "inputs": [{"name": "reason", "type": "string"}]},
     {"type": "error", "name": "Panic", "inputs": [{"name": "code", "type": "uint256"}]},
@@ -128,8 +109,7 @@ def build_rejection(name: str, values: dict[str, Any], intent: str = "") -> Tran
     """Return the exception for a Solidity error. Without a template, its message shows the name and the values."""
     placeholders = ", ".join(f"{key}={{{key}}}" for key in values)
     template = SENTENCES.get(name, f"the contract refused with {name}({placeholders})")
-    fields = _format_term_bounds(values) if name == "TermOutOfBounds" else values
-    sentence = _ValueFormatter().vformat(template, (), fields)
+    sentence = _ValueFormatter().vformat(template, (), values)
     return TransactionRejectedError(name, _with_intent(sentence, intent), values)
 
 
@@ -149,14 +129,6 @@ def errors_by_selector() -> dict[bytes, AbiEntry]:
     """Return the ABI entries of all contracts' errors, by their 4-byte selectors."""
     entries = [entry for contract in CONTRACTS for entry in load_artifact(contract).list_entries("error")]
     return {function_abi_to_4byte_selector(entry): entry for entry in entries + _BUILT_IN_ERRORS}
-
-
-def _format_term_bounds(values: Mapping[str, Any]) -> dict[str, str]:
-    """Format the values of TermOutOfBounds, whose unit depends on the term (the field of the job) that it names."""
-    term = values["term"]
-    format_spec = _TERM_FORMATS.get(term, "")
-    fields = {key: _ValueFormatter().format_field(values[key], format_spec) for key in ("value", "lowest", "highest")}
-    return fields | {"term": _TERM_NAMES.get(term, term)}
 
 
 def _with_intent(sentence: str, intent: str) -> str:

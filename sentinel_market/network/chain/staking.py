@@ -90,9 +90,7 @@ def withdraw_all_due(chain: ChainClient, account: str) -> int:
             chain.market.refund_job(job.id)
     if ended or chain.vault.get_account(account).withdrawable(chain.head_time()):
         with _ignore_revert("NothingToWithdraw"):
-            receipt = chain.vault.withdraw(account)
-            if not receipt.is_simulated:
-                return int(receipt.get_event("Withdrawn").args["amount"])
+            return int(chain.vault.withdraw(account).get_event("Withdrawn").args["amount"])
     return 0
 
 

@@ -69,11 +69,6 @@ class TransactionReceipt:
     events: tuple[ChainEvent, ...] = ()
     contract_address: str | None = None
 
-    @property
-    def is_simulated(self) -> bool:
-        """Whether nothing was sent, as in a dry run. Then there are no events."""
-        return not self.hash
-
     def get_event(self, name: str) -> ChainEvent:
         """Return the first event of a name. Raises ChainUnavailableError if the node has left it out."""
         for event in self.events:
@@ -86,8 +81,6 @@ class TransactionReceipt:
 class _Call:
     """A call to send. An empty target deploys a contract. The intent reads like "claim slot 3"."""
 
-    contract: str
-    function: str
     target: str
     data: bytes
     intent: str
@@ -143,25 +136,17 @@ class Transactor:
             ChainUnavailableError: The node fails, or the transaction is not mined in time. The call may be repeated.
                 It then waits for the transaction that is pending.
         """
-        contract_names = {address: name for name, address in self._reader.addresses.items()}
-        call = _Call(
-            contract=contract_names[function.address],
-            function=function.fn_name,
-            target=function.address,
-            data=bytes(encode_call(function)),
-            intent=intent,
-        )
+        call = _Call(target=function.address, data=bytes(encode_call(function)), intent=intent)
         return self._transact(call, once=once)
 
     def deploy(self, contract: str, *args: Any, intent: str) -> TransactionReceipt:
         """Deploy a contract. Repeating an interrupted call does not deploy a second copy."""
-        data = encode_creation(contract, args)
-        call = _Call(contract=contract, function="constructor", target="", data=data, intent=intent)
+        call = _Call(target="", data=encode_creation(contract, args), intent=intent)
         return self._transact(call, once=True)
 
     def send_coin(self, recipient: str, wei: int) -> TransactionReceipt:
         """Send the native token. If an earlier transfer to the recipient is pending, wait for that instead."""
-        call = _Call(contract="", function="", target=recipient, data=b"", intent=f"send gas to {recipient}", value=wei)
+        call = _Call(target=recipient, data=b"", intent=f"send gas to {recipient}", value=wei)
         return self._transact(call, once=False)
 
     def was_sent(self, function: ContractFunction) -> bool:
@@ -183,7 +168,8 @@ class Transactor:
 
     def _transact(self, call: _Call, *, once: bool) -> TransactionReceipt:
         if self._key is None:
-            return self._simulate(call)
+            self._add_to_plan(call, self._estimate_gas_limit(call))
+            return TransactionReceipt()
         with self.journal.exclusive():
             entry = self._find_earlier_attempt(call, once=once)
             self._resend_unfinished()  # A later nonce would be stuck behind a lost one.
@@ -221,33 +207,14 @@ class Transactor:
         raw, tx_hash = self._sign(unsigned, value=call.value, gas=gas, price=2 * base_fee + tip, tip=tip)
         return replace(unsigned, hash=tx_hash, raw=raw)
 
-    def _simulate(self, call: _Call) -> TransactionReceipt:
-        try:
-            self._add_to_plan(call, self._estimate_gas_limit(call))
-        except TransactionRejectedError as error:
-            if self._plan is None or not self._plan.transactions:
-                raise
-            # The call may revert only because the plan's earlier transactions, such as an approval, were not sent.
-            self._add_to_plan(call, None, str(error))
-        return TransactionReceipt()
-
-    def _add_to_plan(self, call: _Call, gas: int | None, problem: str = "") -> None:
+    def _add_to_plan(self, call: _Call, gas: int) -> None:
         if self._plan is None:
             return
-        self._plan.add(
-            PlannedTransaction(
-                contract=call.contract,
-                function=call.function,
-                sender=self.address,
-                to=call.target,
-                data="0x" + call.data.hex(),
-                intent=call.intent,
-                gas=gas,
-                price=self.gas_price(),
-                balance=self._reader.gas_balance(self.address),
-                problem=problem,
-            )
+        data = "0x" + call.data.hex()
+        planned = PlannedTransaction(
+            sender=self.address, to=call.target, data=data, intent=call.intent, gas=gas, price=self.gas_price()
         )
+        self._plan.add(planned)
 
     def _estimate_gas_limit(self, call: _Call) -> int:
         gas = self._provider.retry(self._estimate_gas, call)

@@ -1,6 +1,6 @@
 """Run the network of `sentinel network up` on this machine, as child processes of `utils.supervisor`.
 
-- `launch.run_network` starts it, on loopback or for others to join. `options` and `manifest_options` configure it,
+- `launch.run_network` starts it, on loopback or for others to join. `options` configures it,
   `folder` has its files, `bootstrap` deploys its contracts, and `certificate` makes its TLS certificate.
 - `home` ties it to the folder SENTINEL_HOME, and runs it in the background.
 """

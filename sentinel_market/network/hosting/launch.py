@@ -103,11 +103,18 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
         # Members must pin a self-signed certificate, because no public authority vouches for it.
         pin = certificate if options.is_self_signed else None
         network, verifiers = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
-        network = replace(options.manifest.apply(network), slashing_classes=options.slashing_class)
+        gas_price, storage_price = options.parse_prices(network.currency)
+        network = replace(
+            network,
+            coordinator=url,
+            contact_seconds=options.contact_seconds,
+            gas_price=gas_price,
+            storage_price=storage_price,
+            slashing_classes=options.slashing_class,
+        )
 
         # Programs on this machine connect to 127.0.0.1, which no certificate names, so they always pin the certificate.
         own_url = f"{'https' if has_tls else 'http'}://{HOST}:{options.port}"
-        network = replace(network, coordinator=url)
         network.save(folder.coordinator_file)
         replace(network.served_at(own_url), certificate=certificate).save(folder.member_file)
 

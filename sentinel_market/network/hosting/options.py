@@ -15,20 +15,13 @@ from typing import Any, Final
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from sentinel_market.network.chain.deployer import DeploymentParameters, require_safe_periods
-from sentinel_market.network.hosting.manifest_options import (
-    DEFAULT_CONTACT_SECONDS,
-    DEFAULT_GAS_PRICE,
-    DEFAULT_STORAGE_PRICE,
-    ManifestOptions,
-    parse_amount_option,
-)
 from sentinel_market.network.identity import resolve_account, resolve_submitters
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.protocol.listing import MAX_PRIVATE_SUBMITTERS
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.train.config.spec import Digest
-from sentinel_market.utils.amounts import Currency
+from sentinel_market.utils.amounts import Currency, parse_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import Settings, host_of
 
@@ -36,6 +29,7 @@ TEST_TOKEN: Final = "test"
 """The value of `--token` that deploys an ERC-20 which anybody can mint."""
 _NO_CLASS: Final = "none"
 """The value of `--slashing-class` that empties the list."""
+_MAX_AMOUNT: Final = 2**80
 _NUMBER: Final = re.compile("[0-9]+|0[xX][0-9a-fA-F]*")
 _HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(\.(?!-)[A-Za-z0-9-]{1,63})*")
 _FIXED: Final = (
@@ -69,7 +63,7 @@ class ShareOptions(BaseModel):
         owner: The account to which the operator offers the ownership after the first admissions. None keeps it.
         verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
         slashing_class: See `Manifest.slashing_classes`. They may change, and the network then has a new join line.
-        contact_seconds, gas_price, storage_price: See `ManifestOptions`. They may change in the same way.
+        contact_seconds, gas_price, storage_price: See `Manifest`, but as decimal numbers. They may change too.
         countersignatures, min_stake, min_deposit: See `Deployment`. The amounts are decimal numbers of the currency.
         fee_bps: The operator's fee on all pay, in basis points.
         grace_minutes: How long a closed job can still record and pay its last steps.
@@ -92,9 +86,9 @@ class ShareOptions(BaseModel):
     owner: str | None = None
     verifier: tuple[str, ...] = ()
     slashing_class: tuple[Digest, ...] = Field(default=(), max_length=256)
-    contact_seconds: int = DEFAULT_CONTACT_SECONDS
-    gas_price: str = DEFAULT_GAS_PRICE
-    storage_price: str = DEFAULT_STORAGE_PRICE
+    contact_seconds: int = 60
+    gas_price: str = "0.03"
+    storage_price: str = "0.001"  # A little more than object storage costs, in dollars.
     countersignatures: int = 1
     min_stake: str = "1"
     min_deposit: str = "0.01"
@@ -103,12 +97,10 @@ class ShareOptions(BaseModel):
     slashable_minutes: int = 1440
     confirmations: int = 3
 
-    @property
-    def manifest(self) -> ManifestOptions:
-        """The options that go into the manifest."""
-        return ManifestOptions(
-            contact_seconds=self.contact_seconds, gas_price=self.gas_price, storage_price=self.storage_price
-        )
+    def parse_prices(self, currency: Currency) -> tuple[int, int]:
+        """Return the gas price and the storage price in base units. Raises ConfigError."""
+        gas_price = _parse_amount_option("--gas-price", self.gas_price, currency)
+        return gas_price, _parse_amount_option("--storage-price", self.storage_price, currency)
 
     @property
     def is_self_signed(self) -> bool:
@@ -269,15 +261,15 @@ def contract_parameters(options: ShareOptions, currency: Currency, *, operator: 
     Raises:
         ConfigError: An amount or a period is wrong.
     """
-    min_stake = parse_amount_option("--min-stake", options.min_stake, currency)
-    min_deposit = parse_amount_option("--min-deposit", options.min_deposit, currency)
+    min_stake = _parse_amount_option("--min-stake", options.min_stake, currency)
+    min_deposit = _parse_amount_option("--min-deposit", options.min_deposit, currency)
     # A drop needs no countersignature, so it must cost less than a slash.
     if not 0 < min_deposit <= min_stake // 4:
         raise ConfigError(
             f"--min-deposit is {options.min_deposit}; choose more than 0, and at most a quarter of --min-stake "
             f"{options.min_stake}"
         )
-    options.manifest.parse_prices(currency)  # A mistake must show before the deployment is paid for.
+    options.parse_prices(currency)  # A mistake must show before the deployment is paid for.
     parameters = DeploymentParameters(
         owner=operator,
         min_stake=min_stake,
@@ -292,3 +284,13 @@ def contract_parameters(options: ShareOptions, currency: Currency, *, operator: 
     )
     require_safe_periods(parameters)
     return parameters
+
+
+def _parse_amount_option(flag: str, text: str, currency: Currency) -> int:
+    try:
+        amount = parse_amount(text, currency.decimals)
+    except ValueError as error:
+        raise ConfigError(f"{flag}: {error}; give a number of {currency.symbol}") from None
+    if amount >= _MAX_AMOUNT:
+        raise ConfigError(f"{flag} {text} is too large; choose less")
+    return amount

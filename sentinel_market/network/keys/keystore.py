@@ -13,7 +13,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -121,24 +121,12 @@ class Keystore:
         self, name: str, *, cold: dict[str, Any], hot: dict[str, Any], retired: list[dict[str, Any]], password: str
     ) -> None:
         """Add the encrypted keys of an identity. Nothing is overwritten, and the password must open them all."""
-        _require_different_keys(name, cold, hot)
+        if cold["address"].lower() == hot["address"].lower():
+            raise KeystoreError(f"the hot key of {name} would be its cold key; export the identity again")
         files = {self.path(name, "cold"): cold, self.path(name, "hot"): hot}
         for content in retired:
             address = _parse_address(content, self.path(name, "hot")).lower()
             files[self.directory / f"{name}.hot-{address}.json"] = content
-        self._add_files(files, password)
-
-    def add_key(self, name: str, kind: Kind, content: Mapping[str, Any], *, password: str) -> str:
-        """Add one encrypted key, and return its address. The password must also open the identity's other key."""
-        other_file = self.path(name, "hot" if kind == "cold" else "cold")
-        if other_file.exists():
-            self._decrypt_file(other_file, name, password)
-            _require_different_keys(name, self.read_encrypted(other_file, name), content)
-        file = self.path(name, kind)
-        self._add_files({file: dict(content)}, password)
-        return self._read_address(file, name)
-
-    def _add_files(self, files: Mapping[Path, dict[str, Any]], password: str) -> None:
         for file in files:
             if file.exists():
                 raise KeystoreError(f"{file} already exists; choose another --name")
@@ -232,11 +220,6 @@ def _parse_address(content: dict[str, Any], file: Path) -> str:
     if not re.fullmatch(r"[0-9a-f]{40}", text):
         raise KeystoreError(f"{file} holds no address; restore it from a backup")
     return to_checksum_address(text)
-
-
-def _require_different_keys(name: str, first: Mapping[str, Any], second: Mapping[str, Any]) -> None:
-    if first["address"].lower().removeprefix("0x") == second["address"].lower().removeprefix("0x"):
-        raise KeystoreError(f"the hot key of {name} would be its cold key; import a different one as hot")
 
 
 def _require_name(name: str) -> str:

@@ -32,7 +32,7 @@ from sentinel_market.network.transport.api import (
 from sentinel_market.network.transport.http import HttpClient, Response
 from sentinel_market.network.transport.signed_urls import SignedUrlClient
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import JobPage, VerifierHistories
+from sentinel_market.protocol.history import VerifierHistories
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.listing import (
     MAX_LISTING_BYTES,
@@ -55,7 +55,6 @@ from sentinel_market.utils.throttle import Throttle
 _TOKEN_RENEWAL_SECONDS: Final = 60
 _MAX_SIGNED_URL_BYTES: Final = 8192
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
-_MAX_JOB_PAGE_BYTES: Final = 4 << 20
 _MAX_HISTORIES_BYTES: Final = 1 << 19
 _MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
 _Model = TypeVar("_Model", bound=JsonModel)
@@ -316,11 +315,6 @@ class CoordinatorClient:
         """Return the ids of the stored jobs that have a report. Only admitted verifiers and the owner may ask."""
         response = self._request("GET", "/reported-jobs", max_bytes=128 * MAX_REPORTED_JOBS)
         return self._parse_response(response, ReportedJobs, "a list of jobs").jobs
-
-    def get_job_page(self, *, before: int) -> tuple[Job, ...]:
-        """Return the next JOBS_PER_PAGE jobs with a lower number, from the event index. They are for display only."""
-        response = self._request("GET", f"/history/jobs?before={before}", max_bytes=_MAX_JOB_PAGE_BYTES)
-        return self._parse_response(response, JobPage, "a list of jobs").jobs
 
     def get_verifier_histories(self) -> VerifierHistories:
         """Return the track record of each admitted verifier, from the event index. It is for display only."""

@@ -160,7 +160,7 @@ def _check_model(request: JobRequest, restriction: str) -> list[str]:
 
 def _check_waiting(plan: JobPlan) -> tuple[str, ...]:
     """Return a warning for each role whose machines have no room for the job now."""
-    busy = [bids.role for bids in (plan.workers, plan.verifiers) if bids is not None and bids.is_busy]
+    busy = [bids.role for bids in (plan.workers, plan.verifiers) if bids.is_busy]
     return tuple(f"The {role}s that could take the job are busy, so it will wait for them." for role in busy)
 
 

@@ -44,8 +44,8 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert set(sentinel.json("network", "status")["verifiers"]) == {STRANGER, status["verifiers"][1]}
 
     sentinel("key", "new", "alice", "--light")
-    fixes = [check["fix"] for check in sentinel.json("doctor", "alice", "--job", 1, code=2)["checks"] if check["fix"]]
-    assert "there is no job 1" in fixes[0] and "`sentinel network faucet alice`" in fixes
+    fixes = [check["fix"] for check in sentinel.json("doctor", "alice", code=2)["checks"] if check["fix"]]
+    assert "`sentinel network faucet alice`" in fixes
     assert any("`sentinel stake deposit alice 0.1`" in fix for fix in fixes)
     sentinel("network", "faucet", "alice")
     sentinel("stake", "deposit", "alice", 1)
@@ -56,7 +56,7 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert sentinel.json("network", "accept-ownership")["owner"] == sentinel.json("status", "alice")[0]["account"]
     sentinel("network", "transfer-ownership", STRANGER)
     assert STRANGER in sentinel("network", "accept-ownership", code=2).output
-    (planned,) = sentinel.json("network", "accept-ownership", "--dry-run")["transactions"]
+    planned = sentinel.json("network", "accept-ownership", "--dry-run")["transaction"]
     registry = status["network"]["contracts"]["VerifierRegistry"]
     assert (planned["sender"], planned["to"], planned["data"]) == (STRANGER, registry, "0x79ba5097")
 

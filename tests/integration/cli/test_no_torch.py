@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.harness.local_chain import LocalChain
-from sentinel_market.cli.reference import list_commands
+from scripts.cli_reference import list_commands
 from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.process import find_free_port

@@ -71,15 +71,6 @@ def test_status_shows_any_address_and_tiny_amounts(sentinel: CommandLine) -> Non
     assert sentinel.json("status", own["account"]) == [own | {"name": None, "hot": None, "state": None}]
 
 
-def test_a_dry_run_needs_no_password_and_sends_nothing(sentinel: CommandLine) -> None:
-    output = sentinel("stake", "deposit", "alice", 10, "--dry-run", SENTINEL_PASSWORD=None).output
-    assert "1. let the vault take 10 TEST: at most" in output and "3. deposit 10 TEST: can be tried only" in output
-    assert "nothing to send" in sentinel("stake", "withdraw", "alice", "--dry-run").output
-    assert len(sentinel.json("key", "rotate", "alice", "--dry-run")["transactions"]) == 1
-    account = sentinel.json("status", "alice")[0]
-    assert (account["wallet"], account["registered_hot_key"]) == (str(100 * UNIT), None)
-
-
 def test_an_interrupted_deposit_is_not_sent_twice(
     sentinel: CommandLine, net: TestNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +108,6 @@ def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLin
     assert "nothing to unbond" in sentinel("stake", "unbond", "alice", "all", code=2).output
 
     close_round(job_id, [verifier], claim, 5, last=True)
-    assert len(sentinel.json("stake", "withdraw", "alice", "--dry-run")["transactions"]) == 2
     account = sentinel.json("stake", "withdraw", "alice")
     assert (account["withdrawn"], account["reservations"]) == (str(101 * UNIT // 100), [])
     sentinel("stake", "unbond", "alice", "all")

@@ -11,14 +11,13 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.cli.membership import status
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history import indexer
 from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.coordinator.history.store import DAY
 from sentinel_market.network.chain.client import ChainClient
-from tests.support.coordinator import RunningCoordinator, index_all_blocks
+from tests.support.coordinator import index_all_blocks
 from tests.support.faulty_node import always, faulty_node, result, short_ranges
 from tests.support.jobs_on_chain import close_round, make_report, post_job, slash
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
@@ -195,19 +194,6 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
     index_all_blocks(index.indexer)
     assert_matches_chain(past, index.history)
     assert [job.number for job in index.history.list_jobs(account=past.honest.account)] == [1]
-
-
-def test_jobs_are_listed_page_by_page_from_the_index_and_without_a_coordinator_from_the_chain(
-    past: Past, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in ("coordinator.api.history", "cli.membership.status"):
-        monkeypatch.setattr(f"sentinel_market.{module}.JOBS_PER_PAGE", 1)
-    with RunningCoordinator(past.net.network, tmp_path) as coordinator, monkeypatch.context() as patch:
-        chain = ChainClient.connect(replace(past.net.network, coordinator=coordinator.url))
-        patch.delattr(status, "get_job")
-        patch.setattr(indexer, "_MAX_WAIT_SECONDS", 25)
-        assert [job.id for job in status.read_job_list(chain, 5)] == list(reversed(past.jobs))
-    assert [job.id for job in status.read_job_list(chain, 1)] == [past.jobs[1]]
 
 
 def test_the_settings_of_a_job_survive_a_new_protocol_version(open_index: OpenIndex) -> None:

@@ -49,8 +49,8 @@ def test_missing_gas_is_named_with_the_way_out(net: TestNetwork) -> None:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"stake": UNIT // 2}, "stake is 0.5 TEST, but this network allows only 2 TEST to 2 TEST"),
-        ({"stages": 129}, "number of stages is 129, but this network allows only 1 to 128"),
+        ({"stake": UNIT // 2}, f"stake is {UNIT // 2}, but this network allows only {2 * UNIT} to {2 * UNIT}"),
+        ({"stages": 129}, "stages is 129, but this network allows only 1 to 128"),
         ({"deadline": 60}, "deadline is 1970-01-01 00:01:00 UTC, but"),
         ({"threshold": 2}, "threshold is 2, but"),
         (

@@ -10,8 +10,8 @@ import pytest
 import torch
 from click.testing import CliRunner
 
+from sentinel_market.cli.case import read_cases
 from sentinel_market.cli.main import cli
-from sentinel_market.cli.membership.reports import read_unslashed_cases
 from sentinel_market.network.keys import Keystore
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
@@ -119,9 +119,9 @@ def test_one_verifier_of_three_lies(
     assert not dropped_accounts(market, records)
     assert market.chain.vault.get_account(worker.account).stake == 5 * STAKE
     assert not market.chain.vault.get_account(worker.account).banned
-    (shown,) = read_unslashed_cases(market.chain, market.connect(market.net.owner))
-    assert (shown.case.id, shown.case.outcome, shown.case.report.reporter) == (case_id, "refused", liar.account)
-    assert all(ruling.result is not None for ruling in shown.case.rulings)  # Both have replayed the step.
+    (shown,) = read_cases(market.chain, market.connect(market.net.owner), market.chain.market.get_job(job_id))
+    assert (shown.id, shown.outcome, shown.report.reporter) == (case_id, "refused", liar.account)
+    assert all(ruling.result is not None for ruling in shown.rulings)  # Both have replayed the step.
 
     sentinel = open_command_line(market, tmp_path / "home", monkeypatch)
     assert case_id[:8] in sentinel("network", "reports", "--key", "vera").output

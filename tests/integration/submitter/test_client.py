@@ -293,8 +293,6 @@ def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: C
     assert "no checkpoint yet" in sentinel("job", "pull", "1", "model", code=2)
     assert "there is no job 2" in sentinel("job", "show", "2", code=2)
     assert "1, waiting" in sentinel("job", "show", "1")
-    checks = json.loads(CliRunner().invoke(cli, ["doctor", "--job", "1", "--json"]).stdout)["checks"]
-    assert [check["fix"] for check in checks if check["name"] == "compute class"] == [""]
     assert "has returned" in sentinel("job", "close", "1")
     assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["ended"]
     assert sam.wallet() == FUNDS

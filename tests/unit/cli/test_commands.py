@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
+from scripts.cli_reference import list_commands, render
 from sentinel_market.cli.main import cli
-from sentinel_market.cli.reference import list_commands, render
 
 ROOT = Path(__file__).parents[3]
 SOURCE_FOLDERS = ("sentinel_market", "worker", "verifier", "lab", "examples")

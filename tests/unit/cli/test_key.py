@@ -23,9 +23,7 @@ def test_keys_travel_and_are_backed_up(sentinel: CommandLine, tmp_path: Path) ->
     assert "exists" in sentinel("key", "export", "tess", file, code=2).output
     assert "exists" in sentinel("key", "import", file, code=2).output
     assert sentinel.json("key", "import", file, "--name", "twin")["hot"] == identity["hot"]
-    cold = sentinel.home / "keys" / "tess.cold.json"
-    assert "give --name" in sentinel("key", "import", cold, "--as", "cold", code=2).output
-    assert "its hot key is missing" in sentinel("key", "import", cold, "--as", "cold", "--name", "half").output
+    (sentinel.home / "keys" / "half.cold.json").touch()
     assert "the backup would leave it out" in sentinel("key", "backup", tmp_path / "safe", code=2).output
     (sentinel.home / "keys" / "half.cold.json").unlink()
     assert sentinel.json("key", "backup", tmp_path / "safe")["identities"] == ["tess", "twin"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -11,13 +12,27 @@ import pytest
 from alembic import command
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
+from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, NullPool, create_engine, inspect
 from sqlalchemy.exc import DatabaseError
 
 from sentinel_market.coordinator.database.database import Database
+from sentinel_market.coordinator.database.migrations import upgrade
 from sentinel_market.coordinator.database.migrations.upgrade import make_config, upgrade_schema
 from sentinel_market.coordinator.database.tables import METADATA
 from sentinel_market.utils.errors import ConfigError
+
+NEXT_REVISION = """
+from alembic import op
+
+revision = "next"
+down_revision = "{}"
+
+
+def upgrade():
+    op.execute("CREATE TABLE one (value INTEGER)")
+    op.execute("CREATE TABLE two (value INTEGER)")
+"""
 
 
 @pytest.fixture
@@ -35,13 +50,14 @@ def connect(location: Path | str) -> Iterator[Connection]:
         yield connection
 
 
-def create_unversioned_database(location: Path | str) -> None:
-    with connect(location) as connection:
-        command.upgrade(make_config(connection), "0001")
-        connection.exec_driver_sql("DROP TABLE alembic_version")
-        connection.exec_driver_sql(
-            "INSERT INTO jobs (job, submitter, feed_id, is_accepted) VALUES ('a', 'b', 'c', true)"
-        )
+@pytest.fixture
+def outdated(location: Path | str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Create a database with one job, and then give the program a further revision, which adds two tables."""
+    with closing(Database(location)) as database:
+        database.jobs.get_or_create("a", "b")
+    scripts = shutil.copytree(upgrade._DIRECTORY, tmp_path / "migrations")
+    (scripts / "versions" / "next.py").write_text(NEXT_REVISION.format(ScriptDirectory(scripts).get_current_head()))
+    monkeypatch.setattr(upgrade, "_DIRECTORY", scripts)
 
 
 def test_the_revisions_lead_to_the_tables(location: Path | str) -> None:
@@ -54,8 +70,7 @@ def test_the_revisions_lead_to_the_tables(location: Path | str) -> None:
             assert key == table.primary_key.columns.keys()
 
 
-def test_coordinators_that_start_at_once_adopt_an_unversioned_database_with_its_data(location: Path | str) -> None:
-    create_unversioned_database(location)
+def test_coordinators_that_start_at_once_migrate_once_and_keep_the_data(location: Path | str, outdated: None) -> None:
 
     def start(_: int) -> list[str]:
         with closing(Database(location)) as database:
@@ -63,14 +78,15 @@ def test_coordinators_that_start_at_once_adopt_an_unversioned_database_with_its_
 
     with ThreadPoolExecutor(4) as threads:
         assert list(threads.map(start, range(4))) == [["a"]] * 4
-
-
-def test_a_migration_that_fails_changes_nothing(location: Path | str) -> None:
-    create_unversioned_database(location)
     with connect(location) as connection:
-        connection.exec_driver_sql("CREATE TABLE index_totals (obstacle INTEGER)")
+        assert inspect(connection).has_table("two")
+
+
+def test_a_migration_that_fails_changes_nothing(location: Path | str, outdated: None) -> None:
+    with connect(location) as connection:
+        connection.exec_driver_sql("CREATE TABLE two (obstacle INTEGER)")
         tables = inspect(connection).get_table_names()
-    with pytest.raises((DatabaseError, ConfigError), match="index_totals"):
+    with pytest.raises((DatabaseError, ConfigError), match="two"):
         Database(location)
     with connect(location) as connection:
         assert inspect(connection).get_table_names() == tables

@@ -11,7 +11,7 @@ from alembic import command
 from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
-from sqlalchemy import Connection, delete, false, inspect, select
+from sqlalchemy import Connection, delete, false, select
 
 from sentinel_market.coordinator.database.tables import JOBS, METADATA
 from sentinel_market.utils.errors import ConfigError
@@ -19,8 +19,6 @@ from sentinel_market.utils.errors import ConfigError
 log = logging.getLogger(__name__)
 
 _DIRECTORY: Final = Path(__file__).parent
-_FIRST_REVISION: Final = "0001"
-"""The schema of the databases that were created before there were revisions."""
 _ALEMBIC_LOCK: Final = threading.Lock()
 """Alembic keeps the running migration in global variables."""
 
@@ -48,13 +46,11 @@ def upgrade_schema(connection: Connection) -> None:
             f"the coordinator's database has schema {revision}, and this program knows only those up to {head}; "
             "install the newer version again, or restore a backup from before the upgrade"
         )
-    if revision is None and not inspect(connection).has_table(JOBS.name):
+    if revision is None:
         METADATA.create_all(connection)
         context.stamp(scripts, "head")
     elif revision != head:
-        if revision is None:
-            context.stamp(scripts, _FIRST_REVISION)
-        log.info("Migrating the database from schema %s to %s.", revision or _FIRST_REVISION, head)
+        log.info("Migrating the database from schema %s to %s.", revision, head)
         with _ALEMBIC_LOCK:
             command.upgrade(make_config(connection), "head")
     for table in METADATA.tables.values():

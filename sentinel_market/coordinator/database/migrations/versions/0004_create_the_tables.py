@@ -1,9 +1,9 @@
-"""Create the first tables."""
+"""Create the tables. The revisions before this one belonged to networks with other contracts."""
 
 import sqlalchemy as sa
 from alembic import op
 
-revision = "0001"
+revision = "0004"
 down_revision = None
 
 
@@ -28,9 +28,8 @@ def upgrade() -> None:
         sa.Column("reported_at", sa.BigInteger(), nullable=True),
         sa.PrimaryKeyConstraint("job"),
     )
-    with op.batch_alter_table("jobs", schema=None) as batch_op:
-        batch_op.create_index(batch_op.f("ix_jobs_is_accepted"), ["is_accepted"], unique=False)
-        batch_op.create_index(batch_op.f("ix_jobs_reported_at"), ["reported_at"], unique=False)
+    op.create_index("ix_jobs_is_accepted", "jobs", ["is_accepted"])
+    op.create_index("ix_jobs_reported_at", "jobs", ["reported_at"])
 
     op.create_table(
         "listings",
@@ -56,15 +55,14 @@ def upgrade() -> None:
         sa.Column("expires", sa.Boolean(), nullable=False),
         sa.Column("signature", sa.String(), nullable=False),
         sa.Column("text", sa.Text(), nullable=False),
+        sa.Column("topic", sa.String(), nullable=True),
         sa.PrimaryKeyConstraint("job", "position"),
     )
-    with op.batch_alter_table("messages", schema=None) as batch_op:
-        batch_op.create_index("messages_by_blob", ["job", "blob"], unique=False)
-        batch_op.create_index("messages_by_digest", ["job", "digest", "signer"], unique=True)
-        batch_op.create_index(
-            "messages_by_kind", ["job", "kind", "cursor", "replica", "position", "loss"], unique=False
-        )
-        batch_op.create_index("messages_that_expire", ["expires", "job"], unique=False)
+    op.create_index("messages_by_topic", "messages", ["job", "topic", "position"])
+    op.create_index("messages_by_blob", "messages", ["job", "blob"])
+    op.create_index("messages_by_digest", "messages", ["job", "digest", "signer"], unique=True)
+    op.create_index("messages_by_kind", "messages", ["job", "kind", "cursor", "replica", "position", "loss"])
+    op.create_index("messages_that_expire", "messages", ["expires", "job"])
 
     op.create_table(
         "party_usage",
@@ -102,5 +100,58 @@ def upgrade() -> None:
         sa.Column("expires_at", sa.BigInteger(), nullable=False),
         sa.PrimaryKeyConstraint("name"),
     )
-    with op.batch_alter_table("uploads", schema=None) as batch_op:
-        batch_op.create_index(batch_op.f("ix_uploads_expires_at"), ["expires_at"], unique=False)
+    op.create_index("ix_uploads_expires_at", "uploads", ["expires_at"])
+    op.create_table(
+        "index_events",
+        sa.Column("id", sa.BigInteger(), autoincrement=False, nullable=False),
+        sa.Column("block", sa.BigInteger(), nullable=False),
+        sa.Column("block_hash", sa.String(), nullable=False),
+        sa.Column("transaction", sa.String(), nullable=False),
+        sa.Column("time", sa.BigInteger(), nullable=False),
+        sa.Column("job", sa.String(), nullable=False),
+        sa.Column("kind", sa.String(), nullable=False),
+        sa.Column("account", sa.String(), nullable=True),
+        sa.Column("slot", sa.BigInteger(), nullable=True),
+        sa.Column("lease", sa.BigInteger(), nullable=True),
+        sa.Column("amount", sa.String(), nullable=False),
+        sa.Column("steps", sa.BigInteger(), nullable=False),
+        sa.Column("case", sa.String(), nullable=True),
+        sa.Column("details", sa.Text(), nullable=True),
+        sa.PrimaryKeyConstraint("id"),
+    )
+    op.create_index("index_events_by_job", "index_events", ["job", "kind", "id"])
+    op.create_index("ix_index_events_block", "index_events", ["block"])
+    op.create_index("ix_index_events_case", "index_events", ["case"])
+
+    op.create_table(
+        "index_head",
+        sa.Column("deployment", sa.String(), nullable=False),
+        sa.Column("block", sa.BigInteger(), nullable=False),
+        sa.Column("block_hash", sa.String(), nullable=False),
+        sa.Column("time", sa.BigInteger(), nullable=False),
+        sa.Column("is_complete", sa.Boolean(), nullable=False),
+        sa.PrimaryKeyConstraint("deployment"),
+    )
+    op.create_table(
+        "index_jobs",
+        sa.Column("job", sa.String(), nullable=False),
+        sa.Column("number", sa.BigInteger(), nullable=False),
+        sa.Column("state", sa.Text(), nullable=True),
+        sa.Column("stale_at", sa.BigInteger(), nullable=True),
+        sa.PrimaryKeyConstraint("job"),
+    )
+    op.create_index("ix_index_jobs_number", "index_jobs", ["number"])
+    op.create_index("ix_index_jobs_stale_at", "index_jobs", ["stale_at"])
+
+    op.create_table(
+        "index_totals",
+        sa.Column("account", sa.String(), nullable=False),
+        sa.Column("day", sa.BigInteger(), nullable=False),
+        sa.Column("job", sa.String(), nullable=False),
+        sa.Column("kind", sa.String(), nullable=False),
+        sa.Column("events", sa.BigInteger(), nullable=False),
+        sa.Column("amount", sa.String(), nullable=False),
+        sa.Column("steps", sa.BigInteger(), nullable=False),
+        sa.PrimaryKeyConstraint("account", "day", "job", "kind"),
+    )
+    op.create_index("index_totals_by_amount", "index_totals", ["kind", "day", "job", "amount"])
