@@ -51,7 +51,7 @@ def test_missing_gas_is_named_with_the_way_out(net: TestNetwork) -> None:
     [
         ({"stake": UNIT // 2}, f"stake is {UNIT // 2}, but this network allows only {2 * UNIT} to {2 * UNIT}"),
         ({"stages": 129}, "stages is 129, but this network allows only 1 to 128"),
-        ({"deadline": 60}, "deadline is 1970-01-01 00:01:00 UTC, but"),
+        ({"deadline": 60}, "deadline is 60, but"),
         ({"threshold": 2}, "threshold is 2, but"),
         (
             {"highest_price": 10**6 * UNIT},
