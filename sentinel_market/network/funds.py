@@ -19,7 +19,7 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity, Keystore
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.utils.amounts import brief_amount, exact_amount
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 
 _TEST_STAKE: Final = 50
 """The default stake on a network with a faucet, in its currency. It is half of the faucet's gift."""
@@ -137,7 +137,16 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
     # An operator can offer a faucet although the money is real. So only an empty account risks nothing.
     owns_nothing = not chain.token.balance_of(identity.account) and not chain.gas_balance(identity.account)
     is_gift = chain.network.faucet and owns_nothing
-    require_funds(chain, identity, money=deposit, needs_hot_key=True)
+    try:
+        require_funds(chain, identity, money=deposit, needs_hot_key=True)
+    except (ConfigError, CoordinatorUnavailableError) as error:
+        wallet = chain.token.balance_of(identity.account)
+        if wanted_stake is None or wallet >= deposit:
+            raise
+        raise ConfigError(
+            f"--stake asks for {exact_amount(deposit)} from a wallet that has {brief_amount(wallet)}; "
+            f"choose a lower --stake, or add money ({error})"
+        ) from None
     return StakePlan(deposit=deposit, needs_transaction=True, risks_own_money=not is_gift)
 
 

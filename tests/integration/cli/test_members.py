@@ -184,7 +184,7 @@ def test_a_join_that_cannot_work_moves_no_money(market: SharedMarket, member: Me
     raising = ("join", market.line(), "--yes", "--stake", 60)
     assert "no job can pay" in member(*raising, "--min-pay", 10**23, code=2).output
     assert "--max-stake is 0" in member(*raising, "--max-stake", 0, code=2).output
-    assert "gives too little" in member("join", market.line(), "--yes", "--stake", 1000, code=2).output
+    assert "choose a lower --stake" in member("join", market.line(), "--yes", "--stake", 1000, code=2).output
     with Keystore(member.home / "keys").lock("worker"):
         assert "in use" in member(*raising, code=2).output
     assert member.status() == before

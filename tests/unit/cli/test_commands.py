@@ -28,7 +28,8 @@ def find_mistake(words: list[str]) -> str | None:
                 return word
             command = subcommand
         elif option := re.match("--[a-z][a-z-]*", word):
-            known = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
+            parameters = command.get_params(click.Context(command))
+            known = {name for parameter in parameters for name in (*parameter.opts, *parameter.secondary_opts)}
             if option[0] not in known | {"--help"}:
                 return word
     return None
