@@ -1,4 +1,4 @@
-"""What does the market cost in CPU seconds, against a plain `peft` loop?
+"""Measure the market's CPU seconds against a plain `peft` loop.
 
 SmolLM2-135M trains on the demo's data on a lab network, with one verifier and `--audit all`. The plain loop runs
 beside it in another process, with the same batches and as many held-out passes, and without a compute class's settings.

@@ -143,7 +143,7 @@ def train(run: Run) -> list[tuple[int, StepClaim]]:
 
 
 def audit(spec: JobSpec, pickled_claims: bytes) -> list[tuple[str | None, int]]:
-    """Return for each audit why it failed or None, and the free bytes of the machine after it."""
+    """Return each audit's failure reason or None, and the machine's free bytes after it."""
     torch.set_num_threads(1)
     claims = pickle.loads(pickled_claims)
     random.shuffle(claims)
@@ -166,7 +166,7 @@ def occupy_core() -> None:
 
 
 def occupy_memory() -> None:
-    """Take up to 4 GiB and free them in turn, but never more than half of what is free."""
+    """Take up to 4 GiB and free them in turn, but never more than half of the free memory."""
     while True:
         taken = b"x" * int(random.uniform(0.25, 1) * min(_MAX_TAKEN_BYTES, free_memory() // 2))
         time.sleep(random.uniform(10, 20))

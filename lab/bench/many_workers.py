@@ -1,4 +1,4 @@
-"""Measure what training and idle parties cost the coordinator, and what a large job costs each of its workers.
+"""Measure the coordinator's load from training and idle parties, and a worker's overhead in a large job.
 
 The coordinator runs with TLS on the PostgreSQL and the S3 of SENTINEL_DATABASE and SENTINEL_BLOBS. The parties are
 those of `lab.bench.simulation`, and each tensor has 64 KiB.

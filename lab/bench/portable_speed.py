@@ -1,4 +1,4 @@
-"""What does the portable class cost on a CPU, against the native class? The model is SmolLM2-135M, with one thread."""
+"""Measure the portable class's time and memory against the native class, with SmolLM2-135M on one CPU thread."""
 
 from __future__ import annotations
 

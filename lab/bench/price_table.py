@@ -1,4 +1,4 @@
-"""What does a fine-tune take on GPUs of 24 GB?
+"""Calculate the time and price of fine-tunes on GPUs of 24 GB.
 
 Nothing is trained. The time of a step is calculated from the kernels that it launches; see `lab.harness.step_count`.
 The quote's own functions then plan and price the job for machines of that speed. The base is published in 16 bits.

@@ -1,4 +1,4 @@
-"""What would the portable class cost on an RTX 4090, against native bf16? The model is Llama-3.1-8B with LoRA.
+"""Calculate the portable class's time against native bf16, for Llama-3.1-8B with LoRA on an RTX 4090.
 
 The GPU's time is calculated from the kernels that inductor generates; see `lab.harness.step_count`. Python's time is
 measured on this CPU, with all sizes divided by 64: the same calls, with next to no arithmetic. A step takes the larger

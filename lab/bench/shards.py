@@ -1,4 +1,4 @@
-"""Train a model in pipeline stages with the real programs, and print what each party downloads, stores and holds.
+"""Train a model in pipeline stages with the real programs, and print each party's downloads, disk and memory.
 
 The model is saved in shards behind a stand-in hub, and each party has a store of its own. Workers and the verifier
 treat the submitter as a stranger. Every step of every stage is audited. Private memory is what Linux calls RssAnon:

@@ -74,7 +74,7 @@ _POLICY = JobPolicy(machine=Machine(device="cpu", gpu_bytes=0, host_bytes=10**10
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """What a coordinator has done. The bytes are those of the bodies, in both directions, by route."""
+    """A coordinator's load. The bytes are those of the bodies, in both directions, by route."""
 
     seconds: float
     cpu_seconds: float

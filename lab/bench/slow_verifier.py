@@ -1,4 +1,4 @@
-"""What does a fine-tune of 8B take in the portable class, with a GPU as the worker and a CPU server as the verifier?
+"""Calculate the time and price of a portable 8B fine-tune with a GPU worker and a CPU verifier.
 
 Nothing is trained. The quote's own functions plan the job of `price_table` for calculated listings.
 """

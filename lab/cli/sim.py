@@ -24,7 +24,7 @@ _COUNT = click.IntRange(min=1)
 @click.option("--cheat-share", type=float, default=0.25, show_default=True, help="The share of workers that cheat.")
 @click.option("--seeds", "num_seeds", type=_COUNT, default=1, show_default=True, help="How often each job is run.")
 def sim(names: tuple[str, ...], kinds: tuple[str, ...], num_seeds: int, **shape: Any) -> None:
-    """Simulate a job with cheats in one process, and print who is caught and what the model loses."""
+    """Simulate a job with cheats in one process, and print the detections and the effect on the loss."""
     from lab.harness.tables import print_table
     from lab.sim.simulation import SimulationSetup
     from lab.sim.table import COLUMNS, choose_attacks, measure_attacks

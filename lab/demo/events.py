@@ -1,4 +1,4 @@
-"""Describe what happens to the demo's workers, in one line for each event.
+"""Describe the demo's events, one line each.
 
 All three verifiers refuse a false step and report it. The lines name only the first finding, and only one slash.
 """

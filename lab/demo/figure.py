@@ -38,7 +38,7 @@ class Slash:
 
 @dataclass(frozen=True, kw_only=True)
 class Figure:
-    """What the figure shows. `losses` has the training loss of each recorded step, in nats."""
+    """The figure's data. `losses` has the training loss of each recorded step, in nats."""
 
     model: str
     losses: Sequence[float]

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.protocol.market import Lease, LeaseId
-from sentinel_market.submitter.books import spent
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps, paid_steps
 from sentinel_market.train.output.curve import curve_svg
@@ -125,7 +124,7 @@ def _render_money(history: JobHistory) -> str:
     job = history.job
     steps = paid_steps(history.records)
     to_workers = sum(count * history.leases[worker].price for worker, count in steps.items())
-    fee = spent(job, history.chain.deployment.coordinator_fee_bps) - job.paid
+    fee = job.spent(history.chain.deployment.coordinator_fee_bps) - job.paid
     amounts = {
         "budget": job.budget,
         "paid to workers": to_workers,

@@ -71,7 +71,7 @@ def compute_claims(
     config: TrainingConfig,
     lies: Sequence[Lie] = (),
 ) -> list[StepClaim]:
-    """Run one step forward and backward through a pipeline, and return what each stage would sign."""
+    """Run one step forward and backward through a pipeline, and return each stage's claim."""
 
     def publish(model: Stage, kind: str, tensor: Tensor) -> Tensor:
         for lie in lies:

@@ -28,7 +28,7 @@ _PROGRAMS: Final = (
 
 
 def load() -> None:
-    """In the server, import what the children need."""
+    """Import the children's modules in the fork server."""
     speed_up_imports()
     load_model_libraries()
     for name in _PROGRAMS:

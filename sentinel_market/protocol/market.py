@@ -247,6 +247,11 @@ class Job:
         """The leases that hold a slot now."""
         return {slot.newest.id: slot.newest for slot in self.slots if slot.newest is not None and not slot.vacant}
 
+    def spent(self, fee_bps: int) -> int:
+        """Return the job's cost so far, in base units: the pay, the start fees, and the coordinator's fees."""
+        storage_fee = self.terms.storage_fee if self.is_accepted else 0
+        return self.paid + coordinator_fee(self.paid, fee_bps) + storage_fee
+
     def has_lease(self, lease: LeaseId) -> bool:
         """Return whether this lease exists, now or in the past."""
         newest = self.slots[lease.slot].newest if lease.slot < len(self.slots) else None

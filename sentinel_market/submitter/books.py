@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from sentinel_market.protocol.market import Job, Terms, coordinator_fee
+from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.utils.text import format_duration
-
-
-def spent(job: Job, fee_bps: int) -> int:
-    """Return a job's cost so far: the pay, the start fees, and the coordinator's fees."""
-    storage_fee = job.terms.storage_fee if job.is_accepted else 0
-    return job.paid + coordinator_fee(job.paid, fee_bps) + storage_fee
 
 
 def acceptance_fees(terms: Terms) -> int:

@@ -31,7 +31,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
-from sentinel_market.submitter.books import describe_refund, spent
+from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.progress import (
@@ -413,7 +413,7 @@ class Client:
         Args:
             number: The number of the job.
         """
-        return spent(submitter.get_job(self.chain, number), self.chain.deployment.coordinator_fee_bps)
+        return submitter.get_job(self.chain, number).spent(self.chain.deployment.coordinator_fee_bps)
 
     def result(
         self,

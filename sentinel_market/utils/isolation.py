@@ -140,7 +140,7 @@ def limit_memory() -> None:
 
 
 def load_model_libraries() -> None:
-    """Import what every child that builds a model needs, so that its forks need not."""
+    """Import the model libraries once, so that forked children inherit them."""
     for name in _MODEL_LIBRARIES:
         import_module(name)
     # peft would build this table of transformers with the first adapter.
@@ -245,7 +245,7 @@ def _send(connection: socket.socket, value: object) -> None:
 
 
 def _receive(connection: socket.socket) -> Any:
-    """Receive a value from `_send`. Both ends are our own code, which is why pickle is safe here. Raises EOFError."""
+    """Receive a value from `_send`. Pickle is safe here, because both ends are our own code. Raises EOFError."""
     num_parts = int.from_bytes(_read(connection, 8))
     data, *buffers = (_read(connection, int.from_bytes(_read(connection, 8))) for _ in range(num_parts))
     return pickle.loads(data, buffers=buffers)

@@ -29,7 +29,7 @@ _MAX_RESTART_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """What a child runs.
+    """The entry point and environment of a supervised process.
 
     Attributes:
         command: An executable with its arguments. With a preload module, it is the words after `python -m`.

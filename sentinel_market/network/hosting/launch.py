@@ -298,7 +298,7 @@ def _require_replaceable(settings: Settings) -> None:
 
 
 def _replace_symlink(link: Path, target: Path) -> None:
-    partial = link.with_name(f".{link.name}.link")
-    partial.unlink(missing_ok=True)
-    partial.symlink_to(target)
-    partial.replace(link)
+    temporary = link.with_name(f".{link.name}.link")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(target)
+    temporary.replace(link)

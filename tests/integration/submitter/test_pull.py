@@ -32,7 +32,7 @@ from tests.unit.train.output.test_folder import forge_record
 from verifier.replica import ReplicaTracker, StepStatus
 from worker.trainer import StageTrainer
 
-pytestmark = pytest.mark.chain
+pytestmark = [pytest.mark.chain, pytest.mark.live]
 
 
 class QuietCheat(StageTrainer):

@@ -22,7 +22,7 @@ from sentinel_market.coordinator.page.views.rounds import (
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Job, RoundRecord, coordinator_fee
+from sentinel_market.protocol.market import Job, RoundRecord
 from sentinel_market.protocol.messages import MICRONATS, VoteMessage
 from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.protocol.status import SeenStatus
@@ -185,7 +185,7 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: str, *, fee_bps: int) ->
         steps=job.terms.steps,
         recorded_steps=job.recorded_steps,
         budget=show_amount(job.budget),
-        spent=show_amount(_compute_spent(job, fee_bps)),
+        spent=show_amount(job.spent(fee_bps)),
     )
 
 
@@ -209,7 +209,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         ended_at=job.ends_at if job.has_ended else None,
         seconds_to_deadline=max(0, job.closes_at - job.time),
         seconds_left=seconds_left,
-        money_left=show_amount(job.budget - _compute_spent(job, fee_bps)),
+        money_left=show_amount(job.budget - job.spent(fee_bps)),
         is_refunded=job.refunded,
         settings=[] if spec is None else _list_training_settings(spec),
         terms=_list_terms(job),
@@ -235,10 +235,6 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
             for accusation in progress.accusations
         ],
     )
-
-
-def _compute_spent(job: Job, fee_bps: int) -> int:
-    return job.paid + coordinator_fee(job.paid, fee_bps) + (job.terms.storage_fee if job.is_accepted else 0)
 
 
 def _get_state(job: Job, wait: str) -> str:

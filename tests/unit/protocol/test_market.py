@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from sentinel_market.submitter.books import spent
 from tests.unit.protocol.support import make_job, make_spec
 
 
@@ -13,5 +12,5 @@ def test_a_job_costs_its_pay_the_coordinators_share_and_once_accepted_its_storag
     posted = replace(posted, terms=replace(posted.terms, storage_fee=7))
     running = replace(posted, accepted_at=5, rounds=3, paid=1000)
 
-    assert spent(posted, fee_bps=250) == 0
-    assert spent(running, fee_bps=250) == 1000 + 25 + 7
+    assert posted.spent(fee_bps=250) == 0
+    assert running.spent(fee_bps=250) == 1000 + 25 + 7
