@@ -26,7 +26,7 @@ from sentinel_market.protocol.market import coordinator_fee
 from sentinel_market.utils.amounts import parse_amount
 from tests.support.command_line import CommandLine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(900)]
 ROUND_STEPS = 4
 
 

@@ -115,6 +115,7 @@ def parse_command(line: str) -> None:
     command.make_context(command.name, arguments)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("page", list_pages())
 def test_the_commands_of_a_page_run(page: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     steps = list(read_steps((ROOT / page).read_text(encoding="utf-8")))

@@ -15,7 +15,7 @@ from sentinel_market.train.planning.tiny_model import tiny_model
 from tests.support.command_line import BackgroundCommand
 from tests.support.simulated_cuda import Gpu, gpu_environment
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(1800)]
 
 STEPS = 3
 

@@ -124,6 +124,7 @@ def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
     assert len(answers) == 1
 
 
+@pytest.mark.live
 def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with LabNetwork(tmp_path / "network") as network:
         settings, account = network.submitter_settings, network.identities["submitter"].account
@@ -156,8 +157,8 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         assert second["held_out"][0]["loss"] == pytest.approx(first["held_out"][-1]["loss"], abs=1e-4)
 
 
+@pytest.mark.hub
 def test_a_public_model_learns() -> None:
-    """This test needs the model hub, or the hub's cache, and fails without."""
     data = DATA / "train.jsonl"
     arguments = (MODEL, str(data), "--steps", "6", "--yes", "--json")
     result = json.loads(sentinel("tune", *arguments))

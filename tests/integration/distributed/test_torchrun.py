@@ -28,7 +28,7 @@ from tests.e2e.test_killed import assert_exact
 from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(900)]
 
 NAME = "ranks"
 

@@ -1,4 +1,4 @@
-"""The accounting of a job's budget."""
+"""A job's cost, as the chain charges it."""
 
 from __future__ import annotations
 
