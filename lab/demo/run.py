@@ -88,8 +88,9 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         names = get_party_names(network)
         if figure := read_figure(history, names):
             write_atomically(figure_file or folder / "figure.svg", draw_figure(figure))
-        for slash in find_slashes(history).values():
-            pull_evidence(client.chain, client.coordinator, slash.report, folder / "evidence" / names[slash.worker])
+        with network.connect_as_owner() as coordinator:
+            for slash in find_slashes(history).values():
+                pull_evidence(client.chain, coordinator, slash.report, folder / "evidence" / names[slash.worker])
 
         comparisons = evaluate_result(
             model_folder, quote.samples, replace(options, metrics=["exact"], metric_examples=_NUM_REQUESTS)

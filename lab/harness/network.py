@@ -25,6 +25,7 @@ from sentinel_market.network.hosting.options import TEST_TOKEN
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.network.transport.health import coordinator_answers
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.amounts import TEST_CURRENCY
@@ -106,6 +107,10 @@ class LabNetwork:
         """Return the settings of a party. It reaches the chain directly, like a member that has its own node."""
         home = self.directory / "homes" / name
         return Settings(home=home, network_file=self.folder.coordinator_file, password=self._operator.password)
+
+    def connect_as_owner(self) -> CoordinatorClient:
+        """Return a client that signs as the network's owner, who may read the evidence of a report."""
+        return connect_coordinator(self.reader, self.folder.keystore.open_cold(OPERATOR, PASSWORD))
 
     def get_environment(self, name: str) -> dict[str, str]:
         """Return the variables that give a command the settings of a party."""

@@ -72,13 +72,13 @@ def show(context: CommandContext, name: str, number: int, case_id: str) -> None:
     context.print_result(case_to_json(job, entry), text)
 
 
-@subcommand(case, "pull", example="sentinel case pull alice 1 $CASE evidence/")
+@subcommand(case, "pull", example="sentinel case pull owner 1 $CASE evidence/")
 @click.argument("name")
 @click.argument("number", metavar="JOB", type=int)
 @click.argument("case_id", metavar="CASE")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 def pull(context: CommandContext, name: str, number: int, case_id: str, folder: Path) -> None:
-    """Download the evidence of a case into a new folder. NAME must be the job's submitter or an admitted verifier."""
+    """Download the evidence of a case into a new folder. NAME must be the network's owner or an admitted verifier."""
     from sentinel_market.node.evidence import pull_evidence
 
     if folder.exists() and any(folder.iterdir()):

@@ -303,6 +303,11 @@ def stage_topic(run: str, stage: int) -> str:
     return f"{run}.{stage}"
 
 
+def topic_stage(topic: str) -> int:
+    """Return the stage of a `stage_topic`."""
+    return int(topic.rpartition(".")[2])
+
+
 def find_topic(message: Message, num_stages: int) -> str:
     """Return the topic by which a reader of the feed can select a message."""
     if isinstance(message, StepMessage):

@@ -82,7 +82,6 @@ class JobHistory:
         cases: The reports against the job's workers, with their rulings and slashes.
         losses: The training loss that the workers state, by the step's position in the learning rate schedule. The
             newest steps may not be recorded yet.
-        newest_update: The last message that has added a loss.
     """
 
     def __init__(
@@ -99,7 +98,6 @@ class JobHistory:
         self.rounds: list[RecordedRound] = []
         self.leases: dict[LeaseId, Lease] = {}
         self.losses: dict[int, float] = {}
-        self.newest_update: UpdateMessage | None = None
         self.cases: list[Case] = []
         self._slashes: list[Slash] = []
         self._reports: dict[tuple[str, LeaseId], Signed[Message]] = {}  # by (reporter, accused)
@@ -374,7 +372,6 @@ class JobHistory:
         step = (update.run, update.cursor)
         if self._find_loss_reporter(*step) == update.worker and step not in self._step_losses:
             self._step_losses[step] = update.loss / MICRONATS
-            self.newest_update = update
 
     def _find_loss_reporter(self, run: str, cursor: int) -> LeaseId | None:
         """Return the worker that states a step's loss: that of the last pipeline stage.

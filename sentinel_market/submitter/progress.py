@@ -11,6 +11,7 @@ from typing import Final
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import describe_wait, verifier_silence, verifier_statuses
 from sentinel_market.submitter.history import JobHistory
@@ -119,7 +120,7 @@ def _describe_wait(history: JobHistory, statuses: Sequence[SeenStatus]) -> str |
 
 
 class SampleReader:
-    """Downloads the completions of a few steps of a job on a network. They may not have been verified yet.
+    """Downloads the completions of a few steps of a job on a network. Only paid steps can be read.
 
     Args:
         read_data: Returns the job's data by its digest, or None if this machine lacks it. Then there are no samples.
@@ -132,13 +133,18 @@ class SampleReader:
 
     def read(self, history: JobHistory) -> SampledGroup | None:
         """Return the newest sample of a refreshed history."""
-        spec, update, step = history.spec, history.newest_update, history.steps_seen
-        if spec.training.sampling is None or update is None or not is_sample_due(spec, step, self._tried_step):
+        spec = history.spec
+        record = next((record for record in reversed(history.records) if record.work), None)
+        if spec.training.sampling is None or record is None:
+            return self._sample
+        if not is_sample_due(spec, step := sum(record.cursors), self._tried_step):
             return self._sample
         self._tried_step = step
-        if update.replica >= spec.parallelism.replicas:
-            return self._sample
         with suppress(RecoverableError, MalformedError):  # A sample is not worth an interruption.
+            signed = history.coordinator.get_message(history.job.id, record.work[0].newest_update)
+            update = None if signed is None else signed.message
+            if not isinstance(update, UpdateMessage) or update.replica >= spec.parallelism.replicas:
+                return self._sample
             if (data := self._read_data(spec.data.digest)) and (completions := download_completions(history, update)):
                 prompts = train_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
                 assert prompts is not None

@@ -1,6 +1,7 @@
 """The HTTP routes of jobs. `network/transport/client.py` is their client.
 
 Anybody may read the job file. `services/authorization.py` decides who may use the feed, the blobs and the statuses.
+`services/delivery.py` decides which blobs a party may download.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from sentinel_market.coordinator.api.dependencies import (
 from sentinel_market.coordinator.api.openapi import BINARY, BINARY_BODY, BODY_ERRORS, TEXT, errors, json_body
 from sentinel_market.coordinator.services.authorization import ALL_ROLES, MEMBERS, MEMBERS_AND_JUDGES
 from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.coordinator.services.retention import evict_former_worker
 from sentinel_market.coordinator.storage.limits import Role, RoleLimitError, max_message_bytes
@@ -75,7 +77,7 @@ async def _admit_party(request: Request, account: str) -> None:
 
 _Member = Annotated[JobAccess, Depends(_RequireRole(MEMBERS))]
 _MemberOrJudge = Annotated[JobAccess, Depends(_RequireRole(MEMBERS_AND_JUDGES))]
-_FeedReader = Annotated[JobAccess, Depends(_RequireRole(ALL_ROLES))]
+_AnyParty = Annotated[JobAccess, Depends(_RequireRole(ALL_ROLES))]
 _JobOfStatusReader = Annotated[Job, Depends(_require_status_reader)]
 _BlobDigest = Annotated[Digest, Path(description="The BLAKE3 digest of the blob.")]
 
@@ -83,7 +85,7 @@ _BlobDigest = Annotated[Digest, Path(description="The BLAKE3 digest of the blob.
 @router.get("/jobs/{job}/feed", responses=_PARTY_ERRORS)
 async def read_feed(
     *,
-    access: _FeedReader,
+    access: _AnyParty,
     coordinator: CoordinatorDep,
     after: Annotated[int, Query(ge=0, lt=2**53, description="The position of the last message that was read.")] = 0,
     wait: WaitSeconds = 0,
@@ -136,13 +138,14 @@ async def get_blob_size(*, access: _MemberOrJudge, coordinator: CoordinatorDep, 
 )
 async def get_blob(
     *,
-    access: _MemberOrJudge,
+    access: _AnyParty,
     coordinator: CoordinatorDep,
     digest: _BlobDigest,
     signed: Annotated[bool, Query(description="Whether a large blob may be a redirect to S3.")] = False,
 ) -> Response:
-    """Download a blob."""
+    """Download a blob. Until a record has paid for it, only its author and the job's verifiers may read it."""
     size = await _require_blob_size(coordinator, access, digest)
+    await require_readable(coordinator, access, digest)
     if signed and (url := await coordinator.blobs.sign_download(access, digest, size=size)):
         return PlainTextResponse(url, 307, {"Location": url})
     return BlobResponse(coordinator, access, digest, size=size)

@@ -95,9 +95,17 @@ class BlobRepository:
             for uploader, size in freed.items():
                 charge_party(connection, job_id, uploader, usage=Usage(-size, messages=0))
 
-    def list_digests(self, job_id: str, *, stored_before: int) -> list[str]:
-        """Return the digests of a job's blobs that were uploaded before a time of the chain."""
-        query = select(BLOBS.c.digest).where(BLOBS.c.job == job_id, BLOBS.c.stored_at < stored_before)
+    def get_uploader(self, job_id: str, digest: str) -> str | None:
+        """Return the address of the party that is charged for a blob, or None if the job lacks it."""
+        with self._engine.begin() as connection:
+            row = connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first()
+        return None if row is None else str(row.party)
+
+    def list_digests(self, job_id: str, *, stored_before: int | None = None) -> list[str]:
+        """Return the digests of a job's blobs, or of those that were uploaded before a time of the chain."""
+        query = select(BLOBS.c.digest).where(BLOBS.c.job == job_id)
+        if stored_before is not None:
+            query = query.where(BLOBS.c.stored_at < stored_before)
         with self._engine.begin() as connection:
             return list(connection.scalars(query))
 

@@ -55,6 +55,12 @@ _SELECT_PAGE: Final = (
 _SELECT_TOPIC_PAGE: Final = _SELECT_PAGE.where(MESSAGES.c.topic == bindparam("topic"))
 _INSERT: Final = insert(MESSAGES)
 _SELECT_BLOB_USE: Final = select(MESSAGES.c.position).where(_IS_IN_JOB, MESSAGES.c.blob == bindparam("blob")).limit(1)
+_SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
+    # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
+    _IS_IN_JOB,
+    MESSAGES.c.blob == bindparam("blob"),
+    MESSAGES.c.kind + "" == "tensor",
+)
 _HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
 
 
@@ -121,13 +127,27 @@ class MessageRepository:
         with self._engine.begin() as connection:
             return list(connection.scalars(select(MESSAGES.c.job).where(_HAS_EXPIRING_BLOB).distinct()))
 
-    def list_indexes(self, job_id: str) -> set[str]:
-        """Return the digests of the checkpoint manifests and the evidence indexes that verifiers have named."""
+    def list_indexes(self, job_id: str, kinds: Sequence[str] = ("vote", "finding", "report")) -> set[str]:
+        """Return the digests of the checkpoint manifests and the evidence indexes that these kinds of messages name."""
         query = select(MESSAGES.c.blob).where(
-            MESSAGES.c.job == job_id, MESSAGES.c.kind.in_(("vote", "finding", "report")), MESSAGES.c.blob.is_not(None)
+            MESSAGES.c.job == job_id, MESSAGES.c.kind.in_(kinds), MESSAGES.c.blob.is_not(None)
         )
         with self._engine.begin() as connection:
             return set(connection.scalars(query))
+
+    def list_updates(self, job_id: str) -> dict[str, UpdateMessage]:
+        """Return the updates whose blobs are not released yet, by the digests of their messages."""
+        query = select(MESSAGES.c.digest, MESSAGES.c.text).where(
+            MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.blob.is_not(None)
+        )
+        with self._engine.begin() as connection:
+            rows = connection.execute(query).all()
+        return {digest: UpdateMessage.model_validate_json(text) for digest, text in rows}
+
+    def list_tensor_topics(self, job_id: str, digest: str) -> list[str]:
+        """Return the topics of the tensor messages that name a blob."""
+        with self._engine.begin() as connection:
+            return list(connection.scalars(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest}))
 
     def release_tensors(self, job_id: str, cursors: Sequence[int]) -> list[str]:
         """Detach the blobs from the tensor messages of recorded steps. The messages stay in the feed.

@@ -125,16 +125,20 @@ class Authorizer:
                 return
         raise HTTPException(403, f"the key {token.signer} acts neither for an admitted verifier nor for the owner")
 
-    async def list_worker_keys(self, job: Job) -> set[str]:
-        """Return the keys of the workers that hold a slot, or have left it but are still in the round's roster."""
+    async def list_workers(self, job: Job) -> list[Lease]:
+        """Return the leases that hold a slot, or have left it but are still in the round's roster."""
         holders = job.holders
-        keys = {holder.key for holder in holders.values()}
+        leases = list(holders.values())
         record = None if job.has_ended else await self._chain.get_newest_record(job)
         for member in () if record is None else record.roster:
             lease = None if member in holders else await self._get_lease(job, member)
             if lease is not None and not lease.dropped and not lease.slashed:
-                keys.add(lease.key)
-        return keys
+                leases.append(lease)
+        return leases
+
+    async def list_worker_keys(self, job: Job) -> set[str]:
+        """Return the signing keys of `list_workers`."""
+        return {lease.key for lease in await self.list_workers(job)}
 
     async def _require(
         self, job: Job, check: Callable[[Job, float | None], Awaitable[T | None]], refusal: str

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -32,13 +33,30 @@ from sentinel_market.network.transport.client import parse_job_file
 from sentinel_market.protocol.costs.fees import storage_fee
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, KEEP_STEPS_SECONDS, plan_storage
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import SpecError
 
 _LOOKUP_INTERVAL_SECONDS: Final = 0.2
 _MAX_WAITING_LOOKUPS: Final = 10
+
+
+@dataclass(kw_only=True)
+class PaidBlobs:
+    """The cache of `services/delivery.py` for one job.
+
+    Attributes:
+        digests: The job's inputs, and the stored updates and checkpoints that `records` have paid for.
+        newest_record: The digest of the last of `records`.
+        listed_at: The monotonic time at which the last refresh began.
+    """
+
+    digests: set[str] = field(default_factory=set)
+    records: list[RoundRecord] = field(default_factory=list)
+    newest_record: str = ""
+    listed_at: float = -math.inf
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 @dataclass(kw_only=True)
@@ -62,6 +80,7 @@ class JobState:
     statuses: dict[str, StoredStatus] = field(default_factory=dict)
     has_statuses: bool = False
     statuses_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    paid: PaidBlobs = field(default_factory=PaidBlobs)
 
     def set_file(self, file: bytes, terms: Terms) -> None:
         """Remember the job's file."""

@@ -152,8 +152,8 @@ def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> N
 
     needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job.id)}
     released = messages.release_checkpoints(job.id, sum(record.cursors), kept=needed)
-    kept = _list_inputs(coordinator, job) | _expand_indexes(coordinator, job.id, needed | messages.list_indexes(job.id))
-    obsolete = _expand_indexes(coordinator, job.id, released) - kept
+    kept = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, needed | messages.list_indexes(job.id))
+    obsolete = expand_indexes(coordinator, job.id, released) - kept
     _delete_blobs(coordinator, job.id, _select_blobs(coordinator, job.id, obsolete, is_part_of_checkpoint))
 
 
@@ -235,12 +235,12 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
 def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str) -> None:
     """Delete all blobs of a job but its last checkpoint, its best ones, and recent inputs."""
     digests = set(coordinator.database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
-    kept = _expand_indexes(coordinator, job.id, {last_checkpoint, *_list_best_checkpoints(coordinator, job.id)})
+    kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_best_checkpoints(coordinator, job.id)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
         kept.update(_select_blobs(coordinator, job.id, digests, lambda p: is_update(p) or is_part_of_checkpoint(p)))
     if job.time < job.ends_at + KEEP_DATA_SECONDS:
-        kept |= _list_inputs(coordinator, job)
+        kept |= list_inputs(coordinator, job)
     _delete_blobs(coordinator, job.id, list(digests - kept))
 
 
@@ -263,21 +263,21 @@ def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collect
     if not former:
         return
     indexes = coordinator.database.messages.list_indexes(job.id)
-    kept = _list_inputs(coordinator, job) | _expand_indexes(coordinator, job.id, indexes)
+    kept = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, indexes)
     evictable = [{digest: size for digest, size in sizes.items() if digest not in kept} for sizes in former]
     largest = max(evictable, key=lambda sizes: sum(sizes.values()))
     _delete_blobs(coordinator, job.id, list(largest))
 
 
-def _list_inputs(coordinator: Coordinator, job: Job) -> set[str]:
+def list_inputs(coordinator: Coordinator, job: Job) -> set[str]:
     """Return the digests of a job's data and of its starting checkpoint."""
     spec = parse_stored_job_file(coordinator.database.jobs.get_file(job.id), job.terms)
     if spec is None:
         return set()
-    return {spec.data.digest} | _expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
+    return {spec.data.digest} | expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
 
 
-def _expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:
+def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:
     """Return the digests of checkpoint manifests or evidence indexes, with those of the blobs that they name."""
     digests = set()
     for index in indexes:

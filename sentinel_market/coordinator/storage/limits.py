@@ -32,7 +32,7 @@ class Role(enum.StrEnum):
     """The role by which a party has access to a job.
 
     A judge is any other admitted verifier, once the job has a report. A reader may only read the feed: it is a former
-    worker, or the network's owner in a job with a report.
+    worker, or the network's owner in a job with a report, who may also read the evidence.
     """
 
     SUBMITTER = "submitter"

@@ -53,11 +53,12 @@ class Audience(enum.Enum):
     JUDGES = enum.auto()
     FEED_READERS = enum.auto()
     BLOB_READERS = enum.auto()
+    SIZE_READERS = enum.auto()
     PARTIES = enum.auto()
 
 
 READER = {Audience.FEED_READERS, Audience.STATUS_READERS}
-PARTY = READER | {Audience.BLOB_READERS, Audience.PARTIES}
+PARTY = READER | {Audience.BLOB_READERS, Audience.SIZE_READERS, Audience.PARTIES}
 STAKER = {Audience.MACHINES, Audience.WORKERS, Audience.STATUS_AUTHORS, Audience.STATUS_READERS}
 VERIFIER = {Audience.MACHINES, Audience.JUDGES}
 
@@ -72,7 +73,7 @@ class RouteSpec:
 
 ROUTES = {
     ("GET", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.BLOB_READERS),
-    ("HEAD", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.BLOB_READERS),
+    ("HEAD", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.SIZE_READERS),
     ("PUT", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.PARTIES, 204),
     ("POST", "/jobs/{job}/blobs/{digest}/upload"): RouteSpec(Audience.PARTIES, 204),
     ("POST", "/jobs/{job}/uploads/{upload}"): RouteSpec(Audience.PARTIES, 404),
@@ -316,9 +317,9 @@ def test_every_route_against_every_role(parties: Parties, prepared: PreparedJob)
         ),
         "submitter": (token(parties.submitter.key, parties.submitter.account), PARTY),
     }
-    after_a_report = {
-        "other verifier": (judges_token, VERIFIER | READER | {Audience.BLOB_READERS}),
-        "owner": (owners_token, READER | {Audience.JUDGES}),
+    after_a_report = {  # It names the data as its evidence. `test_delivery.py` has the other kinds of blobs.
+        "other verifier": (judges_token, VERIFIER | READER | {Audience.BLOB_READERS, Audience.SIZE_READERS}),
+        "owner": (owners_token, READER | {Audience.JUDGES, Audience.BLOB_READERS}),
         "stranger with stake": roles["stranger with stake"],
     }
 

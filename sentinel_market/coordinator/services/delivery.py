@@ -1,0 +1,112 @@
+"""Decide who may download a blob: payment comes before delivery.
+
+The job's verifiers read everything, and each party reads its own uploads. Besides that,
+
+- the submitter and the workers read the job's inputs, and the updates and checkpoints that a record has paid for;
+- a worker reads the activations and gradients that its neighbours have sent to its pipeline stage;
+- admitted verifiers and the network's owner read the evidence of a report.
+
+All else is refused. The feed shows the digests of unpaid blobs, and a worker can name any digest in a message of its
+own. So a blob counts as paid only if a chain of digests leads to it from a record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from fastapi import HTTPException
+
+from sentinel_market.coordinator.services.chain_cache import FRESH
+from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.coordinator.services.jobs import JobAccess, PaidBlobs
+from sentinel_market.coordinator.services.retention import expand_indexes, is_microbatch, list_inputs
+from sentinel_market.coordinator.storage.limits import Role
+from sentinel_market.protocol.market import Job, Work
+from sentinel_market.protocol.messages import UpdateMessage, topic_stage
+
+_MICROBATCH_HEADER_BYTES: Final = 4096
+
+
+async def require_readable(coordinator: Coordinator, access: JobAccess, digest: str) -> None:
+    """Raise HTTPException (403) unless the party may download this blob now."""
+    role = access.party.role
+    if role is Role.VERIFIER:
+        return
+    with coordinator.jobs.count_request(access):
+        if role is Role.WORKER and await _is_stage_input(coordinator, access, digest):
+            return
+        if role in (Role.WORKER, Role.SUBMITTER) and await _is_own_or_paid(coordinator, access, digest):
+            return
+        if await _is_evidence(coordinator, access.job.id, digest):
+            await coordinator.authorizer.require_judge_or_owner(access.token)
+            return
+    raise HTTPException(
+        403, f"only its author and the job's verifiers may read the blob {digest[:16]} until a record has paid for it"
+    )
+
+
+async def _is_stage_input(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+    job = access.job
+    if job.terms.stages == 1:
+        return False
+    leases = await coordinator.authorizer.list_workers(job)
+    stages = {lease.id.slot % job.terms.stages for lease in leases if lease.key == access.party.address}
+
+    def check() -> bool:
+        topics = coordinator.database.messages.list_tensor_topics(job.id, digest)
+        if stages.isdisjoint(map(topic_stage, topics)):
+            return False
+        # Whoever holds two adjacent stages can send itself any digest, so the content must be a tensor too.
+        return is_microbatch(coordinator.blobs.store.read_prefix(job.id, digest, _MICROBATCH_HEADER_BYTES))
+
+    return await coordinator.blobs.run_in_thread(check)
+
+
+async def _is_own_or_paid(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+    job, paid = access.job, access.state.paid
+    if digest in paid.digests:
+        return True
+    if await asyncio.to_thread(coordinator.database.blobs.get_uploader, job.id, digest) == access.party.address:
+        return True
+    asked_at = time.monotonic()
+    async with paid.lock:
+        if paid.listed_at < asked_at:  # Requests that wait together share one refresh.
+            began_at = time.monotonic()
+            job = await coordinator.chain.get_job(job.id, FRESH) or job
+            await coordinator.blobs.run_in_thread(_refresh, coordinator, job, paid)
+            paid.listed_at = began_at
+    return digest in paid.digests
+
+
+def _refresh(coordinator: Coordinator, job: Job, paid: PaidBlobs) -> None:
+    """Read the new records, and list all paid blobs again, because lost ones may have been uploaded again."""
+    paid.records += coordinator.chain.client.market.list_records(job, after=paid.newest_record)
+    paid.newest_record = job.newest_record
+    stored = coordinator.database.blobs.list_digests(job.id)
+    checkpoints = {record.checkpoint for record in paid.records}.intersection(stored)
+    digests = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, checkpoints)
+    updates = coordinator.database.messages.list_updates(job.id)
+    for record in paid.records:
+        for work in record.work:
+            digests.update(_list_paid_updates(work, updates))
+    paid.digests = digests
+
+
+def _list_paid_updates(work: Work, updates: Mapping[str, UpdateMessage]) -> list[str]:
+    """Return the blobs of one worker's paid steps in a record, as far as `updates` has their messages."""
+    blobs: list[str] = []
+    digest = work.newest_update
+    while len(blobs) < work.steps and digest in updates:
+        blobs.append(updates[digest].blob)
+        digest = updates[digest].previous
+    return blobs
+
+
+async def _is_evidence(coordinator: Coordinator, job_id: str, digest: str) -> bool:
+    def list_evidence() -> set[str]:
+        return expand_indexes(coordinator, job_id, coordinator.database.messages.list_indexes(job_id, ["report"]))
+
+    return digest in await coordinator.blobs.run_in_thread(list_evidence)

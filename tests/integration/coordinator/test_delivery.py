@@ -1,0 +1,139 @@
+"""Payment comes before delivery: each kind of blob against each role, before and after the record that pays it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import httpx
+import pytest
+
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import EvidenceIndex, StepEvidence, open_envelope
+from tests.integration.coordinator.support import Parties, PostedJob, Server, tensor_file
+from tests.support.jobs_on_chain import send_record
+from tests.support.localnet import Party
+from tests.unit.coordinator.support import DATA, DIGEST, make_spec
+
+pytestmark = pytest.mark.chain
+
+
+class Pipeline:
+    """A job of three stages, whose roles have names."""
+
+    def __init__(self, parties: Parties, server: Server) -> None:
+        self.server = server
+        self.job: PostedJob = parties.post_job(stages=3, model=replace(make_spec().model, num_layers=3))
+        self.workers = parties.workers
+        self.leases = [self.job.claim(worker, slot) for slot, worker in enumerate(self.workers)]
+        self.job.close_round(roster=self.leases)
+        self.verifier = parties.verifiers[0]
+        self.roles = {f"stage {stage}": worker for stage, worker in enumerate(self.workers)} | {
+            "submitter": parties.submitter,
+            "verifier": self.verifier,
+            "other verifier": parties.judge,
+            "owner": parties.net.owner,
+            "stranger": parties.outsider,
+        }
+        server.client(parties.submitter).put_job_file(self.job.id, self.job.spec.to_bytes())
+
+    def upload(self, party: Party, data: bytes) -> str:
+        return self.server.client(party).put_blob(self.job.id, data)
+
+    def post_update(self, stage: int, cursor: int, previous: str = DIGEST, blob: str = "") -> tuple[str, str]:
+        """Return the digests of the message and of its blob."""
+        blob = blob or self.upload(self.workers[stage], tensor_file("codes", "scales", "completions.tokens"))
+        message = self.job.update(self.leases[stage], blob, cursor).model_copy(update={"previous": previous})
+        return open_envelope(self.server.post(self.workers[stage], message)).digest, blob
+
+    def pay(self, newest_updates: list[str], *, steps: int, checkpoint: str = DIGEST) -> None:
+        record = self.job.build_record(checkpoint=checkpoint, cursor=steps, roster=self.leases)
+        work = [replace(work, newest_update=digest) for work, digest in zip(record.work, newest_updates, strict=True)]
+        send_record(self.job.read(), replace(record, work=tuple(work)), self.job.parties.verifiers)
+
+    def list_readers(self, digest: str) -> set[str]:
+        """Return the roles that get a blob. They also ask for a presigned URL."""
+        url = f"{self.server.url}/jobs/{self.job.id}/blobs/{digest}?signed=1"
+        with httpx.Client(trust_env=False, timeout=60) as http:
+            statuses = {
+                name: http.get(url, headers=self.server.headers(party)).status_code
+                for name, party in self.roles.items()
+            }
+        assert set(statuses.values()) <= {200, 403}
+        return {name for name, status in statuses.items() if status == 200}
+
+
+MEMBERS = {"submitter", "verifier", "stage 0", "stage 1", "stage 2"}
+
+
+@pytest.fixture
+def pipeline(parties: Parties, server: Server) -> Pipeline:
+    return Pipeline(parties, server)
+
+
+def test_updates_and_checkpoints_are_delivered_by_the_record_that_pays_them(pipeline: Pipeline) -> None:
+    first, first_blob = pipeline.post_update(0, 0)
+    second, second_blob = pipeline.post_update(0, 1, first)
+    _, third_blob = pipeline.post_update(0, 2, second)
+    _, superseded_blob = pipeline.post_update(0, 1, first)
+    manifest, state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
+    next_manifest, next_state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
+    for checkpoint in (manifest, next_manifest):
+        pipeline.server.post(pipeline.verifier, pipeline.job.vote(pipeline.job.build_record(checkpoint=checkpoint)))
+
+    assert pipeline.list_readers(pipeline.upload(pipeline.roles["submitter"], DATA)) == MEMBERS
+    assert pipeline.list_readers(first_blob) == {"stage 0", "verifier"}
+    assert pipeline.list_readers(state) == {"verifier"}
+
+    pipeline.pay([second, DIGEST, DIGEST], steps=2, checkpoint=manifest)
+
+    for paid in (first_blob, second_blob, manifest, state):
+        assert pipeline.list_readers(paid) == MEMBERS
+    for unpaid in (third_blob, superseded_blob):
+        assert pipeline.list_readers(unpaid) == {"stage 0", "verifier"}
+    assert pipeline.list_readers(next_state) == {"verifier"}
+
+
+def test_a_stage_reads_only_its_own_inputs(pipeline: Pipeline) -> None:
+    sender, lease = pipeline.workers[1], pipeline.leases[1]
+    activation, gradient = (pipeline.upload(sender, tensor_file(name)) for name in ("activation", "input_gradient"))
+    pipeline.server.post(sender, pipeline.job.tensor(lease, activation))
+    pipeline.server.post(sender, pipeline.job.tensor(lease, gradient).model_copy(update={"direction": "backward"}))
+
+    assert pipeline.list_readers(activation) == {"stage 1", "stage 2", "verifier"}
+    assert pipeline.list_readers(gradient) == {"stage 1", "stage 0", "verifier"}
+
+
+def test_naming_an_unpaid_update_in_ones_own_messages_does_not_deliver_it(pipeline: Pipeline) -> None:
+    _, victims_blob = pipeline.post_update(2, 1)
+    pipeline.server.post(pipeline.workers[0], pipeline.job.tensor(pipeline.leases[0], victims_blob))
+    paid, _ = pipeline.post_update(0, 0)
+    pipeline.post_update(0, 0, blob=victims_blob)
+    pipeline.pay([paid, DIGEST, DIGEST], steps=1)
+
+    assert pipeline.list_readers(victims_blob) == {"stage 2", "verifier"}
+
+
+def test_a_report_opens_only_its_evidence_and_only_to_verifiers_and_the_owner(pipeline: Pipeline) -> None:
+    job, verifier = pipeline.job, pipeline.verifier
+    _, update = pipeline.post_update(0, 0)
+    tensors = pipeline.upload(verifier, tensor_file("weights", "tokens"))
+    step = StepEvidence(message=pipeline.server.post(verifier, job.held_out()), tensors=tensors)
+    index = pipeline.upload(verifier, EvidenceIndex(qualifying_step=step, false_step=step, result=DIGEST).to_bytes())
+    pipeline.server.post(verifier, job.report(LeaseId(0, 1), evidence=index))
+
+    for evidence in (index, tensors):
+        assert pipeline.list_readers(evidence) == {"verifier", "other verifier", "owner"}
+    assert pipeline.list_readers(update) == {"stage 0", "verifier"}
+
+
+def test_a_paid_checkpoint_that_arrives_late_is_delivered(pipeline: Pipeline) -> None:
+    manifest, state = pipeline.server.put_checkpoint(pipeline.verifier, pipeline.job)
+    client = pipeline.server.client(pipeline.verifier)
+    blobs = [client.get_blob(pipeline.job.id, digest, max_bytes=4096) for digest in (state, manifest)]
+    pipeline.pay([DIGEST] * 3, steps=1, checkpoint=manifest)
+    pipeline.server.lose_storage()
+
+    pipeline.upload(pipeline.verifier, blobs[0])
+    assert pipeline.list_readers(state) == {"verifier"}
+    pipeline.upload(pipeline.verifier, blobs[1])
+    assert pipeline.list_readers(state) == MEMBERS
