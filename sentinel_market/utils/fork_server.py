@@ -133,7 +133,9 @@ def _serve(requests: Connection) -> None:
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    for inherited in (requests, wakeup, alarm, status, *children.values()):
+    wakeup.close()
+    alarm.close()
+    for inherited in (requests, status, *children.values()):
         inherited.close()
     connection.set_inheritable(False)
     function(connection)
