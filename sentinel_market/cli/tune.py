@@ -75,7 +75,13 @@ def continue_job(context: CommandContext, *, job: str, best: bool, **flags: Any)
     run, _, changes = _parse(context, flags)
     if best and job.isdecimal():
         raise ConfigError(f"--best needs a result folder; write one with `sentinel job pull {job} FOLDER`")
-    from sentinel_market.cli import posting, tuning
+    from sentinel_market.cli import tuning
+    from sentinel_market.train.tune import read_checkpoint
+
+    if run.local and not job.isdecimal():
+        tuning.continue_run(context, read_checkpoint(job, context.settings, best=best), changes, run=run)
+        return
+    from sentinel_market.cli import posting
 
     earlier = posting.find_checkpoint(context, job, key=run.key, best=best)
     if run.local:

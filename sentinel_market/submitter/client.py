@@ -67,6 +67,7 @@ from sentinel_market.utils.errors import (
     RecoverableError,
     UserError,
 )
+from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.settings import PasswordSource, Settings, load_settings
 from sentinel_market.utils.text import short_address
 
@@ -207,7 +208,8 @@ class Client:
         Raises:
             ConfigError: The folder is damaged, or the job's data is missing or has changed.
         """
-        earlier, receipt = read_earlier_run(Path(folder), self._store, best=best), read_receipt(Path(folder))
+        folder = expand_path(folder)
+        earlier, receipt = read_earlier_run(folder, self._store, best=best), read_receipt(folder)
         if receipt is None:
             return EarlierJob(**vars(earlier))
         if receipt.spec.train_spec != earlier.spec:
@@ -452,7 +454,7 @@ class Client:
         source = replace(source, model=model, chat=chat or bool(chat_template) or source.chat)
         return pull_result(
             history,
-            Path(folder),
+            expand_path(folder),
             source=source,
             merge=merge,
             with_updates=with_updates,

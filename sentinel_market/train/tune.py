@@ -29,6 +29,7 @@ from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.errors import ConfigError, DivergedError, InsufficientMemoryError, SentinelError
+from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.settings import Settings, load_settings
 from sentinel_market.utils.text import escape_controls
 
@@ -75,7 +76,7 @@ def resume_locally(
     """Plan, train and evaluate the continuation of a result. See `sentinel_market.resume`."""
     settings = load_settings()
     require_outputs(out, report_to)
-    earlier = read_earlier_run(Path(folder), RunStore(settings.data_dir), best=best)
+    earlier = read_checkpoint(folder, settings, best=best)
     return _run_plan(plan_continuation(earlier, changes, settings), settings, out=out, merge=merge, report_to=report_to)
 
 
@@ -83,7 +84,7 @@ def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
     """Check the output folder and the trackers before anything is downloaded. Raises ConfigError."""
     require_trackers(report_to)
     if out is not None:
-        require_empty_folder(Path(out))
+        require_empty_folder(expand_path(out))
 
 
 def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Settings) -> LocalPlan:
@@ -97,6 +98,11 @@ def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Set
     return plan_or_resume(run, settings.runs_dir)
 
 
+def read_checkpoint(folder: str | Path, settings: Settings, *, best: bool) -> EarlierRun:
+    """Read the last or the best checkpoint of a result folder. Raises ConfigError."""
+    return read_earlier_run(expand_path(folder), RunStore(settings.data_dir), best=best)
+
+
 def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings) -> LocalPlan:
     """Plan a run that continues from a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
@@ -107,7 +113,7 @@ def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings:
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
     """Return the folder of the result, by default the run's name. Raises ConfigError unless it can be written."""
-    folder = find_unused_folder(Path(plan.spec.name)) if out is None else Path(out)
+    folder = find_unused_folder(Path(plan.spec.name)) if out is None else expand_path(out)
     require_empty_folder(folder)
     return folder
 

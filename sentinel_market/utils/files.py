@@ -94,3 +94,8 @@ def find_lock_holder(path: Path) -> int | None:
             text = file.read(32).strip()
             return int(text) if text.isdigit() else None
     return None
+
+
+def expand_path(path: str | Path) -> Path:
+    """Return a user's path with `~` replaced, as a shell would."""
+    return Path(os.path.expanduser(path))  # noqa: PTH111 (`Path.expanduser` raises for an unknown user)

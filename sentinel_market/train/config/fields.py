@@ -116,6 +116,8 @@ class Option:
 
     def validate(self, value: Any) -> Any:
         """Return a value in its normal form. Raises ConfigError with the name, the value and the allowed range."""
+        if isinstance(value, Path) and self.schema.get("type") == "string":
+            value = str(value)
         try:
             return self.validator.validate_python(value)
         except ValidationError:

@@ -32,6 +32,8 @@ class _Tracker:
 
 def require_trackers(names: Collection[str]) -> None:
     """Raise ConfigError if a tracker is unknown, or its package is missing."""
+    if isinstance(names, str):
+        raise ConfigError(f"report_to is {names!r:.60}; it must be a list, such as ['tensorboard']")
     for name in names:
         if name not in ("tensorboard", "wandb"):
             raise ConfigError(f"report_to has {name!r:.60}; it must be tensorboard or wandb")

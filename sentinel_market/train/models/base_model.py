@@ -10,7 +10,6 @@ calls `require_base_model` for its stages.
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -48,7 +47,7 @@ from sentinel_market.train.models.quantized_files import (
 )
 from sentinel_market.train.models.tensor_names import published_shapes, with_tensor_names
 from sentinel_market.utils.errors import ConfigError, DownloadError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import expand_path, write_atomically
 
 _MAX_BYTES_PER_PARAMETER: Final = 8
 _FLOAT_TYPES: Final = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
@@ -65,7 +64,7 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         ConfigError: The model cannot be read as `from_pretrained` reads it.
         HubUnreachableError: The hub does not answer, and the model is not in its cache.
     """
-    folder = Path(os.path.expanduser(model.name))  # noqa: PTH111 (`Path.expanduser` raises for an unknown user)
+    folder = expand_path(model.name)
     if not folder.is_dir():
         folder = hub.download_small_files(model)
         model = with_config(replace(model, revision=folder.name), folder)  # A snapshot is named after its commit.

@@ -7,10 +7,8 @@ and shapes that the run trains, and become the run's first checkpoint.
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Annotated, Any, Final
 
 import torch
@@ -39,6 +37,7 @@ from sentinel_market.train.output.weights import (
     trained_tensors,
 )
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import escape_controls
 
 # These settings of `peft` change nothing that a saved adapter computes, or only which tensors it has.
@@ -98,7 +97,7 @@ def read_adapter(name: str) -> Adapter:
         ConfigError: It is missing, damaged, or no plain LoRA.
         HubUnreachableError: The Hub does not answer.
     """
-    folder = Path(os.path.expanduser(name))  # noqa: PTH111 (`Path.expanduser` raises for an unknown user)
+    folder = expand_path(name)
     if folder.is_dir():
         name = str(folder.resolve())
     elif folder.is_file():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import signal
+import sys
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
@@ -71,6 +72,31 @@ def test_one_call_trains_and_another_continues(capsys: pytest.CaptureFixture[str
     assert "step 3/3" in capsys.readouterr().out
     record = sentinel_market.resume(result.folder, steps=1).record
     assert (record.end.steps, record.spec.training.weight_decay, record.spec.model.lora_rank) == (4, 0, 4)
+
+
+def test_paths_may_be_objects_and_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    first = sentinel_market.tune("~/base", "~/rows.jsonl", out="~/first", steps=1, max_tokens=1)
+    second = sentinel_market.resume("~/first", out="~/second", steps=1)
+    assert (first.folder, second.folder) == (tmp_path / "first", tmp_path / "second")
+    with pytest.raises(ConfigError, match="already exists"):
+        sentinel_market.tune("missing", "rows.jsonl", out="~/first")
+    options = TrainOptions.from_values({"adapter": first.folder, "chat_template": Path("chat.jinja")})
+    assert (options.adapter, options.chat_template) == (str(first.folder), "chat.jinja")
+
+
+def test_a_tracker_that_is_not_in_a_list_is_named_whole() -> None:
+    with pytest.raises(ConfigError, match="report_to is 'wandb'; it must be a list"):
+        sentinel_market.tune("base", "rows.jsonl", report_to="wandb")
+
+
+def test_a_folder_is_continued_locally_without_the_market(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    train(plan(steps=2), "model")
+    monkeypatch.delattr("sentinel_market.cli.posting", raising=False)
+    monkeypatch.setitem(sys.modules, "sentinel_market.cli.posting", None)
+    assert "after step 2" in sentinel("job", "continue", "model", "--steps", "1", "--dry-run").output
 
 
 def test_a_job_that_is_paid_without_a_question_needs_a_budget() -> None:
