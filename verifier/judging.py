@@ -211,7 +211,6 @@ class Judge:
             _MAX_TURN_SHARE * self._deployment.slashable_period,
         )
         due = []
-        has_work = False
         # One slash ends all cases against a lease, so its later cases wait a turn for its first open one.
         accused: set[LeaseId] = set()
         for case in cases:
@@ -225,17 +224,17 @@ class Judge:
             )
             if turns is None:
                 progress.stopping.set()
-                has_work |= self._send_slash(case, progress)
+                self._send_slash(case, progress)
             elif progress.ruling is not None:
                 self._publish_ruling(case, progress.ruling)
             else:
-                has_work = True
                 start_at = progress.seen_at + (turns + (case.report.accused in accused)) * turn_seconds
                 if progress.replay is None and self._clock.now() >= max(start_at, progress.retry_at):
                     due.append(_DueReplay(case, job, spec, progress))
             if case.outcome == "open":
                 accused.add(case.report.accused)
-        docket.is_settled = not has_work
+        # Enough signatures settle nothing, because a signer can revoke its own by changing its hot key.
+        docket.is_settled = not cases
         return due
 
     def _is_open(self, case: Case, job: Job, docket: _Docket) -> bool:
@@ -316,13 +315,13 @@ class Judge:
         participant.coordinator.post_message(case.report.job, sign_message(participant.key, message).envelope)
         log.info("Case %s is %s: %s.", case.id[:8], ruling.outcome, message.reason)
 
-    def _send_slash(self, case: Case, progress: _Progress) -> bool:
-        """Send a slash that has enough signatures, in this signer's turn. Return whether it is still to be sent."""
+    def _send_slash(self, case: Case, progress: _Progress) -> None:
+        """Send a slash that has enough signatures, in this signer's turn."""
         participant, needed = self._participant, self._deployment.countersignatures
         upheld = [ruling for ruling in case.rulings if ruling.outcome == "upheld"][:needed]
         signers = [*(ruling.verifier for ruling in upheld), case.report.reporter]
         if len(upheld) < needed or participant.account not in signers or case.signature is None:
-            return False
+            return
         delay = votes.SEND_DELAY_SECONDS + participant.idle_seconds
         if progress.send_at is None:
             progress.send_at = self._clock.now() + signers.index(participant.account) * delay
@@ -336,7 +335,6 @@ class Judge:
                 progress.expires_at = 0  # Read the lease again, because another slash may have come first.
                 if error.name != "AlreadySlashed":
                     self._warnings.warn(error)
-        return True
 
 
 def _is_authorized(

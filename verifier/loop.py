@@ -269,9 +269,9 @@ class JobVerifier:
 
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
+        self._suspects |= self._find_accused(snapshot)
         if not current.can_compute:
             return False
-        self._suspects |= self._find_accused(snapshot)
         has_progressed = False
         for index, tracker in enumerate(current.trackers):
             if tracker.unaudited & self._suspects:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Iterator
@@ -75,6 +76,7 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
     """Lock and decrypt the hot key of the identity `name`, and connect to the chain and the coordinator.
 
     Within the block, the first Ctrl-C or SIGTERM sets `stopping`, and a second one raises KeyboardInterrupt.
+    SIGHUP sets it too, unless it is ignored, as under `nohup`.
 
     Raises:
         UserError: The key, the password or the network is wrong, or the key is not registered on the chain.
@@ -111,7 +113,16 @@ def _stop_on_signals(stopping: threading.Event) -> Iterator[None]:
             raise KeyboardInterrupt
         stopping.set()
 
+    def hang_up(*_: object) -> None:
+        stopping.set()
+        with Path(os.devnull).open("wb") as null:  # A write to the closed terminal would raise OSError.
+            for descriptor in terminals:
+                os.dup2(null.fileno(), descriptor)
+
+    terminals = [descriptor for descriptor in (1, 2) if os.isatty(descriptor)]
     previous = {number: signal.signal(number, request_stop) for number in (signal.SIGINT, signal.SIGTERM)}
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        previous[signal.SIGHUP] = signal.signal(signal.SIGHUP, hang_up)
     try:
         yield
     finally:

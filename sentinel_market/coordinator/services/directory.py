@@ -133,7 +133,7 @@ class DirectoryService:
             job for job in jobs if job.is_accepted and not job.is_closed and any(slot.vacant for slot in job.slots)
         ]
         open_jobs.sort(key=lambda job: job.number)
-        return [job.id for job in open_jobs[:MAX_OPEN_JOBS]]
+        return [job.id for job in open_jobs[-MAX_OPEN_JOBS:]]  # Old jobs that nobody takes must not hide new ones.
 
 
 def _build_open_jobs(job_ids: list[str]) -> OpenJobs:

@@ -49,6 +49,14 @@ def test_a_job_is_open_while_it_is_accepted_and_has_its_file_and_a_vacant_slot(
     assert client.get_open_jobs(after=opened.version, wait=30).jobs == ()
 
 
+def test_old_jobs_do_not_hide_new_ones(parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.coordinator.services.directory.MAX_OPEN_JOBS", 2)
+    client, jobs = server.client(parties.submitter), [parties.post_job() for _ in range(3)]
+    for job in jobs:
+        client.put_job_file(job.id, job.spec.to_bytes())
+    assert client.get_open_jobs().jobs == (jobs[1].id, jobs[2].id)
+
+
 def test_an_account_has_a_budget_that_strangers_cannot_use_up(
     parties: Parties, start_server: Callable[..., Server]
 ) -> None:

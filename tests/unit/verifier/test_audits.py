@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON, FindingMessage, TensorMessage, UpdateMessage
+from sentinel_market.protocol.messages import DIVERGED_REASON, FindingMessage, TensorMessage, UpdateMessage, VoteMessage
 from sentinel_market.train.engine.checkpoint import merge_replicas
 from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
@@ -533,3 +533,16 @@ def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_che
     job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
 
     assert (causes(job), job.reported) == ([(FIRST, 2, "rule")], [FIRST])
+
+
+def test_a_finding_counts_also_after_the_verifiers_process_has_failed_for_good(start_job: StartJob) -> None:
+    job = start_job(replicas=2, num_verifiers=2)
+    job.verifiers[1].is_active = False
+    job.train(2, replica=1)
+    job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
+    job.train()
+    assert job.messages(VoteMessage)[-1].record.cursors == (0, 2)
+
+    accuse(job, job.parties[1], SECOND)
+
+    assert job.messages(VoteMessage)[-1].record.cursors == (0, 0)

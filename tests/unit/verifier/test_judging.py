@@ -332,3 +332,17 @@ def test_a_failed_replay_is_no_ruling_and_is_tried_again_after_a_pause(
     job.clock.advance(2 * bench.participant.idle_seconds)
     bench.advance()
     assert len(job.chain.slashes) == 1
+
+
+def test_a_countersigner_cannot_end_a_case_by_changing_its_hot_key(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    liar, honest = admit(job), Bench(job)
+    post_ruling(job, liar, "upheld")
+    honest.advance()
+    assert not honest.started
+
+    job.chain.hot_keys[liar.account] = worker_address(9)
+    job.clock.advance(2 * TURN_SECONDS)
+    honest.advance()
+
+    assert [slash.countersigners for slash in job.chain.slashes] == [(honest.participant.account,)]
