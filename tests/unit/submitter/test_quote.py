@@ -141,7 +141,7 @@ def test_a_local_run_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> N
     ("options", "sentence"),
     [
         ({"budget": "0"}, "use --budget"),
-        ({"method": "lora"}, "no weights to adapt"),
+        ({"method": "lora"}, "has no weights, which LoRA"),
         ({"stages": 5}, "only 4 layers"),
         ({"seq_len": 5000}, "reads at most 1024"),
         ({"verifiers": VERIFIERS * 2}, "twice"),

@@ -16,7 +16,6 @@ from sentinel_market.cli.roles import parse_role_options
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.protocol.costs.hardware import usual_hourly_price
 from sentinel_market.protocol.job import is_slashable
-from sentinel_market.submitter import Options
 from sentinel_market.train.compute import classes
 from sentinel_market.train.compute.device import (
     BACKENDS,
@@ -26,8 +25,10 @@ from sentinel_market.train.compute.device import (
     free_device_memory,
     require_device,
 )
+from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ClassKind
 from sentinel_market.train.engine import self_test
+from sentinel_market.train.planning.local import local_device
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.isolation import run_isolated
 
@@ -118,7 +119,7 @@ def test_a_card_that_torch_cannot_use_stops_the_command(
     for attempt in (choose_device, partial(find_backend, "cuda:1"), partial(require_device, "cuda")):
         with pytest.raises(ConfigError, match=f"{named}.*--device cpu"):
             attempt()
-    assert Options(device="cpu").local_device == "cpu"
+    assert local_device(TrainOptions(device="cpu")) == "cpu"
 
 
 def test_a_driver_without_a_visible_card_is_no_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,14 +132,14 @@ def test_no_command_that_trains_or_generates_defaults_to_the_cpu(words: str) -> 
     command: Any = cli
     for word in words.split():
         command = command.get_command(click.Context(command), word)
-    (option,) = (parameter for parameter in command.params if parameter.name == "device")
+    (option,) = (parameter for parameter in command.get_params(click.Context(command)) if parameter.name == "device")
     assert option.to_info_dict()["default"] is None
 
 
 def test_a_missing_device_means_the_gpu(kind: str) -> None:
     context: Any = SimpleNamespace(keystore=None)
     role = parse_role_options(context, "verifier", device=None, private_submitters=(), min_pay=None, max_disk_gb=1)
-    assert role.device == Options().local_device == BACKENDS[kind].device_type
+    assert role.device == local_device(TrainOptions()) == BACKENDS[kind].device_type
     assert ShareOptions().device is None
 
 
