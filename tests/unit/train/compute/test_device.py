@@ -136,7 +136,8 @@ def test_no_command_that_trains_or_generates_defaults_to_the_cpu(words: str) -> 
     assert option.to_info_dict()["default"] is None
 
 
-def test_a_missing_device_means_the_gpu(kind: str) -> None:
+def test_a_missing_device_means_the_gpu(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.train.planning.local.require_device", lambda _: None)
     context: Any = SimpleNamespace(keystore=None)
     role = parse_role_options(context, "verifier", device=None, private_submitters=(), min_pay=None, max_disk_gb=1)
     assert role.device == local_device(TrainOptions()) == BACKENDS[kind].device_type
