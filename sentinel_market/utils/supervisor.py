@@ -144,8 +144,13 @@ class Supervisor:
         try:
             self._server.close(has_children=bool(self._children))
         finally:  # After a second Ctrl-C, this ends preloaded children at once.
-            for child in self._children.values():
+            for name, child in self._children.items():
                 child.lifeline.close()
+                try:
+                    self.exit_code(name)
+                except FatalError:  # The fork server has died before this child, and so could not stop it.
+                    with suppress(ProcessLookupError):
+                        os.kill(child.pid, signal.SIGTERM)
 
     @contextmanager
     def _reporting_errors(self) -> Iterator[None]:
