@@ -38,7 +38,7 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
     with coordinator.jobs.count_request(access):
         if role is Role.WORKER and await _is_stage_input(coordinator, access, digest):
             return
-        if role in (Role.WORKER, Role.SUBMITTER) and await _is_own_or_paid(coordinator, access, digest):
+        if role in (Role.WORKER, Role.SUBMITTER) and await _is_released(coordinator, access, digest):
             return
         if await _is_evidence(coordinator, access.job.id, digest):
             await coordinator.authorizer.require_judge_or_owner(access.token)
@@ -65,7 +65,8 @@ async def _is_stage_input(coordinator: Coordinator, access: JobAccess, digest: s
     return await coordinator.blobs.run_in_thread(check)
 
 
-async def _is_own_or_paid(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+    """Return whether a blob is the party's own, an input of the job, or paid. A miss in the cache refreshes it."""
     job, paid = access.job, access.state.paid
     if digest in paid.digests:
         return True
@@ -82,17 +83,20 @@ async def _is_own_or_paid(coordinator: Coordinator, access: JobAccess, digest: s
 
 
 def _refresh(coordinator: Coordinator, job: Job, paid: PaidBlobs) -> None:
-    """Read the new records, and list all paid blobs again, because lost ones may have been uploaded again."""
+    """Read the new records, and add the paid blobs. Old records count too, because their blobs may arrive late."""
     paid.records += coordinator.chain.client.market.list_records(job, after=paid.newest_record)
     paid.newest_record = job.newest_record
-    stored = coordinator.database.blobs.list_digests(job.id)
-    checkpoints = {record.checkpoint for record in paid.records}.intersection(stored)
-    digests = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, checkpoints)
-    updates = coordinator.database.messages.list_updates(job.id)
+    paid.digests |= list_inputs(coordinator, job)
+
+    checkpoints = {record.checkpoint for record in paid.records} - paid.digests
+    for checkpoint in checkpoints.intersection(coordinator.database.blobs.list_digests(job.id)):
+        if len(digests := expand_indexes(coordinator, job.id, [checkpoint])) > 1:  # Otherwise it is still arriving.
+            paid.digests |= digests
+
+    updates = coordinator.database.messages.list_updates(job.id)  # It leaves out those that retention has deleted.
     for record in paid.records:
         for work in record.work:
-            digests.update(_list_paid_updates(work, updates))
-    paid.digests = digests
+            paid.digests.update(_list_paid_updates(work, updates))
 
 
 def _list_paid_updates(work: Work, updates: Mapping[str, UpdateMessage]) -> list[str]:

@@ -47,7 +47,7 @@ class PaidBlobs:
     """The cache of `services/delivery.py` for one job.
 
     Attributes:
-        digests: The job's inputs, and the stored updates and checkpoints that `records` have paid for.
+        digests: The job's inputs, and the updates and checkpoints that `records` have paid for.
         newest_record: The digest of the last of `records`.
         listed_at: The monotonic time at which the last refresh began.
     """

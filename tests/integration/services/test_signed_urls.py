@@ -151,6 +151,6 @@ def test_blobs_go_through_the_coordinator_if_s3_is_out_of_reach(parties: Parties
 
 def test_wrong_bytes_from_s3_are_noticed(parties: Parties, server: Server) -> None:
     job, client = parties.post_job(), server.client(parties.submitter)
-    server.damage_blob(job.id, DIGEST, OTHER_BLOB)
+    server.damage_blob(job.id, client.put_blob(job.id, BLOB), OTHER_BLOB)
     with pytest.raises(CoordinatorUnavailableError, match="wrong bytes"):
         client.get_blob(job.id, DIGEST, max_bytes=len(BLOB))
