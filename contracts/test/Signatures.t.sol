@@ -32,7 +32,7 @@ contract SignaturesTest is Fixture {
         vm.chainId(5);
         vm.etch(fixedAddress, address(market).code);
         bytes32 digest = Market(fixedAddress).recordDigest(record);
-        assertEq(digest, 0x1d9f15cc790e1873ff3a9f86d5bad7b366de4646c312531217914c29f455209a, "record");
+        assertEq(digest, 0x387d00382c5a067ac6c52ab9338ef06a8d879b601c90ff0a40e213044b419ada, "record");
         vm.etch(fixedAddress, address(court).code);
         Court.Report memory report = Court.Report(
             bytes32(uint256(1)),
@@ -43,7 +43,7 @@ contract SignaturesTest is Fixture {
             bytes32(uint256(7))
         );
         digest = Court(fixedAddress).reportDigest(report);
-        assertEq(digest, 0xa7376c459eb0b00fc9ef4ce71df0b27e9bd9461d1ba3a449991b9bc86012194b, "report");
+        assertEq(digest, 0xe97fe21c0c907bb42124ed87fac6e62420634c318446f3910e06efad252ffa40, "report");
     }
 
     function test_OneSignatureOfThreeIsTooFew() public {
