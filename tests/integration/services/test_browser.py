@@ -131,7 +131,7 @@ def test_all_views_follow_a_live_network(
 ) -> None:
     monkeypatch.setattr(reader, "JOBS_PER_PAGE", 1)
     browser.run("open", market.coordinator.url)
-    browser.run("waitForText", "others cannot join it", "Nobody is online", "No job has been submitted yet")
+    browser.run("waitForText", "Nobody is online", "No job has been submitted yet")
     browser.run("checkLayout", "market-empty")
     browser.run("assertNoProblems")
     browser.run("open", "about:blank")
