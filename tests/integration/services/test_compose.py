@@ -135,7 +135,7 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
         records = market.wait_for_end(job_id)
         assert_complete(market, spec, records)
         assert not dropped_accounts(market, records)
-        assert market.blob(job_id, digest) == large_blob
+        assert uploader.get_blob(job_id, digest, max_bytes=len(large_blob)) == large_blob
         assert not uploader._signed_urls.is_paused
         assert not market.client._signed_urls.is_paused
         assert http.get(f"{url}/{seaweed.bucket}/market/{job_id}/{digest}").status_code == 403
