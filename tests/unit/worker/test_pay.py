@@ -132,6 +132,7 @@ def test_progress_is_logged_after_the_first_step_and_then_once_a_minute(
 ) -> None:
     holder = Holder(start_job())
     caplog.set_level(logging.INFO, "worker.pay_tracker")
+    caplog.clear()  # An earlier test may have turned on the verifier's log.
     for cursor in range(3):
         add_steps(holder, range(cursor, cursor + 1))
         leaves(holder, 30)
