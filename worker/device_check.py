@@ -206,7 +206,7 @@ def _compute(name: str, device: str, arithmetic: Arithmetic) -> str:
         return case.compute_digest(stages, precision)
     with vectors.temporary_store():
         if arithmetic == "portable":
-            return next(digest for found, digest in vectors.compute_digests([name], device) if found == name)
+            return next(digest for key, digest in vectors.compute_digests([name], device) if key == name)
         case = vectors.StepCase(**vectors.load_vectors()["steps"][name.removeprefix("steps/")])
         return case.compute_digest(case.build_stages(portable=False, device=device, precision=precision), precision)
 
