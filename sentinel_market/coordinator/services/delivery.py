@@ -19,10 +19,10 @@ from typing import Final
 
 from fastapi import HTTPException
 
+from sentinel_market.coordinator.services.blob_kinds import expand_indexes, is_microbatch, list_inputs
 from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess, PaidBlobs
-from sentinel_market.coordinator.services.retention import expand_indexes, is_microbatch, list_inputs
 from sentinel_market.coordinator.storage.limits import Role
 from sentinel_market.protocol.market import Job, Work
 from sentinel_market.protocol.messages import UpdateMessage, topic_stage

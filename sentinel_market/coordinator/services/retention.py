@@ -17,8 +17,6 @@ they need no leader. Only `evict_former_worker` deletes to make space.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
 import logging
 import math
 import time
@@ -26,11 +24,17 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.coordinator.services.blob_kinds import (
+    expand_indexes,
+    is_microbatch,
+    is_part_of_checkpoint,
+    is_update,
+    list_inputs,
+)
 from sentinel_market.coordinator.services.coordinator import Coordinator
-from sentinel_market.coordinator.services.jobs import parse_stored_job_file
 from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.errors import MalformedError
 
@@ -43,9 +47,6 @@ _MAX_HEADER_BYTES: Final = 1 << 19
 """The header of an update lists the losses of up to 4,096 microbatches."""
 _SWEEP_RETRY_SECONDS: Final = 300
 _ERROR_PAUSE_SECONDS: Final = 30
-_MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"})
-_GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
-_CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
 
 
 @dataclass
@@ -169,37 +170,6 @@ def _select_blobs(
     return [digest for digest in digests if is_of_kind(store.read_prefix(job_id, digest, _MAX_HEADER_BYTES))]
 
 
-def is_microbatch(prefix: bytes) -> bool:
-    """Return whether a blob's header is that of a microbatch's outputs."""
-    names = _read_tensor_names(prefix)
-    return bool(names) and names <= _MICROBATCH_TENSORS
-
-
-def is_update(prefix: bytes) -> bool:
-    """Return whether a blob's header is that of an update."""
-    names = {name for name in _read_tensor_names(prefix) if not name.startswith(("losses.", "completions."))}
-    return bool(names) and names <= _GRADIENT_TENSORS
-
-
-def is_part_of_checkpoint(prefix: bytes) -> bool:
-    """Return whether a blob is a checkpoint manifest, or has the header of a stage's state."""
-    with contextlib.suppress(MalformedError):
-        CheckpointManifest.from_bytes(prefix)
-        return True
-    return _read_tensor_names(prefix) == _CHECKPOINT_TENSORS
-
-
-def _read_tensor_names(prefix: bytes) -> set[str]:
-    """Return the names in the header of a safetensors file, or none for any other blob."""
-    # The file begins with the size of its JSON header, in 8 bytes.
-    header_size = int.from_bytes(prefix[:8], "little")
-    try:
-        tensors_by_name = json.loads(prefix[8 : 8 + header_size])
-    except (ValueError, RecursionError):
-        return set()
-    return set(tensors_by_name) - {"__metadata__"} if isinstance(tensors_by_name, dict) else set()
-
-
 async def _sweep_unaccepted_jobs(coordinator: Coordinator) -> None:
     """Release the quota for unaccepted jobs: mark the accepted ones, and delete the blobs of those that ended."""
     database = coordinator.database
@@ -267,28 +237,6 @@ def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collect
     evictable = [{digest: size for digest, size in sizes.items() if digest not in kept} for sizes in former]
     largest = max(evictable, key=lambda sizes: sum(sizes.values()))
     _delete_blobs(coordinator, job.id, list(largest))
-
-
-def list_inputs(coordinator: Coordinator, job: Job) -> set[str]:
-    """Return the digests of a job's data and of its starting checkpoint."""
-    spec = parse_stored_job_file(coordinator.database.jobs.get_file(job.id), job.terms)
-    if spec is None:
-        return set()
-    return {spec.data.digest} | expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
-
-
-def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:
-    """Return the digests of checkpoint manifests or evidence indexes, with those of the blobs that they name."""
-    digests = set()
-    for index in indexes:
-        digests.add(index)
-        data = coordinator.blobs.store.read_prefix(job_id, index, MAX_INDEX_BYTES)
-        with contextlib.suppress(MalformedError):
-            digests.update(CheckpointManifest.from_bytes(data).stages)
-        with contextlib.suppress(MalformedError):
-            evidence = EvidenceIndex.from_bytes(data)
-            digests.update((evidence.qualifying_step.tensors, evidence.false_step.tensors))
-    return digests
 
 
 def _delete_blobs(coordinator: Coordinator, job_id: str, digests: Sequence[str]) -> None:

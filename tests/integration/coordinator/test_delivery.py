@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from dataclasses import replace
 
 import httpx
 import pytest
 
+from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import EvidenceIndex, StepEvidence, open_envelope
 from tests.integration.coordinator.support import Parties, PostedJob, Server, tensor_file
@@ -124,6 +126,56 @@ def test_a_report_opens_only_its_evidence_and_only_to_verifiers_and_the_owner(pi
     for evidence in (index, tensors):
         assert pipeline.list_readers(evidence) == {"verifier", "other verifier", "owner"}
     assert pipeline.list_readers(update) == {"stage 0", "verifier"}
+
+
+def test_no_route_gives_unpaid_work_to_any_role_but_its_author_and_the_verifier(pipeline: Pipeline) -> None:
+    job, server, verifier = pipeline.job, pipeline.server, pipeline.verifier
+    message, update = pipeline.post_update(2, 0)
+    manifest, state = server.put_checkpoint(verifier, job)
+    server.post(verifier, job.vote(job.build_record(checkpoint=manifest, cursor=1, roster=pipeline.leases)))
+    tensors = pipeline.upload(verifier, tensor_file("weights", "completions.tokens"))
+    step = StepEvidence(message=server.post(verifier, job.held_out(manifest, steps=1)), tensors=tensors)
+    index = pipeline.upload(verifier, EvidenceIndex(qualifying_step=step, false_step=step, result=DIGEST).to_bytes())
+    server.post(verifier, job.finding(pipeline.leases[2], index))
+    report = job.report(pipeline.leases[2], evidence=index)
+    server.post(verifier, report)
+
+    blobs = {"update": update, "checkpoint": state, "evidence": tensors}
+    client = server.client(verifier)
+    contents = {kind: client.get_blob(job.id, digest, max_bytes=4096) or b"" for kind, digest in blobs.items()}
+    parameters = {
+        "job": job.id,
+        "number": job.read().number,
+        "address": pipeline.workers[2].account,
+        "case_id": server.domain.report_digest(report.report),
+        "filename": "none.whl",
+    }
+    paths = {
+        path.format(digest=digest, **parameters)
+        for path, operations in get_openapi_schema()["paths"].items()
+        for digest in (message, manifest, index, *blobs.values())
+        if "get" in operations
+    }
+
+    def list_received(headers: dict[str, str]) -> set[str]:
+        answers = b"".join(http.get(path, params={"signed": 1}, headers=headers).content for path in paths)
+        return {
+            kind
+            for kind, content in contents.items()
+            if any(form in answers for form in (content[-16:], content[-16:].hex().encode(), b64encode(content)))
+        }
+
+    with httpx.Client(base_url=server.url, trust_env=False, timeout=60) as http:
+        assert http.get(f"/api/cases/{parameters['case_id']}").status_code == 200
+        received = {name: list_received(server.headers(party)) for name, party in pipeline.roles.items()}
+        received["public"] = list_received({})
+
+    assert {name: kinds for name, kinds in received.items() if kinds} == {
+        "stage 2": {"update"},
+        "verifier": {"update", "checkpoint", "evidence"},
+        "other verifier": {"evidence"},
+        "owner": {"evidence"},
+    }
 
 
 def test_a_paid_checkpoint_that_arrives_late_is_delivered(pipeline: Pipeline) -> None:

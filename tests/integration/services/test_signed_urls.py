@@ -129,6 +129,17 @@ def test_a_url_neither_copies_nor_reads_the_blob_of_another_job(parties: Parties
         assert [*statuses, http.put(url).status_code, http.delete(url).status_code] == [200, 403, 403, 403, 403]
 
 
+def test_the_submitter_gets_no_url_for_an_unpaid_update(parties: Parties, server: Server) -> None:
+    job, worker = parties.post_job(), parties.workers[0]
+    lease = job.claim(worker, 0)
+    server.post(worker, job.update(lease, server.client(worker).put_blob(job.id, BLOB)))
+
+    url = f"{server.url}/jobs/{job.id}/blobs/{DIGEST}?signed=1"
+    with httpx.Client(trust_env=False, timeout=60) as http:
+        statuses = [http.get(url, headers=server.headers(party)).status_code for party in (worker, parties.submitter)]
+    assert statuses == [307, 403]
+
+
 def test_an_abandoned_upload_counts_until_it_is_deleted(
     parties: Parties, start_server: StartServer, postgres: Postgres
 ) -> None:

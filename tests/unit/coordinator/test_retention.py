@@ -5,7 +5,7 @@ from __future__ import annotations
 import safetensors.torch
 import torch
 
-from sentinel_market.coordinator.services.retention import is_microbatch, is_part_of_checkpoint, is_update
+from sentinel_market.coordinator.services.blob_kinds import is_microbatch, is_part_of_checkpoint, is_update
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
 from sentinel_market.train.engine.gradient import MicrobatchOutput

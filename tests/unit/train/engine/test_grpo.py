@@ -15,7 +15,7 @@ from torch import Tensor
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.bench.grpo_loss import compare_with_trl
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
-from sentinel_market.coordinator.services.retention import is_update
+from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.graders import MAX_REWARD, Grader
 from sentinel_market.train.config.spec import ModelSection

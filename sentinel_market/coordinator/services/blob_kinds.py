@@ -1,0 +1,75 @@
+"""Classify stored blobs by their headers, and follow the digests in manifests and indexes.
+
+A message can name any digest, so `retention.py` and `delivery.py` look at a blob before they delete or deliver it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable
+from typing import Final
+
+from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.coordinator.services.jobs import parse_stored_job_file
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.utils.errors import MalformedError
+
+_MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"})
+_GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
+_CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
+
+
+def is_microbatch(prefix: bytes) -> bool:
+    """Return whether a blob's header is that of a microbatch's outputs."""
+    names = _read_tensor_names(prefix)
+    return bool(names) and names <= _MICROBATCH_TENSORS
+
+
+def is_update(prefix: bytes) -> bool:
+    """Return whether a blob's header is that of an update."""
+    names = {name for name in _read_tensor_names(prefix) if not name.startswith(("losses.", "completions."))}
+    return bool(names) and names <= _GRADIENT_TENSORS
+
+
+def is_part_of_checkpoint(prefix: bytes) -> bool:
+    """Return whether a blob is a checkpoint manifest, or has the header of a stage's state."""
+    with contextlib.suppress(MalformedError):
+        CheckpointManifest.from_bytes(prefix)
+        return True
+    return _read_tensor_names(prefix) == _CHECKPOINT_TENSORS
+
+
+def _read_tensor_names(prefix: bytes) -> set[str]:
+    """Return the names in the header of a safetensors file, or none for any other blob."""
+    # The file begins with the size of its JSON header, in 8 bytes.
+    header_size = int.from_bytes(prefix[:8], "little")
+    try:
+        tensors_by_name = json.loads(prefix[8 : 8 + header_size])
+    except (ValueError, RecursionError):
+        return set()
+    return set(tensors_by_name) - {"__metadata__"} if isinstance(tensors_by_name, dict) else set()
+
+
+def list_inputs(coordinator: Coordinator, job: Job) -> set[str]:
+    """Return the digests of a job's data and of its starting checkpoint."""
+    spec = parse_stored_job_file(coordinator.database.jobs.get_file(job.id), job.terms)
+    if spec is None:
+        return set()
+    return {spec.data.digest} | expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
+
+
+def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:
+    """Return the digests of checkpoint manifests or evidence indexes, with those of the blobs that they name."""
+    digests = set()
+    for index in indexes:
+        digests.add(index)
+        data = coordinator.blobs.store.read_prefix(job_id, index, MAX_INDEX_BYTES)
+        with contextlib.suppress(MalformedError):
+            digests.update(CheckpointManifest.from_bytes(data).stages)
+        with contextlib.suppress(MalformedError):
+            evidence = EvidenceIndex.from_bytes(data)
+            digests.update((evidence.qualifying_step.tensors, evidence.false_step.tensors))
+    return digests
