@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import gzip
 import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psutil
 import pytest
@@ -45,7 +45,8 @@ def assert_private(shared: SharedNetwork) -> None:
     sockets = [connection for process in shared.processes() for connection in process.net_connections()]
     addresses = [connection.laddr for connection in sockets if connection.status == psutil.CONN_LISTEN]
     assert {address.port for address in addresses if not is_loopback(address.ip)} == {shared.port}
-    assert {address.port for address in addresses} - {shared.port} <= set(BLOCKED_PORTS)
+    proxy_port = urlsplit(shared.chain.provider.urls[0]).port
+    assert {address.port for address in addresses} - {shared.port, proxy_port} <= set(BLOCKED_PORTS)
 
     coordinator = find_program(shared, "coordinator")
     assert "SENTINEL_PASSWORD_FILE" not in coordinator.environ()
@@ -100,8 +101,6 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
         require_all_kept()
 
         records.append(close_round(job_id, [verifier], lease, 1))
-        state = shared.folder / "chain.json.gz"
-        wait_until(lambda: records[-1].checkpoint.encode() in gzip.decompress(state.read_bytes()))
         shared.kill()
         shared.start()
         assert shared.join_line.endswith(digest)

@@ -98,8 +98,9 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
 
         anvil = None
         if not options.rpc:
-            anvil = _start_anvil(folder, log_dir / "chain.log")
+            anvil = _create_anvil(folder, log_dir / "chain.log")
             stack.callback(anvil.stop)
+            anvil.start()
         # Members must pin a self-signed certificate, because no public authority vouches for it.
         pin = certificate if options.is_self_signed else None
         network, verifiers = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
@@ -210,8 +211,8 @@ def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | 
     return leaf_certificate(folder.tls_file.read_bytes())
 
 
-def _start_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
-    """Start the test chain: from its saved state if the contracts are deployed, and otherwise as a new chain."""
+def _create_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
+    """Return the test chain: with its saved state if the contracts are deployed, and otherwise a new one."""
     if folder.coordinator_file.exists():
         if not folder.chain_file.exists():
             raise ConfigError(f"the chain's state {folder.chain_file} is missing; restore it from a backup")
@@ -220,9 +221,7 @@ def _start_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
         folder.chain_file.unlink(missing_ok=True)  # The first start did not get far, so nobody has used that chain.
         # With a random chain id, a signature for one network is invalid on all others.
         chain_id = _FIRST_TEST_CHAIN_ID + secrets.randbelow(10**9)
-    anvil = Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)
-    anvil.start()
-    return anvil
+    return Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)
 
 
 def _prepare_chain(
@@ -248,7 +247,6 @@ def _prepare_chain(
         network = replace(bootstrapper.deploy(plan), certificate=pin)
         if anvil is not None:
             network = replace(network, faucet=True, poll_seconds=_TEST_CHAIN_POLL_SECONDS)
-            anvil.save()
         # Only starting the programs tests the excluded options, so `run_network` stores those afterwards.
         write_atomically(
             folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"})

@@ -1,28 +1,35 @@
 """Run the test chain of `sentinel network up`: Foundry's Anvil node on loopback, with a state file.
 
 Anvil's own `--state` overwrites its file in place, keeps every empty block for ever, and forgets its clock. So this
-module mines the empty blocks, and saves and loads the state. Decision 0047 has the measurements.
+module mines the blocks, and saves and loads the state. Clients reach the node through a proxy, which holds back all
+answers until the newest block is saved. Decision 0047 has the measurements.
 """
 
 from __future__ import annotations
 
 import gzip
 import json
+import logging
 import secrets
 import shutil
 import sys
+import threading
 import time
 import zlib
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.network.chain.rpc import FallbackProvider
+from sentinel_market.network.chain.rpc import POOL_LAG, FallbackProvider
 from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
+from sentinel_market.network.testnet.proxy import RpcProxy
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.ports import port_error
+
+log = logging.getLogger(__name__)
 
 BLOCK_SECONDS: Final = 5
 """The interval of empty blocks, which advance the chain's clock. A transaction is mined at once."""
@@ -31,17 +38,13 @@ BLOCKED_PORTS: Final = (6665, 6666, 6667, 6668, 6669, 6697, 6566, 4045, 3659, 10
 
 On another port, any web page that is open on this machine could send it commands.
 """
-COMPACTION_BLOCKS: Final = 2000
+COMPACTION_BLOCKS: Final = 500
 """The interval, in blocks, at which Anvil is restarted without the old empty blocks."""
+LARGE_STATE_BYTES: Final = 1_000_000
+"""From this size of the state file on, saving delays each block noticeably."""
 _KEPT_BLOCKS: Final = 64
 """The number of recent blocks whose state is kept for calls."""
 _TIMEOUT_SECONDS: Final = 120
-_BLOCKS_PER_SAVE: Final = 12
-_BLOCKS_AFTER_LOAD: Final = 64
-"""A crash loses the blocks after the last save. Each start mines this many, so the chain is longer than before.
-
-Clients then see a reorganization, and not a node that lags.
-"""
 _GENESIS_TIME: Final = 1_700_000_000
 """A fixed time keeps the genesis block the same at each start. Clients name their local files after that block."""
 
@@ -74,8 +77,11 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
 class Anvil:
     """A chain without any funded account. Call `start`, then `tick` several times a second, and `stop` at the end.
 
+    No client sees a block before it is saved. If that fails, the node is ended, and `tick` starts it again.
+
     Attributes:
-        url: Its endpoint. It stays the same when the node is started again.
+        url: The endpoint for clients. It stays the same when the node is started again.
+        node_url: Anvil's own endpoint, at which nothing is mined or saved.
     """
 
     def __init__(self, state_file: Path, *, chain_id: int, log_file: Path) -> None:
@@ -83,102 +89,125 @@ class Anvil:
         if not free_ports:
             raise ConfigError(f"the test chain needs one of the ports {BLOCKED_PORTS}; stop a program that uses one")
         self._port = secrets.choice(free_ports)
-        self.url = f"http://{HOST}:{self._port}"
+        self.node_url = f"http://{HOST}:{self._port}"
         self._state_file = state_file
         self._chain_id = chain_id
         self._log_file = log_file
-        self._provider = FallbackProvider([self.url], timeout=_TIMEOUT_SECONDS, pauses=())
+        self._provider = FallbackProvider([self.node_url], timeout=_TIMEOUT_SECONDS, pauses=())
+        self._http = HttpClient(self.node_url, timeout=_TIMEOUT_SECONDS)
+        self._lock = threading.RLock()  # It is held for each request, and from each change until that is saved.
         self._child: ServerProcess | None = None
+        self._save_failure = ""  # The message of the last save, if that has failed.
         self._loaded_height = 0  # The block number at the end of the last `start`.
-        self._saved_height = 0  # The newest block in the state file.
-        self._safe_height = 0  # Up to here, each block is saved or empty, so a crash loses no transaction.
         self._next_block_at = 0.0
-        self._next_save_at = 0.0
+        self._proxy = RpcProxy(self._answer)
+        self.url = self._proxy.url
 
     def start(self) -> None:
-        """Start the node from the state file, if there is one. Raises ConfigError."""
+        """Start the node from the state file, if there is one. Raises ConfigError or ChainUnavailableError."""
         command = [str(find_anvil()), "--quiet", "--host", HOST, "--port", str(self._port), "--no-cors"]
         command += ["--accounts", "0", "--chain-id", str(self._chain_id), "--timestamp", str(_GENESIS_TIME)]
         command += ["--no-mining", "--prune-history", str(_KEPT_BLOCKS)]
         command += ["--hardfork", "cancun"]  # Later forks store each block's hash in the state, which makes it grow.
         unpacked = self._state_file.with_name("chain-to-load.json")
-        if self._state_file.exists():
-            write_atomically(unpacked, json.dumps(compact_state(self._read_state())))
-            command += ["--load-state", str(unpacked)]
-        self._child = wait_until_ready(
-            ServerProcess(["env", "-i", *command], log_file=self._log_file), self._is_ready, "the test chain"
-        )
-        try:
+        with self._saving():
+            self._end_process()
+            if self._state_file.exists():
+                write_atomically(unpacked, json.dumps(compact_state(self._read_state())))
+                command += ["--load-state", str(unpacked)]
+            self._child = wait_until_ready(
+                ServerProcess(["env", "-i", *command], log_file=self._log_file), self._is_ready, "the test chain"
+            )
             unpacked.unlink(missing_ok=True)
             # Anvil does not restore its clock. Set it to now, but never to a time before the newest block.
             newest = self._provider.w3.eth.get_block("latest")
             self._provider.request("evm_setTime", max(int(time.time()), newest["timestamp"]))
-            self._provider.request("anvil_mine", hex(_BLOCKS_AFTER_LOAD), "0x0")  # No time passes between them.
-            self.save()  # This also turns on the mining of transactions.
-        except BaseException:
-            self._end_process()
-            raise
-        self._loaded_height = self._saved_height
+            # Clients read the state of recent blocks, which a load loses. No time passes between the new ones.
+            self._provider.request("anvil_mine", hex(2 * POOL_LAG), "0x0")
+            self._loaded_height = self._provider.w3.eth.block_number
+        if (size := self._state_file.stat().st_size) > LARGE_STATE_BYTES:
+            log.warning(
+                "The test chain saves %.1f MB for each block, and gets slower. It is meant for trials: run a "
+                "long-lived network on a public testnet, with `--rpc URL --token test`.",
+                size / 1e6,
+            )
 
     def tick(self) -> None:
-        """Restart the node if it has died. Then do at most one task: compact, save, or mine an empty block."""
-        if self._child is None or not self._child.alive():
-            self._end_process()
-            self.start()
-        height, now = self._read_height(), time.monotonic()
-        may_have_unsaved_transactions = height != self._safe_height
-        has_many_unsaved_blocks = height >= self._saved_height + _BLOCKS_PER_SAVE
-        if height >= self._loaded_height + COMPACTION_BLOCKS:
-            self.stop()
-            self.start()  # This loads the state without the old empty blocks.
-        elif may_have_unsaved_transactions or has_many_unsaved_blocks:
-            if now >= self._next_save_at:
-                self.save()
-        elif now >= self._next_block_at:
-            self._provider.request("evm_mine")
-            # A transaction may have arrived in the meantime. Then the block is not empty, and a later tick saves it.
-            if self._provider.request("eth_getBlockTransactionCountByNumber", hex(height + 1)) == "0x0":
-                self._safe_height += 1
-            self._next_block_at = now + BLOCK_SECONDS
+        """Mine an empty block if one is due, or start the node again if it has ended or is due for compaction.
 
-    def save(self) -> None:
-        """Write the state file. Mining is paused in the meantime."""
-        try:
-            self._pause_and_save()
-        finally:
-            self._provider.request("evm_setAutomine", True)
+        Raises:
+            ChainUnavailableError: The state cannot be saved, so the chain has stopped. Later ticks try again.
+        """
+        with self._lock:
+            is_due = time.monotonic() >= self._next_block_at
+            if self._save_failure and not is_due:
+                raise ChainUnavailableError(self._save_failure)
+            is_running = self._child is not None and self._child.alive()
+            if not is_running or self._provider.w3.eth.block_number >= self._loaded_height + COMPACTION_BLOCKS:
+                self.start()  # This loads the state without the old empty blocks.
+            elif is_due:
+                self._mine()
 
     def stop(self) -> None:
-        """Save the state, and end the node."""
-        try:
-            if self._child is not None and self._child.alive():
-                self._pause_and_save()
-        finally:
+        """End the node for good. All that its clients have seen is saved already."""
+        self._proxy.close()
+        with self._lock:
             self._end_process()
+            self._http.close()
 
-    def _pause_and_save(self) -> None:
-        started = time.monotonic()
-        self._provider.request("evm_setAutomine", False)
-        # This call waits for any block that is being mined, so that the saved state has only complete blocks.
-        self._provider.request("evm_mine")
-        height = self._read_height()
-        write_atomically(self._state_file, self._dump_state())
-        self._saved_height = self._safe_height = height
-        now = time.monotonic()
-        self._next_block_at = now + BLOCK_SECONDS
-        save_seconds = now - started
-        self._next_save_at = now + 4 * save_seconds  # So saving takes at most a fifth of the time.
+    def _answer(self, request: bytes) -> bytes:
+        """Pass a client's request on to the node. If it changes the chain, return only when that is saved."""
+        method = str(json.loads(request)["method"])
+        with self._lock:
+            if self._child is None:
+                raise ChainUnavailableError("the test chain has stopped")
+            if not method.startswith(("eth_", "web3_")):  # A development method, such as `anvil_setBalance`.
+                with self._saving():
+                    return self._post(request)
+            answer = self._post(request)
+            if method.startswith("eth_send") and "result" in json.loads(answer):
+                self._mine()
+            return answer
+
+    def _mine(self) -> None:
+        with self._saving():
+            self._provider.request("evm_mine")
+
+    @contextmanager
+    def _saving(self) -> Iterator[None]:
+        """Keep clients waiting until the block's changes are saved. After any error, end the node and lose them."""
+        with self._lock:
+            self._save_failure = ""
+            try:
+                yield
+                write_atomically(self._state_file, self._dump_state())
+            except BaseException as error:
+                self._end_process()
+                if not isinstance(error, OSError):
+                    raise
+                self._save_failure = (
+                    f"the test chain has stopped, because it cannot save {self._state_file} ({error.strerror}); "
+                    "it goes on when that file can be written"
+                )
+                raise ChainUnavailableError(self._save_failure) from None
+            finally:
+                self._next_block_at = time.monotonic() + BLOCK_SECONDS
 
     def _dump_state(self) -> bytes:
-        """Return the state as gzipped JSON. This uses plain HTTP, because the provider limits the size of an answer."""
+        """Return the state as gzipped JSON."""
         request = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "anvil_dumpState", "params": []})
+        try:
+            return bytes.fromhex(json.loads(self._post(request.encode()))["result"][2:])
+        except (ValueError, KeyError) as error:
+            raise ChainUnavailableError(f"cannot dump the test chain's state ({error!r})") from None
+
+    def _post(self, request: bytes) -> bytes:
+        """Return the node's answer as it is. The provider would parse it, and limit its size."""
         headers = {"Content-Type": "application/json"}
         try:
-            with closing(HttpClient(self.url, timeout=_TIMEOUT_SECONDS)) as http:
-                response = http.send("POST", "/", headers=headers, body=request.encode(), max_bytes=sys.maxsize)
-            return bytes.fromhex(json.loads(response.body or b"")["result"][2:])
-        except (*NETWORK_ERRORS, ValueError, KeyError) as error:
-            raise ChainUnavailableError(f"cannot dump the test chain's state ({error!r})") from None
+            return self._http.send("POST", "/", headers=headers, body=request, max_bytes=sys.maxsize).body or b""
+        except NETWORK_ERRORS as error:
+            raise ChainUnavailableError(f"the test chain does not answer ({error!r})") from None
 
     def _end_process(self) -> None:
         if self._child is not None:
@@ -191,9 +220,6 @@ class Anvil:
         except (gzip.BadGzipFile, EOFError, zlib.error, ValueError):
             raise ConfigError(f"the chain's state {self._state_file} is damaged; restore it from a backup") from None
         return state
-
-    def _read_height(self) -> int:
-        return self._provider.w3.eth.block_number
 
     def _is_ready(self) -> bool:
         try:

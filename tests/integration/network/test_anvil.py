@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -45,12 +47,17 @@ def crash_and_start_again(anvil: Anvil) -> None:
         time.sleep(0.05)
         with suppress(ChainUnavailableError):  # It takes a moment until the end of the process shows.
             anvil.tick()
+            LocalChain([anvil.url])
             return
 
 
-def test_no_well_known_account_has_money(anvil: Anvil) -> None:
+def test_no_well_known_account_has_money_and_no_web_page_can_give_it_any(anvil: Anvil) -> None:
     chain = LocalChain([anvil.url])
     assert chain.accounts == []
+    body = f'{{"id": 1, "method": "anvil_setBalance", "params": ["{FIRST_WELL_KNOWN_ACCOUNT}", "0x1"]}}'
+    with closing(HTTPConnection(host_of(anvil.url), timeout=30)) as connection:
+        connection.request("POST", "/", body, {"Origin": "null"})
+        assert connection.getresponse().status == 403
     assert chain.rpc("eth_getBalance", FIRST_WELL_KNOWN_ACCOUNT, "latest") == "0x0"
 
 
@@ -71,24 +78,69 @@ def test_old_empty_blocks_go_and_records_and_the_clock_stay(anvil: Anvil, monkey
     assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == [record]
 
 
-def test_a_running_member_sends_again_what_a_crash_has_undone(anvil: Anvil) -> None:
+def test_a_crash_takes_back_no_payment_and_no_empty_block(anvil: Anvil, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anvil_module, "BLOCK_SECONDS", 0)
     net = deploy(anvil)
     member = net.party(UNIT)
-    anvil.save()
-    net.chain.rpc("anvil_mine", hex(30), "0x0")
-    member.cold_chain.vault.deposit(2 * UNIT)
-    member.cold_chain.stop_waiting()
+    paid_in = net.reader.block_number()
+    anvil.tick()
+    anvil.tick()
+    seen = net.chain.rpc("eth_getBlockByNumber", "latest", False)
+    assert int(seen["number"], 16) > paid_in
     crash_and_start_again(anvil)
+    assert net.chain.rpc("eth_getBlockByNumber", seen["number"], False)["hash"] == seen["hash"]
 
-    assert member.cold_chain.vault.get_account(member.account).free_stake == UNIT
-    member.cold_chain.vault.deposit(4 * UNIT)
-    assert member.cold_chain.vault.get_account(member.account).free_stake == 7 * UNIT
+    member.cold_chain.vault.deposit(2 * UNIT)
+    crash_and_start_again(anvil)
+    assert member.cold_chain.vault.get_account(member.account).free_stake == 3 * UNIT
+
+
+def test_a_chain_that_cannot_save_shows_nothing_and_members_follow_its_restart(
+    anvil: Anvil, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(anvil_module, "BLOCK_SECONDS", 0)
+    net, recipient = deploy(anvil), new_key().address
+    member = net.party(UNIT).cold_chain
+    member.stop_waiting()
+    anvil.tick()
+    balances: list[Future[str]] = []
+    with ThreadPoolExecutor() as threads, monkeypatch.context() as full_disk:
+
+        def fail(*_: object) -> None:
+            balances.append(threads.submit(net.chain.rpc, "eth_getBalance", recipient, "latest"))
+            wait(balances, timeout=0.2)  # A read arrives between the mining and the saving.
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+        full_disk.setattr(anvil_module, "write_atomically", fail)
+        with pytest.raises(ChainUnavailableError):
+            member.transactor.send_coin(recipient, 5)
+        for _ in range(2):
+            with pytest.raises(ChainUnavailableError, match=r"chain\.json\.gz.*No space left"):
+                anvil.tick()
+    assert all(isinstance(balance.exception(), ChainUnavailableError) for balance in balances)
+
+    anvil.tick()
+    assert member.gas_balance(recipient) == 0
+    member.transactor.send_coin(recipient, 5)
+    assert member.gas_balance(recipient) == 5
+
+
+def test_a_large_chain_says_that_it_is_for_trials(
+    anvil: Anvil, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert not caplog.get_records("setup")
+    monkeypatch.setattr(anvil_module, "COMPACTION_BLOCKS", 0)
+    monkeypatch.setattr(anvil_module, "LARGE_STATE_BYTES", 100)
+    anvil.tick()
+    assert "--rpc URL --token test" in caplog.text
 
 
 def test_a_damaged_state_is_named_and_not_replaced(tmp_path: Path) -> None:
     (tmp_path / "chain.json.gz").write_bytes(b"half")
+    anvil = Anvil(tmp_path / "chain.json.gz", chain_id=1, log_file=tmp_path / "chain.log")
     with pytest.raises(ConfigError, match="restore it from a backup"):
-        Anvil(tmp_path / "chain.json.gz", chain_id=1, log_file=tmp_path / "chain.log").start()
+        anvil.start()
+    anvil.stop()
     assert (tmp_path / "chain.json.gz").read_bytes() == b"half"
 
 

@@ -47,15 +47,16 @@ await browser.close();
 def test_a_web_page_controls_only_an_anvil_on_an_ordinary_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ExitStack() as stack:
 
-        def start_anvil(name: str) -> str:
+        def start_anvil(name: str) -> anvil_module.Anvil:
             anvil = anvil_module.Anvil(tmp_path / name / "state", chain_id=7, log_file=tmp_path / name / "log")
             anvil.start()
             stack.callback(anvil.stop)
-            return anvil.url
+            return anvil
 
-        urls = [stack.enter_context(run_localnet(tmp_path)).url, start_anvil("shared")]
+        shared = start_anvil("shared")
+        urls = [stack.enter_context(run_localnet(tmp_path)).url, shared.url, shared.node_url]
         monkeypatch.setattr(anvil_module, "BLOCKED_PORTS", (find_free_port(),))
-        urls.append(start_anvil("ordinary"))
+        urls.append(start_anvil("ordinary").node_url)
         handler = partial(SimpleHTTPRequestHandler, directory=str(tmp_path))
         server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), handler))
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -70,4 +71,4 @@ def test_a_web_page_controls_only_an_anvil_on_an_ordinary_port(tmp_path: Path, m
             timeout=120,
         )
         balances = [LocalChain([url]).rpc("eth_getBalance", ACCOUNT, "latest") for url in urls]
-    assert balances == ["0x0", "0x0", "0x1"]
+    assert balances == ["0x0", "0x0", "0x0", "0x1"]
