@@ -421,7 +421,8 @@ class JobVerifier:
                 seconds = int(self._clocks.waited(wait.worker, tracker.awaited_message))
                 seconds_left = max(0, int(wait.deadline.seconds_left))
                 awaited.append(Awaited(worker=wait.worker, seconds=seconds, seconds_left=seconds_left))
-        self._context.presence.set("working", awaited=sorted(awaited, key=lambda entry: entry.seconds_left))
+        awaited.sort(key=lambda entry: entry.seconds_left)
+        self._context.presence.set("working", self._sender.describe_failure(snapshot), awaited=awaited)
 
     def _wait_for_change(self, current: _Round, snapshot: JobSnapshot, due_records: Sequence[RoundEnd]) -> None:
         """Wait for a change on the chain or in the feed, and add the time to the clock of each awaited worker.

@@ -20,7 +20,7 @@ from sentinel_market.protocol.rounds import RoundPlan, build_record
 from sentinel_market.protocol.signing import collect_signatures
 from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import TransactionRejectedError
+from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 from sentinel_market.verification.screen_log import summarize_round
 from verifier.checkpoints import CheckpointManager
 from verifier.decision import RoundEnd
@@ -103,6 +103,12 @@ class RecordSender:
         self._feed = feed
         self._parent = ""
         self._send_at = 0.0
+        self._failure = ("", "")  # The parent of a record that could not be sent, and the reason.
+
+    def describe_failure(self, snapshot: JobSnapshot) -> str:
+        """Return the reason that the current round's record could not be sent, or "". It is fit for the public."""
+        parent, reason = self._failure
+        return reason if parent == snapshot.plan.parent else ""
 
     def send_if_due(self, snapshot: JobSnapshot) -> None:
         """Count the votes, and send. Raises ChainUnavailableError or TransactionRejectedError."""
@@ -117,9 +123,14 @@ class RecordSender:
             return
         try:
             chain.market.close_round(*quorum)
+        except ChainUnavailableError:
+            self._failure = self._parent, "the chain does not take its transaction with the record"
+            raise
         except TransactionRejectedError as error:
             # These two errors mean that another record came first, or that the time for records is over.
             if error.name not in ("WrongParent", "JobHasEnded"):
+                cause = "it lacks gas" if error.name == "InsufficientGas" else f"the contract answers {error.name}"
+                self._failure = self._parent, f"it cannot send the record, because {cause}"
                 raise
         finally:
             self._send_at = clock.now() + delay

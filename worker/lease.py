@@ -16,11 +16,12 @@ from sentinel_market.node.availability import Availability
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.stalls import StallWatch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, describe_wait, verifier_silence
+from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence
 from sentinel_market.utils.errors import RecoverableError, StoppedError, TransactionRejectedError
 from worker.job_selection import Standstill, find_standstill
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
@@ -73,7 +74,8 @@ class LeaseKeeper:
         self._last_round: ReplicaPlan | None = None
         self._verifiers_missed_at: float | None = None
         self._next_search = 0.0
-        self._wait: str | None = None
+        self._watch = StallWatch(job, participant.chain.network, participant.clock, recorded_at=job.time)
+        self._wait = Wait()
 
     @property
     def last_cursor(self) -> int | None:
@@ -122,8 +124,9 @@ class LeaseKeeper:
             self._stop()
         elif (pause := self._availability.reason) is not None:
             self.leave(StoppedError(pause))
-        if self.reason is None:
+        if is_held:
             self._log_wait(spec, statuses)
+        if self.reason is None:
             self._search(standstill)
             if self.reason is None:
                 return True
@@ -189,13 +192,13 @@ class LeaseKeeper:
             self.excuse()
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:
-        if statuses is None:
-            return
-        wait = describe_wait(
-            self.job, statuses, contact_seconds=self._contact_seconds, step_seconds=spec.rounds.step_seconds
-        )
-        if wait is not None and wait != self._wait:
-            log.info("Job %d: %s", self.job.number, wait)
+        wait = self._watch.explain(self.job, spec, "The coordinator does not answer." if statuses is None else statuses)
+        if statuses is None and not wait.is_stalled:  # The session warns of that, and the first renewal takes a moment.
+            wait = Wait()
+        if self._wait.is_stalled and not wait.is_stalled:
+            log.info("Job %d is no longer stalled.", self.job.number)
+        if wait.text is not None and wait != self._wait:
+            log.log(logging.WARNING if wait.is_stalled else logging.INFO, "Job %d: %s", self.job.number, wait.text)
         self._wait = wait
 
     def _search(self, standstill: Standstill | None) -> None:

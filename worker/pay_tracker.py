@@ -7,7 +7,6 @@ The worker leaves a job that stalls, does not pay, or pays much less for an hour
 from __future__ import annotations
 
 import logging
-import math
 from typing import Final, NamedTuple
 
 from sentinel_market.node.clock import Clock
@@ -74,8 +73,7 @@ class PayTracker:
         self._min_hourly_pay = min_hourly_pay
         self._worker = lease.id
         self._price = lease.price
-        # This is the number of the newest step, counted from 1, and its compute time in seconds.
-        self._newest_step: tuple[int, float] | None = None
+        self._newest_step_seconds: float | None = None
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         # This maps each unrecorded step to its compute time in seconds.
         self._unrecorded: dict[StepId, float] = {}
@@ -93,9 +91,9 @@ class PayTracker:
     def add_step(self, step: StepId, seconds: float) -> None:
         """Count a step that has been published, and the time that it took."""
         self._unrecorded[step] = seconds
-        if self._newest_step is None:
+        if self._newest_step_seconds is None:
             self._next_log_time = 0.0
-        self._newest_step = (step.cursor + 1, seconds)
+        self._newest_step_seconds = seconds
         self._progress_time = self._step_time = self._clock.now()
 
     def excuse_wait(self) -> None:
@@ -166,10 +164,10 @@ class PayTracker:
 
     def _log_progress(self, snapshot: JobSnapshot) -> None:
         """Update the progress bar. Without one, log a line after the first step, and then once a minute."""
-        if self._newest_step is None:
+        if (seconds := self._newest_step_seconds) is None:
             return
-        step, seconds = self._newest_step
-        steps = math.ceil(self._spec.training.steps / self._spec.parallelism.replicas)
+        steps = snapshot.job.terms.steps
+        step = min(steps, snapshot.plan.recorded_steps + len(self._unrecorded))
         earned = show_amount(self._price * self._paid_steps)
         text = f"Job {snapshot.job.number}: step {step}/{steps}, {seconds:.1f} s/step, {earned} earned"
         has_bar = show_progress(snapshot.job.number, text, completed=step, total=steps)

@@ -178,7 +178,10 @@ def command(
             run = click.option("--dry-run", is_flag=True, help=text)(run)
         if json_flag:
             run = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(run)
-        return click.command(name, command_class, epilog=_format_examples(example))(run)
+        result = click.command(name, command_class, epilog=_format_examples(example))(run)
+        if all(parameter.name != "yes" for parameter in result.params):  # A script need not know which commands ask.
+            result.params.append(click.Option(["--yes", "-y"], is_flag=True, hidden=True, expose_value=False))
+        return result
 
     return decorate
 

@@ -23,9 +23,11 @@ from sentinel_market.network.chain.submitter import (
     require_submitter,
 )
 from sentinel_market.network.identity import choose_submitter
+from sentinel_market.node.clock import Clock
+from sentinel_market.node.stalls import StallWatch
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.books import acceptance_fees, describe_refund
-from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import SentinelError
 
@@ -43,10 +45,11 @@ def job_group() -> None:
 def list_jobs(context: CommandContext, limit: int) -> None:
     """List jobs, newest first."""
     jobs = list_newest_jobs(context.reader, limit)
+    states = {job.id: _read_state(context, job) for job in jobs}
     rows = [
         (
             job.number,
-            get_job_state(job),
+            states[job.id],
             f"{job.recorded_steps}/{job.terms.steps}",
             f"{len(job.holders)}/{len(job.slots)}",
             show_amount(job.budget),
@@ -56,7 +59,8 @@ def list_jobs(context: CommandContext, limit: int) -> None:
     ]
     header = ("JOB", "STATE", "STEPS", "WORKERS", "BUDGET", "SUBMITTER")
     context.print_result(
-        [_job_json(job) for job in jobs], format_table(header, rows) if rows else "There are no jobs yet."
+        [_job_json(job, states[job.id]) for job in jobs],
+        format_table(header, rows) if rows else "There are no jobs yet.",
     )
 
 
@@ -65,10 +69,11 @@ def list_jobs(context: CommandContext, limit: int) -> None:
 def show(context: CommandContext, number: int) -> None:
     """Show a job's state, compute class, terms, money and slots."""
     job = get_job(context.reader, number)
-    compute_class = _read_compute_class(context, job)
+    spec, state = _read_spec(context, job), _read_state(context, job)
+    compute_class = None if spec is None else spec.compute_class
     terms = job.terms
     fields = {
-        "job": f"{number}, {get_job_state(job)}",
+        "job": f"{number}, {state}",
         "id": job.id,
         "submitter": context.display_name(job.submitter),
         "steps": f"{job.recorded_steps} of {terms.steps}, in {job.rounds} records",
@@ -87,7 +92,7 @@ def show(context: CommandContext, number: int) -> None:
     if not job.is_closed:
         text += "\n\n" + _format_slots(context, job)
         text += f"\n\nTo see what it waits for: sentinel job watch {number} --once"
-    context.print_result(_job_json(job) | {"compute_class": compute_class}, text)
+    context.print_result(_job_json(job, state) | {"compute_class": compute_class}, text)
 
 
 @subcommand(job_group, "watch", example="sentinel job watch 1")
@@ -165,22 +170,30 @@ def close(context: CommandContext, number: int, key: str) -> None:
     identity = context.keystore.get(key or choose_submitter(context.keystore))
     require_submitter(job, identity)
     closed = close_and_refund(context.cold_client(identity.name), job)
-    context.print_result(_job_json(closed), describe_refund(closed))
+    context.print_result(_job_json(closed, get_job_state(closed)), describe_refund(closed))
 
 
 job_group.add_command(continue_job)
 
 
-def _read_compute_class(context: CommandContext, job: Job) -> ComputeClass | None:
-    """Return the class from the job file, or None if the coordinator cannot give a valid one."""
+def _read_state(context: CommandContext, job: Job) -> str:
+    """Return "stalled", or else the job's state on the chain."""
+    if job.is_closed or not job.claimed:
+        return get_job_state(job)
+    recorded_at = context.reader.reader.block_time(job.newest_record_block)
+    wait = StallWatch(job, context.network, Clock(), recorded_at=recorded_at).explain(job, _read_spec(context, job), "")
+    return "stalled" if wait.is_stalled else get_job_state(job)
+
+
+def _read_spec(context: CommandContext, job: Job) -> JobSpec | None:
+    """Return the job file, or None if the coordinator cannot give a valid one."""
     from sentinel_market.network.connect import connect_coordinator
 
     try:
         with connect_coordinator(context.reader) as coordinator:
-            spec = coordinator.get_job_file(job)
+            return coordinator.get_job_file(job)
     except SentinelError:
         return None
-    return None if spec is None else spec.compute_class
 
 
 def _format_slots(context: CommandContext, job: Job) -> str:
@@ -198,6 +211,6 @@ def _names(context: CommandContext, accounts: Sequence[str]) -> str:
     return ", ".join(map(context.display_name, accounts))
 
 
-def _job_json(job: Job) -> dict[str, Any]:
+def _job_json(job: Job, state: str) -> dict[str, Any]:
     amounts = {"budget": str(job.budget), "paid": str(job.paid)}
-    return {**to_json(job), **amounts, "state": get_job_state(job)}
+    return {**to_json(job), **amounts, "state": state}

@@ -46,6 +46,14 @@ def max_stall_seconds(spec: JobSpec) -> int:
     return STALL_TIMEOUT_SECONDS + _AWAITED_AUDITS * spec.rounds.audit_seconds
 
 
+def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
+    """Return the longest normal time between two records: a round, a step up to its worker's drop, and the audits."""
+    rounds, shape = spec.rounds, spec.parallelism
+    training = min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
+    num_audits = _AWAITED_AUDITS + shape.stages * shape.replicas * (1 + int(audit_rate(spec) * rounds.steps))
+    return training + max(rounds.timeout_seconds, contact_seconds) + num_audits * rounds.audit_seconds
+
+
 def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -> int:
     """Return the place of a step in the learning rate schedule, which counts the steps of all replicas together.
 

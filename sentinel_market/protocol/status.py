@@ -46,7 +46,7 @@ class Awaited(JsonModel):
 
 
 class Status(JsonModel):
-    """A participant's self-reported state. `reason` explains a refused, queued or skipped job."""
+    """A participant's self-reported state. `reason` explains a refusal, a queue, a skip or an unsent record."""
 
     role: Literal["worker", "verifier"]
     account: Address

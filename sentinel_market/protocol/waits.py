@@ -1,16 +1,20 @@
-"""Status lines for a job that is not training: the awaited party, the time so far, and the next event.
+"""The definition of a stall, and status lines for a job that is not training: the awaited party and the next event.
 
 These are pure functions of the job on the chain and of its participants' statuses. The terminals and the page show
-`describe_wait`. Its times are coarse, so a program that prints each change prints few lines.
+`explain_wait`. Its times are coarse, so a program that prints each change prints few lines.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
+from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.rounds import max_record_seconds
 from sentinel_market.protocol.status import Awaited, SeenStatus
 from sentinel_market.utils.text import short_address
 
@@ -19,6 +23,70 @@ CONTACT_PERIODS_TO_LEAVE: Final = 3
 _MAX_REASONS: Final = 3
 _MAX_REASON_LENGTH: Final = 300
 _MINUTES: Final = (1, 2, 5, 10, 20, 30)
+_SLOW_STEP_FACTOR: Final = 3
+"""A worker that is in contact is named as awaited when its step takes this many times longer than planned."""
+
+
+class Wait(NamedTuple):
+    """A job's status line, which is None while it trains and after its end, and whether it is stalled."""
+
+    text: str | None = None
+    is_stalled: bool = False
+
+
+def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:
+    """Return whether an open job's next record is overdue. A late step shows as that too, since a record drops for it.
+
+    No record is due before a replica is complete. The first roster then takes a queue and a download, and gets an hour.
+
+    Args:
+        spec: The job file, or None if it cannot be read. Every record gets an hour then.
+        recorded_at: The block time of the newest record.
+        halt: The seconds for which the chain has stood still since `job.time`, or 0.
+    """
+    has_begun = job.rounds > 1
+    if job.is_closed or not (has_begun or min(workers_by_stage(job)) > 0):
+        return False
+    since = recorded_at if has_begun else max(holder.claimed_at for holder in job.holders.values())
+    limit = max_record_seconds(spec, contact_seconds) if has_begun and spec is not None else STALL_TIMEOUT_SECONDS
+    return job.time + halt - since > limit
+
+
+def explain_wait(
+    job: Job,
+    spec: JobSpec | None,
+    statuses: Sequence[SeenStatus] | str,
+    *,
+    recorded_at: int,
+    halt: int,
+    contact_seconds: int,
+) -> Wait:
+    """Return whether a job `is_stalled`, and the best known reason for any wait.
+
+    Args:
+        statuses: The job's statuses, or a sentence with the reason that they cannot be read.
+    """
+    stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=contact_seconds)
+    reasons: list[str | None] = []
+    if isinstance(statuses, str):
+        reasons = [statuses]
+    elif job.has_ended:
+        return Wait()
+    elif halt:
+        reasons = [f"The chain has had no new block {_for(halt)}."]
+    elif spec is None:
+        reasons = ["The job waits for a valid job file from its submitter."]
+    else:
+        step_seconds = _SLOW_STEP_FACTOR * planned_step_seconds(spec)
+        reasons = [describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds)]
+        verifiers = verifier_statuses(job, statuses).values()
+        unable = [seen for seen in verifiers if seen.status.reason and seen.status.state in ("accepted", "working")]
+        if stalled or len(unable) == len(verifiers):  # One verifier can send for all.
+            reasons += [f"Verifier {short_address(seen.status.account)} says: {_reason(seen)}." for seen in unable]
+    text = " ".join(filter(None, reasons))
+    if stalled:
+        text = f"The job is stalled: its next record is overdue. {text or 'No party gives a reason.'}"
+    return Wait(text or None, stalled)
 
 
 def describe_wait(

@@ -26,6 +26,8 @@ from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.node.clock import Clock
+from sentinel_market.node.stalls import StallWatch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
@@ -342,6 +344,9 @@ class Client:
         job = submitter.get_job(self.chain, number)
         progress = JobProgress(steps=job.terms.steps)
         statuses: tuple[SeenStatus, ...] = ()
+        spec = self._read_spec(job)
+        recorded_at = self.chain.reader.block_time(job.newest_record_block)
+        watch = StallWatch(job, self.chain.network, Clock(), recorded_at=recorded_at)
         pace = PaceEstimator()
         samples = SampleReader(self._store.read)
         next_file_check = time.monotonic()
@@ -355,9 +360,9 @@ class Client:
                 # The statuses are read first, so the chain already shows what they have led to.
                 statuses = self.coordinator.get_statuses(job.id)
                 history = self.history(number)
-                job = history.job
-                progress = read_progress(history, statuses)
-                progress = add_rewards(progress, history.spec, history.losses, samples.read(history))
+                job, spec = history.job, history.spec
+                progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
+                progress = add_rewards(progress, spec, history.losses, samples.read(history))
                 if is_refused(job, statuses) and job.submitter == self.identity.account:
                     job = self.close_job(number)
                     progress = replace(progress, wait=None)
@@ -367,7 +372,8 @@ class Client:
                 if is_forbidden and job.submitter != self.identity.account:
                     way_out = f"name one with --key, or see `sentinel job show {number}`"
                     raise ConfigError(f"only the parties of job {number} can follow it; {way_out}") from None
-                progress = replace(progress, wait=f"Progress is unavailable: {error}")
+                wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
+                progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled)
                 is_loss_pending = False
             progress = pace.add_time_left(progress)
             yield progress
@@ -394,9 +400,7 @@ class Client:
         """
         if number not in self._histories:
             job = submitter.get_job(self.chain, number)
-            job_file = self._store.read(job.terms.job_file)
-            spec = None if job_file is None else JobSpec.from_bytes(job_file)
-            self._histories[number] = JobHistory(self.chain, self.coordinator, job.id, spec)
+            self._histories[number] = JobHistory(self.chain, self.coordinator, job.id, self._read_spec(job))
         self._histories[number].refresh()
         return self._histories[number]
 
@@ -639,6 +643,10 @@ class Client:
             raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
         cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
         raise FatalError(f"{ended}, because it {cause}")
+
+    def _read_spec(self, job: Job) -> JobSpec | None:
+        job_file = self._store.read(job.terms.job_file)
+        return None if job_file is None else JobSpec.from_bytes(job_file)
 
     def _read_source(self, spec: JobSpec) -> RunSources:
         return self._store.read_source(spec.train_spec) or RunSources()

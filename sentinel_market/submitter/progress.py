@@ -8,12 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import describe_wait, verifier_silence, verifier_statuses
+from sentinel_market.protocol.waits import Wait, verifier_silence, verifier_statuses
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
@@ -28,8 +27,6 @@ from sentinel_market.utils.text import short_address
 
 _LAST_LOSS_SECONDS: Final = 120
 """The last held-out loss is measured after the job has ended. It is awaited this long."""
-_SLOW_STEP_FACTOR: Final = 3
-"""A worker that is in contact is named as awaited when its step takes this many times longer than planned."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +43,7 @@ class JobProgress(TrainProgress):
     paid: int = 0
 
 
-def read_progress(history: JobHistory, statuses: Sequence[SeenStatus]) -> JobProgress:
+def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wait) -> JobProgress:
     """Return the progress that a refreshed history shows, without `seconds_left`."""
     job = history.job
     steps_before = history.spec.start.steps
@@ -56,7 +53,8 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus]) -> JobPro
         recorded=steps_before + job.recorded_steps,
         paid=job.paid,
         notes=tuple(describe_incidents(history)),
-        wait=_describe_wait(history, statuses),
+        wait=_add_advice(wait.text, history, statuses),
+        is_stalled=wait.is_stalled,
     )
     return add_losses(progress, history.spec, history.losses, history.held_out)
 
@@ -109,11 +107,9 @@ def find_absent_verifiers(job: Job, statuses: Sequence[SeenStatus], *, contact_s
     return tuple(account for account in job.terms.verifiers if account not in present)
 
 
-def _describe_wait(history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
-    """Return the line of `describe_wait`. If the verifiers are gone, it ends with the command that goes on."""
+def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
+    """Return a status line. If the verifiers are gone, it ends with the command that goes on."""
     job, contact_seconds = history.job, history.chain.network.contact_seconds
-    usual_seconds = _SLOW_STEP_FACTOR * planned_step_seconds(history.spec)
-    wait = describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=usual_seconds)
     if wait and job.is_accepted and not job.is_closed and verifier_silence(job, statuses) > contact_seconds:
         return f"{wait} Run `sentinel job continue {job.number}`."
     return wait

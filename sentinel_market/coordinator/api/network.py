@@ -29,6 +29,7 @@ _HEALTH_COST: Final = 20
 _FAUCET_COST: Final = 100
 _METRICS_COST: Final = 100
 
+_METRICS_CHAIN_SECONDS: Final = 3
 _MAX_FAUCET_REQUEST_BYTES: Final = 1024
 # The health check looks up this id. Nothing has it, but the lookup fails if the storage is down.
 _ABSENT_DIGEST: Final = "0" * 64
@@ -63,12 +64,14 @@ async def post_faucet(*, gateway: GatewayDep, context: ContextDep, body: BodyDep
 @router.head("/healthz", name="check_health")
 @router.get("/healthz")
 async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep) -> Health:
-    """Answer with status 200 while the chain and the blob store can be read, and the database can be written."""
+    """Answer with status 200 while the chain has new blocks, the blob store can be read, and the database written."""
     gateway.charge_address(context, _HEALTH_COST)
     # The results do not matter. Each call raises an error if its service is down.
     await coordinator.chain.count_jobs(FRESH)
     await asyncio.to_thread(coordinator.database.check_health)
     await coordinator.blobs.get_size(_ABSENT_DIGEST, _ABSENT_DIGEST)
+    if seconds := await asyncio.to_thread(coordinator.stalls.measure_halt):
+        raise HTTPException(503, f"the chain has had no new block for {seconds} s")
     return Health(ok=True)
 
 
@@ -76,8 +79,10 @@ async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, contex
 async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep) -> Response:
     """Return the metrics in the text format of Prometheus."""
     gateway.charge_address(context, _METRICS_COST)
-    with contextlib.suppress(SQLAlchemyError, ChainUnavailableError):  # The other metrics are needed most then.
-        listings = await coordinator.directory.get_listings()
+    with contextlib.suppress(SQLAlchemyError, ChainUnavailableError, TimeoutError):  # The others matter most then.
+        gateway.metrics.stalled_jobs.set(await asyncio.to_thread(coordinator.stalls.count))
+        # A node that is down would outlast the scrape's timeout.
+        listings = await asyncio.wait_for(coordinator.directory.get_listings(), _METRICS_CHAIN_SECONDS)
         for role in ("worker", "verifier"):
             gateway.metrics.listings.labels(role).set(sum(listing.role == role for listing in listings))
     return Response(generate_latest(gateway.metrics.registry), media_type=CONTENT_TYPE_LATEST)

@@ -18,6 +18,7 @@ class PrometheusMetrics:
         ProcessCollector(registry=registry)
         self.connections = Gauge("sentinel_connections", "Open connections.", registry=registry)
         self.listings = Gauge("sentinel_listings", "Machines that are online.", ["role"], registry=registry)
+        self.stalled_jobs = Gauge("sentinel_stalled_jobs", "Jobs whose next record is overdue.", registry=registry)
         self.refusals = Counter(
             "sentinel_refusals", "Connections and requests that a limit has ended.", ["reason"], registry=registry
         )

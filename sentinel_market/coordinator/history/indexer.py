@@ -16,6 +16,8 @@ from sentinel_market.coordinator.history.events import JOB_LOGS, interpret_logs
 from sentinel_market.coordinator.history.store import IndexStore
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import ChainEvent
+from sentinel_market.node.clock import Clock
+from sentinel_market.node.stalls import BlockClock
 from sentinel_market.protocol.history import IndexHead
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
@@ -36,6 +38,7 @@ class Indexer:
     """Copies the contracts' events into the index, in steps of bounded size. Several may share a database."""
 
     def __init__(self, chain: ChainClient, engine: DatabaseEngine) -> None:
+        self.blocks = BlockClock(chain.network, Clock())
         self._chain = chain
         self._store = IndexStore(engine, chain.label, chain.network.deployed_block)
         self._blocks_per_request = MAX_BLOCKS
@@ -93,6 +96,7 @@ class Indexer:
             head = self._store.open_head()
             if head.block_hash != newest_hash:
                 return False
+        self.blocks.measure_halt(head.time)
         # Only the state at the newest block is read, because most nodes forget older ones.
         stale = self._store.list_stale_jobs(head, _MAX_READS)
         if stale:

@@ -11,7 +11,7 @@ from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Row, func, select
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS
+from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
 from sentinel_market.coordinator.history.store import ALL_DAYS, ALL_JOBS, DAY, decode_event, read_head, read_rounds
 from sentinel_market.protocol.history import (
     AccountHistory,
@@ -79,6 +79,25 @@ class History:
             jobs = select(INDEX_TOTALS.c.job).where(INDEX_TOTALS.c.account == account, _OVER_ALL_DAYS)
             conditions.append(INDEX_JOBS.c.job.in_(jobs))
         return self._list_jobs(*conditions, limit=limit)
+
+    def list_running(self) -> list[tuple[Job, JobSpec | None, int]]:
+        """Return each job that was claimed and has not ended, with its spec and the time of its newest record."""
+        events = select(INDEX_EVENTS.c.time).where(INDEX_EVENTS.c.job == INDEX_JOBS.c.job)
+        newest = [
+            events.where(INDEX_EVENTS.c.kind == kind).order_by(INDEX_EVENTS.c.id.desc()).limit(1).scalar_subquery()
+            for kind in ("round", "claimed")
+        ]
+        query = (
+            select(INDEX_JOBS.c.state, JOBS.c.file, newest[0])
+            .outerjoin_from(INDEX_JOBS, JOBS, JOBS.c.job == INDEX_JOBS.c.job)
+            .where(INDEX_JOBS.c.stale_at >= 0, INDEX_JOBS.c.state.is_not(None), newest[1].is_not(None))
+        )
+        if (head := self.get_head()) is None:
+            return []
+        return [
+            (_decode_job(state, head), JobSpec.from_archive(file or b""), time or 0)
+            for state, file, time in self._fetch(query)
+        ]
 
     def get_spec(self, job_id: str) -> JobSpec | None:
         """Return a job's settings for display, also in an older protocol version, or None if they are not stored."""
@@ -204,11 +223,15 @@ class History:
         head = self.get_head()
         if head is None:
             return []
-        return [replace(_JOB.validate_json(row.state), block=head.block, time=head.time) for row in rows]
+        return [_decode_job(row.state, head) for row in rows]
 
     def _fetch(self, query: Any) -> Sequence[Any]:
         with self._engine.begin() as connection:
             return connection.execute(query).all()
+
+
+def _decode_job(state: str, head: IndexHead) -> Job:
+    return replace(_JOB.validate_json(state), block=head.block, time=head.time)
 
 
 def _sum_pay(totals: Sequence[Row[Any]]) -> dict[str, int]:

@@ -23,15 +23,17 @@ from sentinel_market.coordinator.page.views.job import (
     JobListView,
     JobSummary,
     build_job_view,
-    explain_wait,
+    explain_end,
     summarize_job,
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_market_view
+from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.protocol.waits import Wait
 
 JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
@@ -46,10 +48,11 @@ _MAX_NAMES: Final = 500
 class ViewReader:
     """Builds the views, on any thread. Each method blocks, and may raise ChainUnavailableError or HTTPException."""
 
-    def __init__(self, chain: ChainClient, database: Database, history: History) -> None:
+    def __init__(self, chain: ChainClient, database: Database, history: History, stalls: StallService) -> None:
         self._chain = chain
         self._database = database
         self._history = history
+        self._stalls = stalls
         self._fee_bps = chain.deployment.coordinator_fee_bps
 
     def read_market(self, listings: Sequence[Listing], open_jobs: Sequence[Job]) -> MarketView:
@@ -81,10 +84,12 @@ class ViewReader:
         return JobListView(jobs=self._summarize_all(jobs), page=page, num_pages=num_pages, num_jobs=num_jobs)
 
     def read_job(self, number: int) -> JobDetailView:
-        """Return the view of a job."""
-        job = self._get_job(number)
+        """Return the view of a job. While the chain stands still, it comes from the index, which has no roster."""
+        newest = self._history.list_jobs(before=number + 1, limit=1) if self._stalls.measure_halt() else []
+        indexed = next((job for job in newest if job.number == number), None)
+        job = indexed or self._get_job(number)
         spec = self._history.get_spec(job.id)
-        record = self._chain.market.newest_record(job)
+        record = None if indexed else self._chain.market.newest_record(job)
         recorded_cursor = min(record.cursors, default=0) if record is not None else 0
         held_out = self._database.progress.list_held_out_losses(job.id, 10 * _MAX_POINTS)
         stride = len(held_out) // _MAX_POINTS + 1
@@ -97,7 +102,6 @@ class ViewReader:
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         progress = FeedProgress(
             record=record,
-            recorded_at=job.posted_at if record is None else self._chain.reader.block_time(job.newest_record_block),
             wait=self._explain_wait(job, spec),
             # A cursor counts a replica's batches, so the last recorded step has `recorded_cursor - 1`.
             cursors=self._database.progress.get_newest_cursors(job.id, since=recorded_cursor - 1),
@@ -175,10 +179,10 @@ class ViewReader:
     def _summarize(self, job: Job, spec: JobSpec | None) -> JobSummary:
         return summarize_job(job, spec, self._explain_wait(job, spec), fee_bps=self._fee_bps)
 
-    def _explain_wait(self, job: Job, spec: JobSpec | None) -> str:
-        now = time.time()
-        statuses = [stored.seen(now) for stored in self._database.statuses.list_statuses(job.id)]
-        return explain_wait(job, spec, statuses, contact_seconds=self._chain.network.contact_seconds)
+    def _explain_wait(self, job: Job, spec: JobSpec | None) -> Wait:
+        if job.has_ended:
+            return Wait(explain_end(job, [stored.status for stored in self._database.statuses.list_statuses(job.id)]))
+        return self._stalls.explain(job, spec)
 
     def _list_findings(self, job: Job) -> list[tuple[str, FindingMessage]]:
         findings = self._database.progress.list_findings(job.id, _MAX_ROWS)
@@ -204,7 +208,8 @@ class ViewReader:
         return Accusation(
             id=f"{job.number}-{number}",
             accused=finding.accused,
-            worker=self._chain.market.get_lease(job.id, finding.accused, block=job.block).worker,
+            worker=self._history.get_worker(job.id, finding.accused)
+            or self._chain.market.get_lease(job.id, finding.accused, block=job.block).worker,
             reporter=verifier,
             finding=finding,
             case=None,

@@ -37,7 +37,9 @@ class Page:
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.reader = ViewReader(coordinator.chain.client, coordinator.database, coordinator.history)
+        self.reader = ViewReader(
+            coordinator.chain.client, coordinator.database, coordinator.history, coordinator.stalls
+        )
         max_age = 1.5 * coordinator.chain.block_seconds
         self.market_cache = ViewCache(max_age)
         self.job_cache = ViewCache(max_age)

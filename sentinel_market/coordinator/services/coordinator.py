@@ -16,6 +16,7 @@ from sentinel_market.coordinator.services.chain_cache import ChainCache
 from sentinel_market.coordinator.services.directory import DirectoryService
 from sentinel_market.coordinator.services.feeds import FeedService
 from sentinel_market.coordinator.services.jobs import JobService
+from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.coordinator.services.statuses import StatusService, note_status
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.coordinator.storage.blob_store import BlobStore
@@ -39,6 +40,7 @@ class Coordinator:
         directory: Lists the machines that are online, and the jobs that need workers.
         indexer: Copies the events of the chain into the database.
         history: Queries the indexed events.
+        stalls: Finds the jobs whose next record is overdue.
     """
 
     def __init__(self, chain: ChainCache, settings: CoordinatorSettings) -> None:
@@ -57,6 +59,7 @@ class Coordinator:
         self.directory = DirectoryService(chain, self.database)
         self.indexer = Indexer(chain.client, self.database.engine)
         self.history = History(self.database, chain.domain, chain.client.label)
+        self.stalls = StallService(chain.client.network, self.database, self.history, self.indexer.blocks)
 
     async def follow_other_coordinators(self) -> None:
         """Apply other coordinators' writes to the in-memory feeds and statuses, until the task is cancelled."""

@@ -91,7 +91,7 @@ function earningsCard({ daily_earnings: days, symbol }) {
 
 function machineCard({ listing, offline_since: offlineSince }) {
   const isOnline = offlineSince === null;
-  const state = listing.is_busy ? "busy" : "idle";
+  const state = listing.is_busy ? "busy" : "available";
   return card(
     `${capitalize(listing.role)} machine`,
     { hint: "Self-reported", action: badge(isOnline ? state : "offline") },

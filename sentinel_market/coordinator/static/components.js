@@ -4,10 +4,10 @@ import { element } from "./dom.js";
 import { capitalize, formatCount } from "./format.js";
 
 const TONES = {
-  good: ["training", "finished", "idle", "online"],
+  good: ["training", "finished", "available", "online"],
   accent: ["verifier", "owner", "busy", "joining"],
   warn: ["unaccepted", "waiting", "closing", "vacant", "open", "refused", "undecided"],
-  bad: ["slashed", "upheld", "banned"],
+  bad: ["stalled", "slashed", "upheld", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
 

@@ -46,7 +46,7 @@ export function renderJob([job], choices) {
     title: jobTitle(summary),
     content: [
       pageHead({ trail, title: jobTitle(summary), badges: badge(summary.state), subtitle }),
-      notice("warn", job.waits_for),
+      notice(summary.state === "stalled" ? "bad" : "warn", job.waits_for),
       keyFigures(
         ["Verified steps", formatSteps(summary), progressBar(summary)],
         lossFigure(job),

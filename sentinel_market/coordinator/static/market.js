@@ -167,7 +167,7 @@ function listingsCard(market) {
         { title: "Device", cell: (listing) => twoLines(strong(listing.device), memory(listing)) },
         { title: "Account", cell: (listing) => accountLink(listing.account) },
         { title: "Role", cell: (listing) => (listing.role === "worker" ? "Worker" : "Verifier") },
-        { title: "State", cell: (listing) => badge(listing.is_busy ? "busy" : "idle") },
+        { title: "State", cell: (listing) => badge(listing.is_busy ? "busy" : "available") },
         { title: "Compute", isNumber: true, cell: (listing) => formatQuantity(listing.flops, "FLOP/s") },
         { title: "Uplink", isNumber: true, cell: (listing) => formatQuantity(listing.uplink, "bit/s") },
         { title: "Minimum per hour", isNumber: true, cell: (listing) => strong(listing.hourly_price) },

@@ -8,6 +8,7 @@ from typing import Final
 from sentinel_market.network.transport.http import HttpClient
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProtocolMismatchError
+from sentinel_market.utils.text import escape_controls
 
 _TIMEOUT_SECONDS: Final = 5
 
@@ -17,10 +18,11 @@ def find_coordinator_problem(url: str, certificate: str | None = None) -> str | 
     try:
         tls = client_context(certificate)
         with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=tls, is_coordinator=True)) as http:
-            status = http.request("GET", "/healthz", headers={}).status
+            response = http.request("GET", "/healthz", headers={})
     except (ConfigError, CoordinatorUnavailableError, ProtocolMismatchError) as error:
         return str(error)
-    return None if status == 200 else f"the coordinator at {url} answers its health check with status {status}"
+    reason = escape_controls((response.body or b"").decode(errors="replace")[:300])
+    return None if response.status == 200 else f"the coordinator at {url} is unhealthy ({response.status}): {reason}"
 
 
 def coordinator_answers(url: str, certificate: str | None = None) -> bool:

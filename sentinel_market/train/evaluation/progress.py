@@ -31,7 +31,8 @@ class TrainProgress:
         sample: In GRPO, completions of a recent step.
         seconds_left: An estimate from the pace that was observed, or None during a wait and until two steps are seen.
         notes: Sentences about incidents, and warnings about rewards.
-        wait: The reason for a stall. It is None while training advances.
+        wait: The reason for a wait or a stall. It is None while training advances.
+        is_stalled: Whether the next progress is overdue.
     """
 
     steps: int
@@ -44,6 +45,7 @@ class TrainProgress:
     seconds_left: float | None = None
     notes: tuple[str, ...] = ()
     wait: str | None = None
+    is_stalled: bool = False
 
     @property
     def held_out_loss(self) -> float | None:
@@ -58,7 +60,8 @@ class TrainProgress:
     def __str__(self) -> str:
         loss = "" if self.loss is None else f"  {describe_loss(self.loss, is_reward=self.has_rewards)}"
         time_left = f"  {format_duration(self.seconds_left)} left" if self.seconds_left else ""
-        return f"step {self.step}/{self.steps}{loss}{f'  {self.wait}' if self.wait else time_left}"
+        state = self.wait or ("stalled" if self.is_stalled else "")
+        return f"step {self.step}/{self.steps}{loss}{f'  {state}' if state else time_left}"
 
 
 def add_losses(progress: P, spec: TrainSpec, losses: Mapping[int, float], held_out: Iterable[HeldOutPoint]) -> P:
@@ -83,6 +86,8 @@ def describe_changes(previous: TrainProgress, progress: TrainProgress, *, with_s
         by_step.insert(0, (progress.step, str(replace(progress, wait=None))))
     lines = [line for _, line in sorted(by_step, key=lambda item: item[0])]
     lines += [note for note in progress.notes if note not in previous.notes]
+    if previous.is_stalled and not progress.is_stalled:
+        lines.append("The job is no longer stalled.")
     if progress.wait and progress.wait != previous.wait:
         lines.append(progress.wait)
     return list(map(escape_controls, lines))

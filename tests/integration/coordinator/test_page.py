@@ -316,3 +316,19 @@ def test_invented_names_use_up_a_budget_and_then_read_nothing(
     assert fetch(server, first_path).status_code == first_status
     assert reads == []
     assert fetch(server, "market").status_code == 200
+
+
+def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server: Server) -> None:
+    job = parties.post_job()
+    server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
+    parties.net.advance_time(1000)
+    roster = [job.claim(parties.workers[1], 0)]
+    for cursor in (0, 4):
+        job.close_round(cursor=cursor, roster=roster)
+    for verifier in parties.verifiers:
+        server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
+
+    view = get_json(server, f"jobs/{job.read().number}")
+    tokens_left = (job.spec.training.steps - 4) * job.spec.training.batch_size * job.spec.model.seq_len
+    assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"])
+    assert [value for _, value in view["settings"] if "%" in value] == []

@@ -19,6 +19,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ListedRole
+from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, RoundRecord
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
 from sentinel_market.submitter.books import acceptance_fees
@@ -26,6 +27,7 @@ from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.blobs import digest_blob
@@ -33,7 +35,7 @@ from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableErro
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import accept_job
+from tests.support.jobs_on_chain import accept_job, send_record
 from tests.support.localnet import UNIT, LocalNet, Party
 from tests.support.market import Market, run_market
 from tests.support.models import cpu_class
@@ -329,3 +331,30 @@ def test_a_job_without_held_out_data_ends_and_is_pulled_with_its_template(sam: S
     shutil.rmtree(load_settings().home / "jobs")
     sentinel("job", "pull", "1", "pulled", "--chat-template", "none", "--base", record.source.model)
     assert Path("pulled/chat_template.jinja").read_text() == Path("model/chat_template.jinja").read_text()
+
+
+def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.submitter.client._CHECK_FILES_SECONDS", 0)
+    job_id = sam.client.history(sam.post()).job.id
+    accept_job(job_id, [sam.verifier])
+
+    def record_nothing() -> None:
+        job = sam.market.job(job_id)
+        fields = {"work": (), "checkpoint": NO_CHECKPOINT, "roster": (GAP,), "cursors": (0,), "dropped": ()}
+        send_record(job, RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields), [sam.verifier])
+
+    record_nothing()
+    follower = sam.client.follow(1, interval=0)
+    assert "stalled" not in str(next(follower))
+    sam.coordinator.stop()
+    sam.market.net.advance_time(900)
+    stalled = next(follower)
+    assert "stalled" in str(stalled) and "does not answer" in str(stalled) and stalled.seconds_left is None
+
+    sam.coordinator.start()
+    assert json.loads(sentinel("job", "watch", "1", "--once", "--json"))["is_stalled"]
+    record_nothing()
+    assert "no longer stalled" in " ".join(describe_changes(stalled, next(follower), with_step=False))
+    sentinel("job", "close", "1", "--yes")

@@ -63,3 +63,8 @@ def test_every_command_and_option_that_the_source_names_exists() -> None:
     ]
     assert len(mentions) > 100
     assert [(name, command_line) for name, command_line in mentions if find_mistake(command_line.split())] == []
+
+
+def test_every_command_accepts_yes() -> None:
+    names = [name.split()[1:] for name, _ in list_commands()]
+    assert [words for words in names if find_mistake([*words, "--yes"])] == []

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.status import Awaited, SeenStatus
-from sentinel_market.protocol.waits import describe_wait, verifier_silence
+from sentinel_market.protocol.waits import Wait, describe_wait, explain_wait, verifier_silence
 from sentinel_market.utils.text import short_address
+from tests.unit.protocol.support import make_spec
 from tests.unit.worker.support import (
     CONTACT_SECONDS,
     FIRST,
@@ -75,3 +79,49 @@ def test_silence_is_that_of_the_last_verifier_that_a_record_needs() -> None:
     ages = [verifier_status("working", number, age=age) for number, age in enumerate((50, 5, 500))]
     assert verifier_silence(job, ages) == 50
     assert verifier_silence(job, [ages[1], verifier_status("refused", 0), worker_status("working")]) == 900
+
+
+SPEC = replace(make_spec(), rounds=RoundsSection(steps=10, seconds=300, step_seconds=100, timeout_seconds=200))
+
+
+def explain(job: Job, *statuses: SeenStatus, seconds: int, halt: int = 0, spec: JobSpec = SPEC) -> Wait:
+    """Return the wait this long after the claims and the newest record."""
+    later = replace(job, time=seconds)
+    return explain_wait(later, spec, statuses, recorded_at=0, halt=halt, contact_seconds=CONTACT_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("job", "limit"),
+    [
+        (accepted_job([0], rounds=2), 600),
+        (accepted_job(rounds=5), 600),
+        (accepted_job([0]), 3600),
+    ],
+    ids=["training", "its worker is gone", "loading"],
+)
+def test_a_job_is_stalled_once_its_limit_has_passed_on_the_chain_or_in_a_halt(job: Job, limit: int) -> None:
+    working = verifier_status("working")
+    assert not explain(job, working, seconds=limit).is_stalled
+    for wait in (explain(job, working, seconds=limit + 1), explain(job, working, seconds=1, halt=limit)):
+        assert wait.is_stalled and "stalled" in (wait.text or "")
+
+
+@pytest.mark.parametrize(
+    "job", [accepted_job(rounds=0), accepted_job(), accepted_job([0], stages=2), accepted_job(rounds=5, closes_at=5000)]
+)
+def test_no_record_is_due_before_a_replica_is_complete_or_after_the_job_is_closed(job: Job) -> None:
+    assert not explain(job, seconds=7000).is_stalled
+
+
+def test_slow_audits_are_no_stall() -> None:
+    rounds = replace(SPEC.rounds, audit_seconds=200)
+    spec = replace(SPEC, rounds=rounds, verification=VerificationSection(audit="all"))
+    seconds = rounds.seconds + rounds.steps * rounds.audit_seconds
+    assert explain(accepted_job([0], rounds=2), verifier_status("working"), seconds=seconds, spec=spec) == Wait()
+
+
+def test_a_verifier_that_cannot_send_is_named_if_no_other_can_or_the_job_is_stalled() -> None:
+    job, unable = accepted_job([0], verifiers=2, rounds=2), verifier_status("working", reason="no gas")
+    assert explain(job, unable, verifier_status("working", 1), seconds=1) == Wait()
+    assert "no gas" in str(explain(job, unable, verifier_status("working", 1), seconds=1000).text)
+    assert "no gas" in str(explain(job, unable, verifier_status("working", 1, reason="down"), seconds=1).text)

@@ -151,3 +151,20 @@ def test_a_step_that_arrives_just_before_the_vote_is_paid(start_job: StartJob) -
     job.settle()
 
     assert [vote.record.cursors for vote in job.messages(VoteMessage)[2:]] == [(2,)]
+
+
+def test_a_verifier_without_gas_says_so_in_its_status_until_the_record_is_sent(start_job: StartJob) -> None:
+    job = start_job()
+    job.chain.close_round = Mock(side_effect=TransactionRejectedError("InsufficientGas", "at https://node/secret"))
+
+    def read_status() -> tuple[str, str]:
+        job.wait(2 * int(TURN_SECONDS))
+        status, _ = job.storage.statuses[job.parties[0].key.address]
+        return status.state, status.reason
+
+    job.train(ROUNDS.steps)
+    state, reason = read_status()
+    assert state == "working" and "gas" in reason and "secret" not in reason
+
+    del job.chain.close_round
+    assert read_status() == ("working", "")

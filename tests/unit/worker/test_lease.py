@@ -154,3 +154,25 @@ def test_a_worker_that_cannot_start_looks_for_other_work_after_the_hold(post_job
     holder.update(holder.participant.idle_seconds)
     assert "job 7" in str(holder.keeper.reason)
     assert not (holder.holds_slot or holder.update())
+
+
+@pytest.mark.parametrize("cause", ["no record", "no coordinator", "no block"])
+def test_a_worker_logs_a_stall_and_its_end(start_job: StartJob, caplog: pytest.LogCaptureFixture, cause: str) -> None:
+    holder = Holder(job := start_job())
+    caplog.set_level("INFO")
+    holder.update()
+    holder.update(job.spec.rounds.steps * job.spec.rounds.step_seconds)
+    assert "stalled" not in caplog.text
+
+    job.storage.is_down = cause == "no coordinator"
+    if cause == "no block":
+        job.chain.confirmed_block = lambda: holder.session.snapshot.job.block
+    for _ in range(3):
+        holder.update(230)
+    assert "is stalled" in caplog.text and "no longer" not in caplog.text
+    assert ("coordinator" in caplog.text, "no new block" in caplog.text) == (job.storage.is_down, cause == "no block")
+
+    vars(job.chain).pop("confirmed_block", None)
+    append_record(job, 0)
+    holder.update()
+    assert "no longer stalled" in caplog.text

@@ -7,38 +7,33 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
     DistanceView,
     EventView,
+    count_step_tokens,
     describe_events,
     list_audits,
     list_distances,
     match_votes,
     measure_throughput,
 )
-from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord
 from sentinel_market.protocol.messages import MICRONATS, VoteMessage
-from sentinel_market.protocol.rounds import audited_share
-from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import describe_wait
+from sentinel_market.protocol.status import Status
+from sentinel_market.protocol.waits import Wait
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.utils.amounts import show_amount
-
-_LATE_STEP_FACTOR: Final = 2
-"""A job is stalled after waiting for a worker for this many times the planned step time."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobSummary:
     """A job in a list. `name` and `model` are empty without the job file. `spent` includes all fees.
 
-    `state` is "unaccepted", "waiting", "training", "closing", "finished" or "ended".
+    `state` is "unaccepted", "waiting", "training", "stalled", "closing", "finished" or "ended".
     """
 
     number: int
@@ -96,8 +91,8 @@ class JobDetailView:
 
     Attributes:
         threshold: The number of verifiers that must sign a round record.
-        waits_for: The reason for a stall or for an early end, or "".
-        seconds_left: The remaining time, at the pace that the job has had since it was posted.
+        waits_for: The reason for a wait, a stall or an early end, or "".
+        seconds_left: The remaining time, at the pace of `tokens_per_second`.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
         training_loss: Pairs of a step and a loss in nats, like `held_out_loss`.
@@ -142,16 +137,13 @@ class FeedProgress:
     """A job's progress, from its newest round record and its feed. Losses are in millionths of a nat.
 
     Attributes:
-        recorded_at: The time of the newest record, or the time of posting if there is none.
-        wait: The result of `explain_wait`.
         cursors: For a worker's key and a replica, the number of batches read before its newest step.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
     """
 
     record: RoundRecord | None
-    recorded_at: int
-    wait: str
+    wait: Wait
     cursors: Mapping[tuple[str, int], int]
     training_losses: Sequence[tuple[int, float]]
     held_out_losses: Sequence[tuple[int, float]]
@@ -162,21 +154,16 @@ class FeedProgress:
     names: dict[str, str]
 
 
-def explain_wait(job: Job, spec: JobSpec | None, statuses: Sequence[SeenStatus], *, contact_seconds: int) -> str:
-    """Return the reason for a stall or an early end, or "" while the job trains and after a normal end."""
-    if job.has_ended:
-        if job.lacks_verifiers and job.recorded_steps < job.terms.steps:
-            return "The job has ended, because too few of its verifiers are still admitted."
-        refusals = [seen.status.reason.rstrip(".") for seen in statuses if seen.status.state == "refused"]
-        return "" if job.is_accepted else " ".join(["The job was not accepted.", *(f"Refused: {r}." for r in refusals)])
-    if spec is None:
-        return "The job waits for a valid job file from its submitter."
-    step_seconds = _LATE_STEP_FACTOR * planned_step_seconds(spec)
-    return describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds) or ""
+def explain_end(job: Job, statuses: Sequence[Status]) -> str:
+    """Return the reason for a job's early end, or "" after a normal one."""
+    if job.lacks_verifiers and job.recorded_steps < job.terms.steps:
+        return "The job has ended, because too few of its verifiers are still admitted."
+    refusals = [status.reason.rstrip(".") for status in statuses if status.state == "refused"]
+    return "" if job.is_accepted else " ".join(["The job was not accepted.", *(f"Refused: {r}." for r in refusals)])
 
 
-def summarize_job(job: Job, spec: JobSpec | None, wait: str, *, fee_bps: int) -> JobSummary:
-    """Return the row of a job in a list. `wait` is the result of `explain_wait`."""
+def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, fee_bps: int) -> JobSummary:
+    """Return the row of a job in a list."""
     return JobSummary(
         number=job.number,
         name="" if spec is None else spec.name,
@@ -192,18 +179,17 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: str, *, fee_bps: int) ->
 def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fee_bps: int) -> JobDetailView:
     """Return the view of a job."""
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
-    seconds_left = None
-    if summary.state == "training" and job.recorded_steps:
-        steps_left = job.terms.steps - job.recorded_steps
-        seconds_left = steps_left * (progress.recorded_at - job.posted_at) // job.recorded_steps
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
+    seconds_left = None
+    if summary.state == "training" and spec is not None and tokens_per_second:
+        seconds_left = round((job.terms.steps - job.recorded_steps) * count_step_tokens(spec) / tokens_per_second)
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
         verifiers=job.terms.verifiers,
         threshold=job.terms.threshold,
-        waits_for=progress.wait,
+        waits_for=progress.wait.text or "",
         posted_at=job.posted_at,
         deadline=job.closes_at,
         ended_at=job.ends_at if job.has_ended else None,
@@ -237,7 +223,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
     )
 
 
-def _get_state(job: Job, wait: str) -> str:
+def _get_state(job: Job, wait: Wait) -> str:
     if job.recorded_steps >= job.terms.steps:
         return "finished"
     if job.has_ended:
@@ -246,15 +232,14 @@ def _get_state(job: Job, wait: str) -> str:
         return "closing"
     if not job.is_accepted:
         return "unaccepted"
-    return "waiting" if wait else "training"
+    if wait.is_stalled:
+        return "stalled"
+    return "waiting" if wait.text else "training"
 
 
 def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     model = spec.model
     training = spec.training
-    audits = (
-        "Every step" if spec.audits_every_step else f"About {max(1, round(100 * audited_share(spec)))} % of the steps"
-    )
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.method == "lora" else "Full fine-tuning"),
         ("Objective", OBJECTIVES[training.objective].title),
@@ -265,7 +250,7 @@ def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Precision", training.precision),
         ("Gradient quantization", f"{training.bits} bits"),
         ("Steps per round", f"{spec.rounds.steps:,}"),
-        ("Audit rate", audits),
+        ("Audits", "Every step" if spec.audits_every_step else "Drawn at random in each stage"),
     ]
 
 
@@ -299,25 +284,25 @@ def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
         step = None if cursor is None else cursor + 1
         replica_start = index - index % stages
         is_complete = all(member in holders for member in roster[replica_start : replica_start + stages])
-        state = "training" if is_complete and not progress.wait else "waiting"
+        state = "training" if is_complete and not progress.wait.text else "waiting"
         cells[index] = SlotView(state=state, worker=holder.worker, price=show_amount(holder.price), step=step)
     for stage in range(stages):  # The slots that are not in the roster fill the remaining cells of their stage.
         indices = range(stage, len(job.slots), stages)
         free_indices = [index for index in indices if index not in cells]
         other_slots = [slot for slot in indices if slot not in roster_index_by_slot]
         for index, slot in zip(free_indices, other_slots, strict=True):
-            cells[index] = _build_idle_slot(job, slot)
+            cells[index] = _build_idle_slot(job, slot, is_stalled=progress.wait.is_stalled)
     return [[cells[replica * stages + stage] for stage in range(stages)] for replica in range(job.terms.replicas)]
 
 
-def _build_idle_slot(job: Job, number: int) -> SlotView:
+def _build_idle_slot(job: Job, number: int, *, is_stalled: bool) -> SlotView:
     slot = job.slots[number]
     if job.has_ended:
         state = "ended"
     elif slot.vacant:
         state = "vacant"
     else:
-        state = "joining"
+        state = "waiting" if is_stalled else "joining"
     if slot.newest is None or state == "vacant":
         return SlotView(state=state, worker=None, price=show_amount(slot.price))
     return SlotView(state=state, worker=slot.newest.worker, price=show_amount(slot.newest.price))

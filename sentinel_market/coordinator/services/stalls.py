@@ -1,0 +1,56 @@
+"""Find stalled jobs for the page and the metrics. Only the database is read, so this works while the chain is down."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from functools import partial
+from typing import Final
+
+from sentinel_market.coordinator.database.database import Database
+from sentinel_market.coordinator.history.queries import History
+from sentinel_market.network.manifest import Network
+from sentinel_market.node.stalls import BlockClock
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.waits import Wait, explain_wait, is_stalled
+
+_COUNT_SHARE: Final = 0.05
+"""Anybody can ask for the count, so it takes at most this share of the time."""
+
+
+class StallService:
+    """Blocking, thread-safe queries. The indexer keeps `blocks` up to date."""
+
+    def __init__(self, network: Network, database: Database, history: History, blocks: BlockClock) -> None:
+        self._contact_seconds = network.contact_seconds
+        self._database = database
+        self._history = history
+        self._blocks = blocks
+        self._count, self._count_expires_at = 0, -math.inf
+        self._count_lock = threading.Lock()
+
+    def measure_halt(self) -> int:
+        """Return the seconds for which the index has had no new block, or 0 while blocks arrive."""
+        head = self._history.get_head()
+        return self._blocks.measure_halt(0 if head is None else head.time)
+
+    def explain(self, job: Job, spec: JobSpec | None) -> Wait:
+        """Return the wait of a job. A record that the index lacks counts as new."""
+        statuses = [stored.seen(time.time()) for stored in self._database.statuses.list_statuses(job.id)]
+        newest = self._history.list_rounds(job.id, limit=1)
+        recorded_at = newest[0].time if newest and newest[0].number + 1 >= job.rounds else job.time
+        halt = self.measure_halt()
+        return explain_wait(
+            job, spec, statuses, recorded_at=recorded_at, halt=halt, contact_seconds=self._contact_seconds
+        )
+
+    def count(self) -> int:
+        """Return the number of stalled jobs."""
+        with self._count_lock:
+            if (start := time.monotonic()) >= self._count_expires_at:
+                check = partial(is_stalled, halt=self.measure_halt(), contact_seconds=self._contact_seconds)
+                self._count = sum(check(job, spec, recorded_at=at) for job, spec, at in self._history.list_running())
+                self._count_expires_at = start + (time.monotonic() - start) / _COUNT_SHARE
+            return self._count
