@@ -37,7 +37,7 @@ export default defineConfig({
     path: path.join(here, "node_modules", "solc", "soljson.js"),
     settings: {
       evmVersion: "cancun",
-      optimizer: { enabled: true, runs: 200 },
+      optimizer: { enabled: true, runs: 20 }, // Few runs keep the market within the limit on the size of code.
       metadata: { bytecodeHash: "none" },
     },
   },

@@ -18,8 +18,8 @@ import {VerifierRegistry} from "./VerifierRegistry.sol";
 /// 1. `postJob` escrows the budget. The job has one slot for each pipeline stage of each replica.
 /// 2. The verifiers accept the job with their first round record, which pays the start and storage fees.
 /// 3. `claimSlot` reserves a worker's stake, at a price that rises while the slot is vacant. A claim is a "lease".
-/// 4. `closeRound` takes further records, credits the pay, and drops the leases at fault.
-/// 5. `refundJob` returns the rest of the budget.
+/// 4. `closeRound` takes further records, credits the pay, and drops leases.
+/// 5. `refundJob` returns the rest of the budget. A job closes at its deadline, or after a day without any worker.
 /// Deadlines, bans and removals of verifiers end jobs and leases without a transaction of the market. So the
 /// stored end times are only upper bounds, and all rules and views use `_jobEndsAt` and `_leaseEndsAt`.
 /// `Terms` are taken in memory, because reading them from calldata would exceed the limit on the size of the code.
@@ -27,11 +27,12 @@ import {VerifierRegistry} from "./VerifierRegistry.sol";
 contract Market is EIP712, IReservations {
     using EnumerableSet for EnumerableSet.Bytes32Set;
     using JobTerms for Terms;
+    using RoundRecords for RoundRecord;
     using SafeCast for uint256;
 
     struct Job {
         address submitter;
-        uint40 closesAt; // Slots can be claimed before this time. The acceptance moves it to the deadline.
+        uint40 closesAt; // Slots can be claimed before this time. See `_scheduleClose`.
         uint40 endsAt; // Records are taken before this time.
         bool claimed; // Whether any slot was ever claimed.
         bool refunded;
@@ -43,7 +44,8 @@ contract Market is EIP712, IReservations {
         uint128 paid; // What workers and verifiers have earned. The coordinator's fees come on top.
         uint32 recordedSteps; // The paid steps of the stage that has the most.
         uint32 rounds;
-        uint64 newestRecordBlock; // The block with the newest `RoundClosed` event, or with `JobPosted` at first.
+        uint16 openLeases; // The leases that have neither left nor been dropped.
+        uint48 newestRecordBlock; // The block with the newest `RoundClosed` event, or with `JobPosted` at first.
         bytes32 newestRecord; // Its digest, or the job's id at first.
         uint32[] stepsLeft; // The steps that can still be paid, for each stage.
     }
@@ -56,6 +58,7 @@ contract Market is EIP712, IReservations {
         uint40 endsAt; // The lease is over from this time on.
         uint32 vacantSeconds; // How long the slot had been vacant in all before this claim.
         bool dropped;
+        bool burnt; // Whether the drop has burnt the deposit.
         bool slashed;
         uint128 earned;
         uint40 claimedAt;
@@ -72,6 +75,7 @@ contract Market is EIP712, IReservations {
 
     /// @notice The most slots that one account can hold at a time. It bounds the gas of a claim and of an unbonding.
     uint256 public constant MAX_HELD_SLOTS = 64;
+    uint40 private constant MAX_IDLE_PERIOD = 1 days;
     uint256 private constant BPS = 10_000;
 
     VerifierRegistry public immutable registry;
@@ -124,6 +128,7 @@ contract Market is EIP712, IReservations {
     error LeaseHasEnded(uint40 endedAt);
     error TooEarlyToLeave(uint256 until);
     error WrongParent(bytes32 newestRecord);
+    error RecordTooLarge();
     error TooManySteps(uint16 stage, uint32 stepsLeft);
     error AlreadySlashed();
     error NoLongerSlashable(uint256 since);
@@ -164,7 +169,7 @@ contract Market is EIP712, IReservations {
         job.number = ++jobCount;
         job.postedAt = _now();
         job.newestRecord = jobId;
-        job.newestRecordBlock = uint64(block.number);
+        job.newestRecordBlock = uint48(block.number);
         for (uint256 stage = 0; stage < terms.stages; ++stage) {
             job.stepsLeft.push(terms.steps);
         }
@@ -220,6 +225,8 @@ contract Market is EIP712, IReservations {
         if (_claims[worker].length == MAX_HELD_SLOTS) revert TooManySlots(MAX_HELD_SLOTS);
 
         job.claimed = true;
+        ++job.openLeases;
+        _scheduleClose(jobId);
         id = LeaseId(slot, ++_newestLease[jobId][slot]);
         Lease storage lease = _leases[_leaseKey(jobId, id)];
         lease.worker = worker;
@@ -243,7 +250,7 @@ contract Market is EIP712, IReservations {
         if (_now() >= endsAt) revert LeaseHasEnded(endsAt);
         uint40 heldUntil = _earlier(lease.claimedAt + minHoldPeriod, _jobs[jobId].closesAt);
         if (_now() < heldUntil) revert TooEarlyToLeave(heldUntil);
-        lease.endsAt = _now();
+        _endLease(lease);
         emit SlotLeft(jobId, lease.worker, id);
     }
 
@@ -254,17 +261,17 @@ contract Market is EIP712, IReservations {
         uint40 endsAt = _jobEndsAt(record.job);
         if (_now() >= endsAt) revert JobHasEnded(endsAt);
         if (record.parent != job.newestRecord) revert WrongParent(job.newestRecord);
-        digest = recordDigest(record);
         Terms storage terms = _terms[record.job];
+        if (!record.fits(terms.slotCount())) revert RecordTooLarge();
+        digest = recordDigest(record);
         registry.requireSigned(terms.verifiers, terms.threshold, digest, signatures);
 
         emit RoundClosed(record.job, digest, job.newestRecordBlock, record);
         job.newestRecord = digest;
-        job.newestRecordBlock = uint64(block.number);
+        job.newestRecordBlock = uint48(block.number);
         if (++job.rounds == 1) {
             job.acceptedAt = _now();
-            job.closesAt = terms.deadline;
-            job.endsAt = terms.deadline + gracePeriod;
+            _scheduleClose(record.job);
         }
         if (record.last) {
             job.closesAt = _earlier(job.closesAt, _now());
@@ -272,7 +279,8 @@ contract Market is EIP712, IReservations {
         }
         _payRound(record.job, record.work);
         for (uint256 i = 0; i < record.dropped.length; ++i) {
-            _drop(_requireLease(record.job, record.dropped[i]));
+            LeaseId calldata id = record.dropped[i];
+            _drop(_requireLease(record.job, id), record.marksFaulty(id));
         }
     }
 
@@ -363,7 +371,7 @@ contract Market is EIP712, IReservations {
 
     /// @notice Returns the EIP-712 digest that the verifiers sign. It is also the parent of the next record.
     function recordDigest(RoundRecord calldata record) public view returns (bytes32) {
-        return _hashTypedDataV4(RoundRecords.hashStruct(record));
+        return _hashTypedDataV4(record.hashStruct());
     }
 
     /// @dev The fee is rounded on the job's whole pay, so it does not depend on how the steps are split into rounds.
@@ -406,14 +414,36 @@ contract Market is EIP712, IReservations {
         }
     }
 
-    /// @dev A lease that has left can be dropped too, so leaving does not save the deposit.
-    function _drop(Lease storage lease) private {
+    /// @dev A paid lease that is not faulty keeps its deposit, because an outage at the coordinator looks like silence.
+    /// The dropping record's own pay counts. A lease that has left can be dropped too, so leaving saves no deposit.
+    function _drop(Lease storage lease, bool isFaulty) private {
         if (lease.dropped) return;
         lease.dropped = true;
-        lease.endsAt = _earlier(lease.endsAt, _now());
-        uint128 burnt = vault.seize(lease.worker, _terms[lease.job].deposit);
-        vault.burn(burnt);
+        _endLease(lease);
+        uint128 burnt = 0;
+        if (isFaulty || lease.earned == 0) {
+            lease.burnt = true;
+            burnt = vault.seize(lease.worker, _terms[lease.job].deposit);
+            vault.burn(burnt);
+        }
         emit WorkerDropped(lease.job, lease.worker, lease.id, burnt);
+    }
+
+    function _endLease(Lease storage lease) private {
+        if (lease.endsAt != type(uint40).max) return;
+        lease.endsAt = _now();
+        Job storage job = _jobs[lease.job];
+        --job.openLeases;
+        if (_now() < job.closesAt) _scheduleClose(lease.job);
+    }
+
+    /// @dev An open job closes at its deadline, or a day from now if it has no worker and gets none.
+    function _scheduleClose(bytes32 jobId) private {
+        Job storage job = _jobs[jobId];
+        uint40 closesAt = _terms[jobId].deadline;
+        if (job.openLeases == 0) closesAt = _earlier(closesAt, _now() + MAX_IDLE_PERIOD);
+        job.closesAt = closesAt;
+        job.endsAt = closesAt + gracePeriod;
     }
 
     /// @dev Forgets the worker's leases that have ended, and returns what the others reserve.

@@ -21,7 +21,7 @@ class RoundState:
 
     Attributes:
         results: The accepted steps of each replica that works in this round.
-        faulty: The workers that this verifier has found at fault, each with the reason.
+        faulty: The workers of which this verifier has found a false or malformed step, each with the reason.
         expected: The workers from which steps can still come. One that has left may be finishing the round.
         timed_out: The workers that have kept it waiting for too long, each with the reason.
         accused: The workers that any verifier has found at fault.
@@ -50,6 +50,7 @@ class RoundEnd:
         results: The steps to pay, by replica.
         roster: The workers of the next round.
         dropped: The workers to drop, each with the reason.
+        faulty: Those among them with a false or malformed step, which costs even a paid worker its deposit.
         last: Whether the job ends with this record.
         failure: The reason for an early end, or None.
         has_timeouts: Whether a worker is dropped for a timeout, about which verifiers may disagree.
@@ -58,6 +59,7 @@ class RoundEnd:
     results: tuple[ReplicaResult, ...]
     roster: tuple[LeaseId, ...]
     dropped: Mapping[LeaseId, str]
+    faulty: frozenset[LeaseId]
     last: bool
     failure: str | None
     has_timeouts: bool
@@ -81,7 +83,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
             is_disputed = not accused.isdisjoint(result.plan.members)
             results.append(replace(result, steps=0) if is_disputed else result)
         dropped = dict.fromkeys(accused, "the verifiers disagree about its steps")
-        disputed = replace(state, results=results, compute_ms={}, failure=None)
+        disputed = replace(state, results=results, faulty={}, compute_ms={}, failure=None)
         ends.append(_end_if_due(spec, plan, job, state=disputed, dropped=dropped))
     return [end for end in ends if end is not None]
 
@@ -112,6 +114,7 @@ def _end_if_due(
         results=tuple(state.results),
         roster=roster,
         dropped=dropped,
+        faulty=frozenset(state.faulty),
         last=last,
         failure=state.failure,
         has_timeouts=any(worker in dropped for worker in state.timed_out),

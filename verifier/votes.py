@@ -53,7 +53,13 @@ def publish_vote(
     # A job that ends before its first roster has no checkpoint, as in the vote of an `IdleJobVoter`.
     checkpoint = NO_CHECKPOINT if end.last and plan.checkpoint is None else digest_blob(manifest)
     record = build_record(
-        plan, end.results, checkpoint=checkpoint, roster=end.roster, dropped=end.dropped, last=end.last
+        plan,
+        end.results,
+        checkpoint=checkpoint,
+        roster=end.roster,
+        dropped=end.dropped,
+        faulty=end.faulty,
+        last=end.last,
     )
 
     audited = []

@@ -18,7 +18,7 @@ struct Terms {
     uint96 startFee; // Each verifier gets this at the acceptance.
     uint96 storageFee; // The coordinator gets this at the acceptance.
     uint96 stake; // What a slot reserves of its worker's stake. A slash takes half as much.
-    uint96 deposit; // The part of that stake which a drop burns.
+    uint96 deposit; // The part of that stake which a drop can burn.
     address[] verifiers; // In ascending order.
     address[] allowedWorkers; // An empty list allows everybody.
 }

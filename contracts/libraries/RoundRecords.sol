@@ -16,20 +16,21 @@ struct Work {
 }
 
 /// @notice What the verifiers sign at the end of a round. A job's first record is its acceptance.
-/// @dev The market publishes the newest updates, the checkpoint, the roster and the cursors, but does not judge them.
+/// @dev The market publishes the newest updates, the checkpoint, the roster and the cursors. It bounds only their size.
 struct RoundRecord {
     bytes32 job;
     bytes32 parent; // The digest of the job's newest record, or the job's id at first.
     Work[] work;
     bytes32 checkpoint; // The digest of the checkpoint's manifest.
     LeaseId[] roster; // The workers of the next round, by replica and then by stage. Lease 0 is a gap.
-    uint64[] cursors; // The next batch of each replica.
-    LeaseId[] dropped; // The leases at fault. Their workers may claim again.
+    uint32[] cursors; // The next batch of each replica.
+    LeaseId[] dropped; // The leases that lose their slots. Their workers may claim again.
+    LeaseId[] faulty; // Those among them with a false or malformed step.
     bool last; // Whether the job ends with this record.
 }
 
 /// @title RoundRecords
-/// @notice Hashes a round record as EIP-712 typed data.
+/// @notice The rules that follow from a round record alone, and its hash as EIP-712 typed data.
 library RoundRecords {
     bytes32 private constant LEASE_TYPEHASH = keccak256("LeaseId(uint16 slot,uint32 lease)");
     bytes32 private constant WORK_TYPEHASH =
@@ -37,10 +38,27 @@ library RoundRecords {
     bytes32 private constant RECORD_TYPEHASH =
         keccak256(
             "RoundRecord(bytes32 job,bytes32 parent,Work[] work,bytes32 checkpoint,"
-            "LeaseId[] roster,uint64[] cursors,LeaseId[] dropped,bool last)"
+            "LeaseId[] roster,uint32[] cursors,LeaseId[] dropped,LeaseId[] faulty,bool last)"
             "LeaseId(uint16 slot,uint32 lease)"
             "Work(uint16 slot,uint32 lease,uint32 steps,bytes32 newestUpdate)"
         );
+
+    /// @notice Returns whether no list is longer than the job has slots. So every client can read every record.
+    function fits(RoundRecord calldata record, uint256 slots) internal pure returns (bool) {
+        return
+            record.work.length <= slots &&
+            record.roster.length <= slots &&
+            record.cursors.length <= slots &&
+            record.dropped.length <= slots &&
+            record.faulty.length <= slots;
+    }
+
+    function marksFaulty(RoundRecord calldata record, LeaseId calldata id) internal pure returns (bool) {
+        for (uint256 i = 0; i < record.faulty.length; ++i) {
+            if (hashLease(record.faulty[i]) == hashLease(id)) return true;
+        }
+        return false;
+    }
 
     function hashStruct(RoundRecord calldata record) internal pure returns (bytes32) {
         // Two halves, because all fields at once do not fit on the stack without the optimizer.
@@ -50,6 +68,7 @@ library RoundRecords {
             _hashLeases(record.roster),
             keccak256(abi.encodePacked(record.cursors)),
             _hashLeases(record.dropped),
+            _hashLeases(record.faulty),
             record.last
         );
         return keccak256(bytes.concat(head, tail));

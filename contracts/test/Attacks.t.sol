@@ -77,14 +77,12 @@ contract TrustAttacksTest is Fixture {
         claim(WORKER, 0);
     }
 
-    function test_StallingAfterOnePaidStepLosesMoneyEachTime() public {
-        for (uint256 i = 0; i < 5; ++i) {
-            LeaseId memory id = claim(WORKER, 0);
-            closeRound(payRecord(id, 1));
-            wait(MIN_HOLD);
-            closeRound(dropRecord(id));
-        }
-        assertEq(getAccount(WORKER).stake + balanceOf(WORKER), BONDED - 5 * (DEPOSIT - OPENING_PRICE), "what is left");
+    function test_ThePayOfAnEarlierLeaseSavesNoDeposit() public {
+        LeaseId memory id = claim(WORKER, 0);
+        closeRound(payRecord(id, 1));
+        closeRound(dropRecord(id));
+        for (uint256 i = 0; i < 5; ++i) closeRound(dropRecord(claim(WORKER, 0)));
+        assertStake(WORKER, BONDED - 5 * DEPOSIT, 0);
     }
 
     function test_VerifiersReachOnlyTheBudgetOfTheirJob() public {
@@ -183,8 +181,8 @@ contract CombinedAttacksTest is Fixture {
         LeaseId memory second = claim(RIVAL, 1);
         slash(first);
         closeRound(payRecord(first, 5));
-        closeRound(dropRecord(first));
-        closeRound(dropRecord(second));
+        closeRound(faultRecord(first));
+        closeRound(faultRecord(second));
         slash(second);
         assertStake(WORKER, BONDED - SLASH - DEPOSIT, 0);
         assertStake(RIVAL, BONDED - SLASH - DEPOSIT, 0);
@@ -242,6 +240,17 @@ contract CombinedAttacksTest is Fixture {
 
 /// @notice Attacks that work. Each has a sentence under "Edge cases" in docs/reference/contracts.md.
 contract LimitsTest is Fixture {
+    function test_StallingAfterOnePaidStepCostsOnlyGas() public {
+        for (uint256 i = 0; i < 5; ++i) {
+            LeaseId memory id = claim(WORKER, 0);
+            closeRound(payRecord(id, 1));
+            wait(MIN_HOLD);
+            closeRound(dropRecord(id));
+        }
+        assertStake(WORKER, BONDED, 0);
+        assertEq(balanceOf(WORKER), 5 * OPENING_PRICE, "pay");
+    }
+
     function test_AHostileVerifierBurnsDepositsUntilItIsRemoved() public {
         Terms memory terms = defaultTerms();
         terms.verifiers = only(verifiers[0]);

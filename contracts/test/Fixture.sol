@@ -222,6 +222,11 @@ abstract contract Fixture is Assertions {
         record.dropped[0] = id;
     }
 
+    function faultRecord(LeaseId memory id) internal view returns (RoundRecord memory record) {
+        record = dropRecord(id);
+        record.faulty = record.dropped;
+    }
+
     function lastRecord() internal view returns (RoundRecord memory record) {
         record = emptyRecord();
         record.last = true;

@@ -41,10 +41,10 @@ abstract contract Gas is Fixture {
         RoundRecord memory record = payRecord(lease, last ? 1 : 10);
         record.roster = new LeaseId[](1);
         record.roster[0] = lease;
-        record.cursors = new uint64[](1);
+        record.cursors = new uint32[](1);
         record.cursors[0] = 10;
         record.last = last;
-        if (last) record.dropped = record.roster;
+        if (last) record.dropped = record.faulty = record.roster;
         bytes[] memory signatures = signRecord(record);
         signatures[1] = sign(verifiers[1], market.recordDigest(record));
         return abi.encodeCall(market.closeRound, (record, signatures));
@@ -130,7 +130,7 @@ contract GasOfTheAcceptanceTest is Gas {
         RoundRecord memory record = emptyRecord();
         record.checkpoint = 0;
         record.roster = new LeaseId[](1);
-        record.cursors = new uint64[](1);
+        record.cursors = new uint32[](1);
         prepared = abi.encodeCall(market.closeRound, (record, signByAll(verifiers, market.recordDigest(record))));
     }
 

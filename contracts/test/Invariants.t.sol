@@ -153,11 +153,16 @@ contract Handler is Fixture {
         uint256 stage = lease.id.slot % terms.stages;
         uint32 steps = _draw(6) == 0 ? job.stepsLeft[stage] : uint32(_draw(12));
         RoundRecord memory record = payRecord(lease.id, steps);
-        if (_draw(6) == 0) record.dropped = dropRecord(lease.id).dropped;
+        if (_draw(3) == 0) record.dropped = dropRecord(lease.id).dropped;
+        if (_draw(2) == 0) record.faulty = record.dropped;
         record.last = _draw(12) == 0;
 
         uint256 due = 0;
-        if (record.dropped.length > 0 && !lease.dropped) due = _cap(lease.worker, terms.deposit);
+        if (record.dropped.length > 0 && !lease.dropped) {
+            bool isPaid = lease.earned + lease.price * steps > 0;
+            if (record.faulty.length > 0 || !isPaid) due = _cap(lease.worker, terms.deposit);
+            else ++reached["deposit kept"];
+        }
         _closeAndBook(record);
         _seized += due;
         if (due > 0) ++reached["deposit burnt"];
@@ -278,6 +283,7 @@ contract Handler is Fixture {
         unspent = job.budget - books.paid - books.fees - books.refund;
         if (job.refunded) assertEq(unspent, 0, "budget = paid + fees + refund");
         assertEq(job.paid, books.paid, "paid");
+        assertTrue(job.closesAt <= terms.deadline, "closes by the deadline");
         assertTrue(books.stageSteps[0] <= terms.steps && books.stageSteps[1] <= terms.steps, "steps of a stage");
     }
 
@@ -332,7 +338,7 @@ contract InvariantsTest is Assertions {
         for (uint256 seed = 0; seed < 700; ++seed) {
             try _handler.act(seed) {} catch {}
         }
-        string[14] memory states = [
+        string[15] memory states = [
             "slot claimed again",
             "record",
             "last record",
@@ -342,6 +348,7 @@ contract InvariantsTest is Assertions {
             "pay after a slash",
             "all steps of a stage paid",
             "deposit burnt",
+            "deposit kept",
             "slash",
             "slash of unbonding stake",
             "job ended by a removal",

@@ -236,6 +236,53 @@ contract AcceptanceTest is Fixture {
     }
 }
 
+contract IdleJobsTest is Fixture {
+    uint40 private constant DEADLINE = START + 2 * DURATION;
+
+    function setUp() public override {
+        super.setUp();
+        Terms memory terms = defaultTerms();
+        terms.deadline = DEADLINE;
+        jobId = post(terms);
+    }
+
+    function test_AJobThatNobodyClaimsForADayIsRefunded() public {
+        wait(1 days - 1);
+        closeRound(emptyRecord());
+        vm.expectPartialRevert(Market.JobHasNotEnded.selector);
+        market.refundJob(jobId);
+        wait(1);
+        vm.expectPartialRevert(Market.JobIsClosed.selector);
+        claim(WORKER, 0);
+        market.refundJob(jobId);
+        assertEq(balanceOf(SUBMITTER), BUDGET, "refund");
+    }
+
+    function test_AJobClosesADayAfterItsLastWorkerIsGone() public {
+        LeaseId memory first = claim(WORKER, 0);
+        LeaseId memory second = claim(RIVAL, 1);
+        wait(MIN_HOLD);
+        leaveSlot(WORKER, first);
+        closeRound(dropRecord(first));
+        assertEq(getJob().closesAt, DEADLINE, "with a worker");
+        closeRound(dropRecord(second));
+        assertEq(getJob().closesAt, clock() + 1 days, "after a drop");
+        assertEq(getJob().endsAt, clock() + 1 days + GRACE, "the grace period");
+        LeaseId memory third = claim(WORKER, 0);
+        assertEq(getJob().closesAt, DEADLINE, "after a new claim");
+        wait(MIN_HOLD);
+        leaveSlot(WORKER, third);
+        assertEq(getJob().closesAt, clock() + 1 days, "after leaving");
+    }
+
+    function test_TheEndOfALeaseDoesNotReopenAClosedJob() public {
+        LeaseId memory id = claim(WORKER, 0);
+        closeJob();
+        leaveSlot(WORKER, id);
+        assertEq(getJob().closesAt, START, "closed at");
+    }
+}
+
 contract ClosingTest is Fixture {
     function test_AnUnclaimedJobIsRefundedWhenItIsClosed() public {
         vm.expectEmit();

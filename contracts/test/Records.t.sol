@@ -66,6 +66,14 @@ contract RecordsTest is Fixture {
         expectRefusedRecord(dropRecord(LeaseId(1, 1)), Market.UnknownLease.selector);
     }
 
+    function test_NoListOfARecordIsLongerThanTheJobHasSlots() public {
+        LeaseId memory id = claim(WORKER, 0);
+        for (uint256 list = 0; list < 5; ++list) {
+            expectRefusedRecord(_withList(list, 5, id), Market.RecordTooLarge.selector);
+            closeRound(_withList(list, 4, id));
+        }
+    }
+
     function test_ReplicasShareTheStepsOfTheirStage() public {
         LeaseId memory first = claim(WORKER, 0);
         LeaseId memory second = claim(RIVAL, 2);
@@ -109,6 +117,18 @@ contract RecordsTest is Fixture {
         market.refundJob(jobId);
         assertEq(balanceOf(SUBMITTER), 0, "refund");
         assertEq(vault.escrow(), BUDGET, "the other job's budget");
+    }
+
+    function _withList(uint256 list, uint256 size, LeaseId memory id) private view returns (RoundRecord memory record) {
+        record = emptyRecord();
+        Work[] memory work = new Work[](size);
+        LeaseId[] memory leases = new LeaseId[](size);
+        for (uint256 i = 0; i < size; ++i) (work[i], leases[i]) = (Work(id.slot, id.lease, 1, "update"), id);
+        if (list == 0) record.work = work;
+        else if (list == 1) record.roster = leases;
+        else if (list == 2) record.cursors = new uint32[](size);
+        else if (list == 3) record.dropped = leases;
+        else record.faulty = leases;
     }
 
     function _payBoth(

@@ -21,18 +21,20 @@ contract SignaturesTest is Fixture {
         record.roster = new LeaseId[](2);
         record.roster[0] = LeaseId(8, 9);
         record.roster[1] = LeaseId(10, 11);
-        record.cursors = new uint64[](2);
+        record.cursors = new uint32[](2);
         record.cursors[0] = 12;
         record.cursors[1] = 13;
         record.dropped = new LeaseId[](1);
         record.dropped[0] = LeaseId(14, 15);
+        record.faulty = new LeaseId[](1);
+        record.faulty[0] = LeaseId(16, 17);
         record.last = true;
 
         address fixedAddress = address(0x1000);
         vm.chainId(5);
         vm.etch(fixedAddress, address(market).code);
         bytes32 digest = Market(fixedAddress).recordDigest(record);
-        assertEq(digest, 0x387d00382c5a067ac6c52ab9338ef06a8d879b601c90ff0a40e213044b419ada, "record");
+        assertEq(digest, 0x595fe3c3b1f6fc3422196d923e2f323d1d5e30203a578ecca74568c0c1994307, "record");
         vm.etch(fixedAddress, address(court).code);
         Court.Report memory report = Court.Report(
             bytes32(uint256(1)),

@@ -153,7 +153,7 @@ contract SlotsTest is Fixture {
 }
 
 contract DropsTest is Fixture {
-    function test_ADropBurnsTheDepositOnceAndEndsOnlyThatLease() public {
+    function test_ADropWithoutPayBurnsTheDepositOnceAndEndsOnlyThatLease() public {
         LeaseId memory id = claim(WORKER, 0);
         claim(WORKER, 1);
         RoundRecord memory record = dropRecord(id);
@@ -168,13 +168,56 @@ contract DropsTest is Fixture {
         assertEq(claim(WORKER, 0).lease, 2, "the worker returns");
     }
 
-    function test_PayDoesNotSaveTheDeposit() public {
+    function test_APaidLeaseLosesOnlyItsSlot() public {
         LeaseId memory id = claim(WORKER, 0);
-        closeRound(payRecord(id, 29));
+        closeRound(payRecord(id, 1));
+        RoundRecord memory record = dropRecord(id);
+        bytes[] memory signatures = signRecord(record);
+        vm.expectEmit();
+        emit Market.WorkerDropped(jobId, WORKER, id, 0);
+        market.closeRound(record, signatures);
+        assertTrue(getSlot(0).vacant && getSlot(0).newest.dropped && !getSlot(0).newest.burnt, "only dropped");
+        assertStake(WORKER, BONDED, 0);
+    }
+
+    function test_ThePayOfTheDroppingRecordSavesTheDeposit() public {
+        LeaseId memory id = claim(WORKER, 0);
         RoundRecord memory record = dropRecord(id);
         record.work = payRecord(id, 1).work;
         closeRound(record);
-        assertEq(market.getLease(jobId, id).earned, 30 * OPENING_PRICE, "earned");
+        assertStake(WORKER, BONDED, 0);
+    }
+
+    function test_PaySavesNoDepositOfAFaultyLease() public {
+        LeaseId memory id = claim(WORKER, 0);
+        closeRound(payRecord(id, 29));
+        closeRound(payRecord(id, 1));
+        closeRound(faultRecord(id));
+        assertEq(getSlot(0).newest.earned, 30 * OPENING_PRICE, "earned");
+        assertTrue(getSlot(0).newest.burnt, "burnt");
         assertStake(WORKER, BONDED - DEPOSIT, 0);
+    }
+
+    function test_OnlyTheMarkedLeaseOfARecordIsFaulty() public {
+        LeaseId memory honest = claim(WORKER, 0);
+        LeaseId memory cheat = claim(RIVAL, 1);
+        closeRound(payRecord(honest, 1));
+        closeRound(payRecord(cheat, 1));
+        RoundRecord memory record = faultRecord(cheat);
+        record.dropped = new LeaseId[](2);
+        record.dropped[0] = honest;
+        record.dropped[1] = cheat;
+        closeRound(record);
+        assertStake(WORKER, BONDED, 0);
+        assertStake(RIVAL, BONDED - DEPOSIT, 0);
+    }
+
+    function test_ADropIsFinalButLeavesTheLeaseSlashable() public {
+        LeaseId memory id = claim(WORKER, 0);
+        closeRound(payRecord(id, 1));
+        closeRound(dropRecord(id));
+        closeRound(faultRecord(id));
+        slash(id);
+        assertStake(WORKER, BONDED - SLASH, 0);
     }
 }

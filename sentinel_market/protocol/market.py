@@ -74,7 +74,8 @@ class RoundRecord:
         checkpoint: The digest of a `CheckpointManifest`, or `NO_CHECKPOINT`.
         roster: The workers of the next round, by replica and then by stage.
         cursors: How many batches each replica has read. Their sum is the number of recorded steps.
-        dropped: The leases at fault: silent, false, or gone while awaited. Their workers may claim again.
+        dropped: The leases that lose their slots: silent, false, or gone while awaited. Their workers may claim again.
+        faulty: Those among them with a false or malformed step. They lose their deposits, like those without any pay.
         last: Whether the job ends with this record.
     """
 
@@ -85,6 +86,7 @@ class RoundRecord:
     roster: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS)]
     cursors: Annotated[tuple[Uint32, ...], Field(max_length=MAX_SLOTS)]
     dropped: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS)]
+    faulty: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS)] = ()
     last: bool
 
     def to_struct(self) -> dict[str, Any]:
@@ -97,6 +99,7 @@ class RoundRecord:
             "roster": [asdict(worker) for worker in self.roster],
             "cursors": list(self.cursors),
             "dropped": [asdict(worker) for worker in self.dropped],
+            "faulty": [asdict(worker) for worker in self.faulty],
             "last": self.last,
         }
 
@@ -117,7 +120,7 @@ class Terms:
         start_fee: Each verifier's pay for accepting the job.
         storage_fee: The coordinator's fee, paid at the acceptance.
         stake: The stake that a lease reserves. A slash takes half as much.
-        deposit: The part of that stake which a drop burns.
+        deposit: The part of that stake which a drop can burn.
         verifiers: Their accounts, in ascending order.
         allowed_workers: The only accounts that may claim a slot. An empty tuple allows everybody.
     """
@@ -156,7 +159,8 @@ class Lease:
         ends_at: The lease is over from this time on.
         claimed_at: The start time.
         earned: Its total pay from round records.
-        dropped: Whether a round record has named it as at fault.
+        dropped: Whether a round record has dropped it.
+        burnt: Whether that has burnt its deposit, because it was faulty or had no pay.
     """
 
     job: str
@@ -168,6 +172,7 @@ class Lease:
     claimed_at: int
     earned: int
     dropped: bool
+    burnt: bool = False
     slashed: bool
 
 
@@ -193,6 +198,7 @@ class Job:
         number: The short number that commands and pages show. It counts from 1.
         accepted_at: When its verifiers accepted it, or 0. No slot can be claimed before that.
         closes_at: Slots can be claimed before this time. Until the acceptance it is the end of the acceptance period.
+            Then it is the deadline, or earlier if the job would have been without any worker for a day.
         ends_at: Records are taken before this time.
         lacks_verifiers: Whether the job has ended because fewer than its threshold of verifiers are still admitted.
         claimed: Whether any slot was ever claimed.
@@ -342,8 +348,9 @@ _RECORD_TYPES = {
         work="Work[]",
         checkpoint="bytes32",
         roster="LeaseId[]",
-        cursors="uint64[]",
+        cursors="uint32[]",
         dropped="LeaseId[]",
+        faulty="LeaseId[]",
         last="bool",
     ),
     "Work": _struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),

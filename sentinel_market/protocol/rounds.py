@@ -232,6 +232,7 @@ def build_record(
     checkpoint: str,
     roster: tuple[LeaseId, ...],
     dropped: Collection[LeaseId],
+    faulty: Collection[LeaseId] = (),
     last: bool,
 ) -> RoundRecord:
     """Return the record that pays these results. Verifiers that have accepted the same steps build the same record."""
@@ -251,6 +252,7 @@ def build_record(
         roster=(GAP,) * len(roster) if last else roster,
         cursors=tuple(cursors),
         dropped=tuple(sorted(dropped)),
+        faulty=tuple(sorted(faulty)),
         last=last,
     )
 

@@ -181,7 +181,7 @@ class JobHistory:
     @property
     def burnt_deposits(self) -> dict[LeaseId, int]:
         """The deposit that each dropped lease has forfeited, in base units."""
-        return {lease.id: self.job.terms.deposit for lease in self.leases.values() if lease.dropped}
+        return {lease.id: self.job.terms.deposit for lease in self.leases.values() if lease.burnt}
 
     @property
     def votes(self) -> list[RecordedVote]:

@@ -27,6 +27,7 @@ JOB = "1" * 64
 CONTACT_SECONDS = 60
 MIN_HOLD_SECONDS = 120
 GRACE_SECONDS = 3600
+MAX_IDLE_SECONDS = 86_400
 SLASHABLE_SECONDS = 40_000
 _ADDRESS = "0x" + "1" * 40
 
@@ -146,12 +147,13 @@ class MemoryChain:
             worker=account,
             key=self.hot_keys[account],
             price=self.terms.opening_price,
-            ends_at=self._ends_at,
+            ends_at=self.terms.deadline + GRACE_SECONDS,
             claimed_at=self._time,
             earned=0,
             dropped=False,
             slashed=False,
         )
+        self._schedule_close()
         return lease
 
     def leave_slot(self, job_id: str, lease: LeaseId) -> None:
@@ -166,6 +168,8 @@ class MemoryChain:
     def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> None:
         _require(self._time < self._ends_at, "JobHasEnded")
         _require(record.parent == self._newest_record, "WrongParent")
+        lists = record.work, record.roster, record.cursors, record.dropped, record.faulty
+        _require(max(map(len, lists)) <= self.terms.stages * self.terms.replicas, "RecordTooLarge")
         digest = self.domain.record_digest(record)
         signed = {account: entry for account, entry in zip(self.terms.verifiers, signatures, strict=True) if entry}
         self._require_signed(digest, signed, self.terms.threshold)
@@ -175,13 +179,16 @@ class MemoryChain:
         """Take a record without signatures, as faulty verifiers could make it."""
         self.records.append(record)
         self._newest_record = self.domain.record_digest(record)
+        if len(self.records) == 1:
+            self._schedule_close()
         if record.last:
             self._closes_at, self._ends_at = min(self._closes_at, self._time), self._time
         for work in record.work:
             lease = self._leases[work.worker]
             self._leases[work.worker] = replace(lease, earned=lease.earned + work.steps * lease.price)
         for dropped in record.dropped:
-            self._end_lease(dropped, dropped=True)
+            if not (lease := self._leases[dropped]).dropped:
+                self._end_lease(dropped, dropped=True, burnt=dropped in record.faulty or lease.earned == 0)
 
     def slash(self, report: Report, signature: bytes, countersignatures: Mapping[str, bytes]) -> None:
         case = self.domain.report_digest(report)
@@ -199,8 +206,18 @@ class MemoryChain:
         return self.slashes
 
     def _end_lease(self, lease: LeaseId, **changes: Any) -> None:
+        was_held = self._time < self._leases[lease].ends_at
         ends_at = min(self._leases[lease].ends_at, self._time)
         self._leases[lease] = replace(self._leases[lease], ends_at=ends_at, **changes)
+        if was_held:
+            self._schedule_close()
+
+    def _schedule_close(self) -> None:
+        if self._time < self._closes_at:
+            self._closes_at = self.terms.deadline
+            if not self.get_job().holders:
+                self._closes_at = min(self._closes_at, self._time + MAX_IDLE_SECONDS)
+            self._ends_at = self._closes_at + GRACE_SECONDS
 
     def _require_signed(self, digest: str, signatures: Mapping[str, bytes], needed: int) -> None:
         valid = [

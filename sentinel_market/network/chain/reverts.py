@@ -65,6 +65,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "LeaseHasEnded": "the worker's time in the slot ended at {endedAt:time}",
     "TooEarlyToLeave": "a slot must be held until {until:time}; leave it after that",
     "WrongParent": "the record does not follow the job's newest record, {newestRecord:id}",
+    "RecordTooLarge": "a list in the record is longer than the job has slots",
     "TooManySteps": "the record pays too many steps, because stage {stage} has only {stepsLeft} left",
     "WrongSignatureCount": "{given} signatures are given, but each of the {expected} verifiers needs an entry",
     "TooFewSignatures": "only {valid} of the {threshold} required signatures are valid; each must be of another "

@@ -68,6 +68,7 @@ def decode_record(struct: Struct) -> RoundRecord:
         roster=tuple(LeaseId(**member) for member in struct["roster"]),
         cursors=tuple(struct["cursors"]),
         dropped=tuple(LeaseId(**member) for member in struct["dropped"]),
+        faulty=tuple(LeaseId(**member) for member in struct["faulty"]),
         last=struct["last"],
     )
 
@@ -84,6 +85,7 @@ def decode_lease(struct: Struct) -> Lease:
         claimed_at=struct["claimedAt"],
         earned=struct["earned"],
         dropped=struct["dropped"],
+        burnt=struct["burnt"],
         slashed=struct["slashed"],
     )
 

@@ -110,6 +110,7 @@ def test_digests_equal_those_of_the_contracts(localnet: LocalNet) -> None:
         roster=(LeaseId(3, 4), GAP),
         cursors=(5, 2**32 - 1),
         dropped=(LeaseId(8, 9),),
+        faulty=(LeaseId(10, 11),),
         last=True,
     )
     for record in (empty, full):

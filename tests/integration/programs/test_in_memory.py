@@ -99,6 +99,17 @@ def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
     assert [send(posted, last) for _ in range(2)] == [None, "JobHasEnded"]
 
 
+def test_deposits_and_the_size_of_records(posted: SimpleNamespace) -> None:
+    market, job_id = posted.worker.chain.market, posted.id
+    send(posted, make_acceptance(market.get_job(job_id)))
+    for steps, is_faulty, is_burnt in [(1, False, False), (0, False, True), (1, True, True)]:
+        lease = market.claim_slot(job_id, 0, posted.worker.account)
+        record = make_record(market.get_job(job_id), lease, steps, dropped=(lease,), faulty=(lease,) * is_faulty)
+        assert send(posted, replace(record, roster=(lease,) * 2)) == "RecordTooLarge"
+        assert (send(posted, record), market.newest_record(market.get_job(job_id))) == (None, record)
+        assert market.get_lease(job_id, lease).burnt == is_burnt
+
+
 def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
     verifier, job_id = posted.verifiers[0], posted.id
     client, digest = verifier.coordinator, digest_blob(b"blob")
