@@ -11,7 +11,7 @@ import pytest
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import EvidenceIndex, StepEvidence, open_envelope
-from tests.integration.coordinator.support import Parties, PostedJob, Server, tensor_file
+from tests.integration.coordinator.support import Parties, PostedJob, Server, tensor_file, wait_until
 from tests.support.jobs_on_chain import send_record
 from tests.support.localnet import Party
 from tests.unit.coordinator.support import DATA, DIGEST, make_spec
@@ -166,7 +166,7 @@ def test_no_route_gives_unpaid_work_to_any_role_but_its_author_and_the_verifier(
         }
 
     with httpx.Client(base_url=server.url, trust_env=False, timeout=60) as http:
-        assert http.get(f"/api/cases/{parameters['case_id']}").status_code == 200
+        wait_until(lambda: http.get(f"/api/cases/{parameters['case_id']}").status_code == 200)
         received = {name: list_received(server.headers(party)) for name, party in pipeline.roles.items()}
         received["public"] = list_received({})
 
