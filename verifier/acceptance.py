@@ -131,7 +131,8 @@ def _inspect(
     require_trainable_spec(spec)
     if data is not None:
         require_valid_reference(spec, read_corpus(spec, data))
-    _require_disk(spec, policy)
+    if data is not None:  # An accepted job waits for room instead.
+        _require_disk(spec, policy)
 
     num_ranks = len(choose_rank_devices(spec, devices))
     capacity = measure_capacity(machine)

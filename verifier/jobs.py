@@ -42,6 +42,7 @@ from sentinel_market.utils.errors import (
     StoppedError,
     TransactionRejectedError,
 )
+from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.logs import end_progress
 from sentinel_market.utils.text import escape_controls
 from verifier.acceptance import Inspection, inspect_job, measure_capacity, require_fair_terms, require_room
@@ -320,7 +321,9 @@ class JobTable:
         def run() -> None:
             try:
                 try:
-                    function(participant)
+                    require_working_disks(participant.directory)
+                    with disk_errors():
+                        function(participant)
                 except ProcessFailedError:
                     require_working_devices(participant.devices, self._policy.listed_classes)
                     raise

@@ -42,6 +42,8 @@ from sentinel_market.utils.errors import (
     SpecError,
     TransactionRejectedError,
 )
+from sentinel_market.utils.files import disk_errors
+from sentinel_market.utils.text import escape_controls
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.judge import Ruling
 from verifier import votes
@@ -187,6 +189,7 @@ class Judge:
                         docket.is_settled = False
             docket.feed_id, docket.position, has_more = page.feed_id, page.position, page.more
 
+    @disk_errors()
     def _advance_job(self, job_id: str, docket: _Docket) -> list[_DueReplay]:
         participant, chain = self._participant, self._participant.chain
         block = chain.confirmed_block()
@@ -276,7 +279,7 @@ class Judge:
             return judge_folder(folder, participant.devices, policy=model_policy, stopping=item.progress.stopping)
         except Exception as error:
             if item.progress.attempts == 0 and not item.progress.stopping.is_set():
-                log.warning("Case %s cannot be judged here now: %s.", case.id[:8], to_printable(str(error)))
+                log.warning("Case %s cannot be judged here now: %s.", case.id[:8], escape_controls(str(error)))
             if isinstance(error, ProcessFailedError):
                 require_working_devices(participant.devices, policy.listed_classes)
             raise

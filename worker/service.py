@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from sentinel_market.network.retry import SkippedJobs, WarningLog
@@ -30,6 +29,7 @@ from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
 from sentinel_market.node.snapshot import read_signing_keys
 from sentinel_market.protocol.costs.fees import claim_deposit
+from sentinel_market.protocol.costs.storage import round_bytes
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.protocol.market import Job, Lease
@@ -42,16 +42,19 @@ from sentinel_market.utils.errors import (
     ConfigError,
     CoordinatorUnavailableError,
     DeviceError,
+    DiskError,
     FatalError,
+    JobUnavailableError,
     ProcessFailedError,
     RecoverableError,
     SentinelError,
     StoppedError,
     TransactionRejectedError,
 )
+from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.logs import end_progress
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
-from sentinel_market.utils.text import escape_controls, short_address
+from sentinel_market.utils.text import escape_controls, format_gigabytes, short_address
 from worker.job_selection import (
     MAX_LOST_DEPOSITS,
     Opening,
@@ -269,7 +272,10 @@ class Worker:
             if not self._may_claim():
                 break
             with self._skipping_on_error(job):
+                require_working_disks(self._participant.directory)
                 self._prepare_trainer(job, candidate.spec, candidate.slot, stopping=self._availability.interrupting)
+                if shutil.disk_usage(self._participant.directory).free < (needed := round_bytes(candidate.spec)):
+                    raise JobUnavailableError(f"a round needs {format_gigabytes(needed)} of free disk")
                 if not self._may_claim() or (lease := self._claim_slot(candidate)) is None:
                     return False
                 with self._skipping_on_error(job):  # However the slot ends, the other candidates are stale by then.
@@ -426,7 +432,7 @@ class Worker:
         """Work in a claimed slot until that is over. Then leave it, and delete the job's files.
 
         Raises:
-            RecoverableError: The network has failed. The slot is still held, and can be resumed.
+            RecoverableError: The network or the disk has failed. The slot is still held, and can be resumed.
             Exception: The reason for which the worker has left, or will not return.
         """
         participant = self._participant
@@ -459,12 +465,14 @@ class Worker:
         job, mismatch = keeper.job, ""
         try:
             try:
+                require_working_disks(self._participant.directory)
                 presence.set("preparing")
-                spec = require_job_file(self._participant, job)
-                trainer = self._prepare_trainer(job, spec, keeper.lease.id.slot, stopping=self._participant.stopping)
+                with disk_errors():
+                    spec, slot = require_job_file(self._participant, job), keeper.lease.id.slot
+                    trainer = self._prepare_trainer(job, spec, slot, stopping=self._participant.stopping)
                 trainer.process.stopping = self._abandoning  # A worker that is stopped finishes its round.
                 mismatch = trainer.process.describe_mismatch()
-                with JobSession(self._participant, job.id, spec, topic=EMPTY_TOPIC) as session:
+                with disk_errors(), JobSession(self._participant, job.id, spec, topic=EMPTY_TOPIC) as session:
                     try:
                         self._train(session, keeper, trainer, presence)
                     finally:
@@ -549,7 +557,12 @@ class Worker:
     def _skipping_on_error(self, job: Job) -> Iterator[None]:
         """Catch any error that a job can cause, skip the job, and publish the reason. Raises DeviceError."""
         try:
-            yield
+            with disk_errors():
+                yield
+        except DiskError as error:  # A smaller job may still fit.
+            self._send_reason(job, str(error))
+            self._skipped.add_silently(job.id, seconds=_MAX_IDLE_POLLS_TO_WAIT * self._participant.idle_seconds)
+            raise
         except _NOT_ABOUT_THE_JOB:
             raise
         except (JobIdleError, StoppedError) as error:
@@ -578,7 +591,7 @@ class Worker:
         is_invited = not job.terms.allowed_workers or participant.account in job.terms.allowed_workers
         if not is_invited or self._sent_reasons.get(job.id) == reason:
             return
-        if send_status(participant, job.id, "worker", "skipping", reason.replace(f"{Path.home()}/", "~/")):
+        if send_status(participant, job.id, "worker", "skipping", reason):
             self._sent_reasons[job.id] = reason
 
     def _delete_files(self, job: Job) -> None:

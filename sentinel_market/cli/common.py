@@ -16,6 +16,7 @@ import click
 from sentinel_market.cli.output import to_json
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError, KeystoreError
+from sentinel_market.utils.files import require_working_disks
 from sentinel_market.utils.settings import Settings, load_settings
 
 if TYPE_CHECKING:  # These are slow to import, so a command imports them only when it runs.
@@ -86,6 +87,11 @@ class CommandContext:
         self.reader.block_number()
         key = self.keystore.open_cold(name, self.get_password(name))
         return ChainClient.connect(self.network, key=key, journal_dir=self.settings.journal_dir, plan=self.plan)
+
+    def require_fit_to_work(self, name: str) -> None:
+        """Check, before stake is deposited, that the disks work and that the identity's hot key opens."""
+        require_working_disks(self.settings.home)
+        self.keystore.open_hot(name, self.get_password(name))
 
     def resolve_account(self, name_or_address: str) -> str:
         """Return the address itself, or the account of the identity with that name."""

@@ -15,7 +15,13 @@ import click
 from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
-from sentinel_market.cli.roles import parse_role_options, running_participant, shared_options, worker_options
+from sentinel_market.cli.roles import (
+    parse_role_options,
+    running_participant,
+    shared_options,
+    start_patiently,
+    worker_options,
+)
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
@@ -68,18 +74,7 @@ sentinel join https://market.example:8700#DIGEST --service
 @click.option("--service", is_flag=True, help="Write a systemd user unit instead of running now.")
 @shared_options
 @worker_options
-def join(
-    context: CommandContext,
-    line: str,
-    *,
-    role: ListedRole,
-    yes: bool,
-    key: str | None,
-    device: str | None,
-    stake: str | None,
-    service: bool,
-    **flags: Any,
-) -> None:
+def join(context: CommandContext, line: str, *, role: ListedRole, key: str | None, **flags: Any) -> None:
     """Join a network as a worker or a verifier. LINE is the join line from its operator.
 
     This creates a key, shows the compute classes in which the machine can work, gets funds from the faucet, and
@@ -88,6 +83,22 @@ def join(
 
     A verifier needs no stake, but waits until the network's owner admits it.
     """
+    name = key or role
+    start_patiently(context, name, lambda: _join(context, line, role=role, name=name, **flags))
+
+
+def _join(
+    context: CommandContext,
+    line: str,
+    *,
+    role: ListedRole,
+    name: str,
+    yes: bool,
+    stake: str | None,
+    service: bool,
+    **flags: Any,
+) -> None:
+    """Take the steps of `join`. Each is safe to repeat."""
     from sentinel_market.cli.membership.consent import Consent
     from sentinel_market.cli.membership.control import save_options
     from sentinel_market.cli.membership.roles import describe_admission, measure_job_policy, serve_role
@@ -97,8 +108,8 @@ def join(
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
     context.shows_gas = False
     use_join_line(context, line)
-    options = parse_role_options(context, role, device=device, **flags)
-    identity = ensure_identity(context, key or role)
+    options = parse_role_options(context, role, **flags)
+    identity = ensure_identity(context, name)
     if service:
         read_service_password(context.settings)  # If there is no password file, fail before any money moves.
     admission = describe_admission(context.reader, identity.account) if role == "verifier" else None
@@ -109,7 +120,6 @@ def join(
 
     policy = None
     if admission is None:  # A verifier that waits is measured after its admission.
-        context.print_note("Measuring this machine and its link ...")
         # A participant catches Ctrl-C. Close it before the question, so that the user can still interrupt there.
         with running_participant(context, identity.name, options.devices) as participant:
             policy = measure_job_policy(participant, options)
@@ -145,6 +155,7 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     account = context.reader.vault.get_account(identity.account)
     needs_stake = consent.options.role == "worker" and missing_stake(context.reader, account, wanted_stake) > 0
     if not account.banned and (needs_stake or account.hot_key != identity.hot):
+        context.require_fit_to_work(identity.name)
         _show_classes(context, consent.options)
     stake_plan = prepare_stake(context.reader, identity, role=consent.options.role, wanted_stake=wanted_stake)
     if not stake_plan.needs_transaction:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,9 +11,18 @@ import click
 
 from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_table
+from sentinel_market.cli.prompts import create_keys
+from sentinel_market.utils.errors import KeystoreError
+from sentinel_market.utils.settings import PasswordSource
 
 if TYPE_CHECKING:
     from sentinel_market.network.keys import Identity
+
+_password_option = click.option(
+    "--password-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="File whose first line is the password of the export or the backup. Default: ask for it.",
+)
 
 
 @click.group()
@@ -29,8 +40,7 @@ def new(context: CommandContext, name: str, light: bool) -> None:
         vars(identity) | {"light": light},
         f"{_describe(identity)}\n"
         "Both addresses need gas. The account also needs the money for stake or jobs.\n"
-        "If you lose the cold key, you lose the stake and the pay. So run\n"
-        "`sentinel key backup DIR`, and keep the password safe.",
+        "If you lose the cold key, you lose the stake and the pay. So run `sentinel key backup DIR`.",
     )
 
 
@@ -66,40 +76,54 @@ def rotate(context: CommandContext, name: str) -> None:
 @subcommand(key, "export", example="sentinel key export alice alice.json")
 @click.argument("name")
 @click.argument("file", type=click.Path(path_type=Path))
-def export(context: CommandContext, name: str, file: Path) -> None:
-    """Export an identity's encrypted keys to a file. Never use a hot key on two machines at once."""
+@_password_option
+def export(context: CommandContext, *, name: str, file: Path, password_file: Path | None) -> None:
+    """Export an identity to a file with a password of its own. Never use a hot key on two machines at once."""
     from sentinel_market.network.keys.transfer import export_identity, write_private
 
-    write_private(file, export_identity(context.keystore, name))
-    context.print_result(
-        vars(context.keystore.get(name)) | {"file": file}, f"{name} is in {file}. It opens with the same password."
-    )
+    identity, password = context.keystore.get(name), context.get_password(name)
+    chosen = _get_export_password(file, password_file, new=True)
+    write_private(file, export_identity(context.keystore, name, password=password, export_password=chosen))
+    context.print_result(vars(identity) | {"file": file}, f"{name} is in {file}.")
 
 
 @subcommand(key, "import", example="sentinel key import alice.json")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--name", help="The name of the identity. The default is the one in the file.")
-def import_keys(context: CommandContext, *, file: Path, name: str | None) -> None:
-    """Import an exported identity, without overwriting existing keys. Your password must decrypt all its keys."""
-    from sentinel_market.network.keys.transfer import import_identity, read_export
+@_password_option
+def import_keys(context: CommandContext, *, file: Path, name: str | None, password_file: Path | None) -> None:
+    """Import an export or a file of a backup, without overwriting existing keys. It gets this machine's password."""
+    from sentinel_market.network.keys.transfer import decrypt_export, read_export
 
     exported = read_export(file)
     name = name or exported.name
-    identity = import_identity(context.keystore, exported, name=name, password=context.get_password(name))
+    keys = decrypt_export(exported, file, _get_export_password(file, password_file, new=False))
+    create_keys(context, name, partial(context.keystore.add_identity, name, keys))
+    identity = context.keystore.get(name)
     context.print_result(vars(identity), _describe(identity))
 
 
 @subcommand(key, "backup", example="sentinel key backup ../sentinel-keys")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
-def backup(context: CommandContext, directory: Path) -> None:
-    """Back up all identities to a new directory, and check that each key can be decrypted."""
+@_password_option
+def backup(context: CommandContext, directory: Path, password_file: Path | None) -> None:
+    """Back up all identities to a new directory, with a password of its own."""
     from sentinel_market.network.keys.transfer import back_up
 
-    identities = back_up(context.keystore, directory, context.get_password("all keys"))
+    password, chosen = context.get_password("all keys"), _get_export_password(directory, password_file, new=True)
+    identities = back_up(context.keystore, directory, password=password, export_password=chosen)
     context.print_result(
         {"directory": directory, "identities": [identity.name for identity in identities]},
         f"{len(identities)} identities are in {directory}. `sentinel key import FILE` restores each of them.",
     )
+
+
+def _get_export_password(export: Path, password_file: Path | None, *, new: bool) -> str:
+    if (password := PasswordSource(file=password_file).read()) is not None:
+        return password
+    if not sys.stdin.isatty():
+        raise KeystoreError(f"{export} has its own password, and there is no terminal to ask on; add --password-file")
+    return str(click.prompt(f"Password for {export}", hide_input=True, confirmation_prompt=new, err=True))
 
 
 def _describe(identity: Identity) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -23,18 +25,22 @@ def use_join_line(context: CommandContext, line: str) -> None:
 
 def ensure_identity(context: CommandContext, name: str) -> Identity:
     """Return an identity, after making the keys that it lacks. A new home gets a random password."""
+    if not context.keystore.has(name):
+        create_keys(context, name, partial(context.keystore.complete, name))
+        context.print_note(f"Created the key {name}. Back it up with `sentinel key backup FOLDER`.")
+    return context.keystore.get(name)
+
+
+def create_keys(context: CommandContext, name: str, write: Callable[..., object]) -> None:
+    """Call `write(password, light=...)` with the password for new keys. A new home gets a random one."""
     from sentinel_market.network.identity import lock_key_creation, write_first_password
 
-    if context.keystore.has(name):
-        return context.keystore.get(name)
     with lock_key_creation(context.settings):
         is_random = write_first_password(context.settings)
         if is_random:
             context.print_note(f"Your keys have a random password. It is in {context.settings.home_password_file}")
         # Nobody can guess a random password, so a slow key derivation would add nothing.
-        identity = context.keystore.complete(name, context.get_password(name, new=True), light=is_random)
-    context.print_note(f"Created the key {name}. Back it up with `sentinel key backup FOLDER`, and keep the password.")
-    return identity
+        write(context.get_password(name, new=True), light=is_random)
 
 
 def confirm(question: str, *, otherwise: str) -> bool:

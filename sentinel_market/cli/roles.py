@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from sentinel_market.cli.common import CommandContext, add_options
 from sentinel_market.train.compute.device import Devices, choose_device, describe_untested, is_cpu
+from sentinel_market.utils.errors import RecoverableError, SentinelError
+from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.logs import start_logging
 
 if TYPE_CHECKING:  # It is slow to import.
@@ -17,7 +21,10 @@ if TYPE_CHECKING:  # It is slow to import.
     from sentinel_market.node.participant import Participant
     from sentinel_market.protocol.listing import ListedRole
 
+log = logging.getLogger(__name__)
+
 Function = TypeVar("Function", bound=Callable[..., Any])
+_RETRY_SECONDS: Final = 2.0
 
 
 def shared_options(function: Function) -> Function:
@@ -101,6 +108,28 @@ def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) 
         name: context.parse_amount(flags[name]) for name in ("min_pay", "max_stake") if flags.get(name) is not None
     }
     return RoleOptions(role=role, **flags | amounts)
+
+
+def start_patiently(context: CommandContext, name: str, start: Callable[[], None]) -> None:
+    """Run an identity's program. If it has joined before, wait while the coordinator, the chain or the disk fails."""
+    from sentinel_market.cli.membership.control import has_joined
+    from sentinel_market.network.retry import WarningLog
+    from sentinel_market.network.transport.client import RequestRefusedError
+
+    start_logging(with_progress=True)
+    warnings = WarningLog(log)
+    while True:
+        try:
+            with disk_errors():
+                return start()
+        except SentinelError as error:
+            # The cause lacks the advice that is meant for a first start.
+            failure = error.__cause__ if isinstance(error.__cause__, RecoverableError) else error
+            is_outage = isinstance(failure, RecoverableError) and not isinstance(failure, RequestRefusedError)
+            if not (is_outage and has_joined(context.settings, name)):
+                raise
+            warnings.warn(failure)
+        time.sleep(_RETRY_SECONDS)
 
 
 @contextmanager

@@ -11,7 +11,13 @@ import click
 
 from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.coordinator import coordinator
-from sentinel_market.cli.roles import parse_role_options, running_participant, shared_options, worker_options
+from sentinel_market.cli.roles import (
+    parse_role_options,
+    running_participant,
+    shared_options,
+    start_patiently,
+    worker_options,
+)
 
 _device_option = click.option("--device", help=DEFAULT_DEVICE_HELP)
 
@@ -44,7 +50,7 @@ def worker(context: CommandContext, name: str, **flags: Any) -> None:
     Ctrl-C finishes the round and leaves the slot. A second Ctrl-C leaves at once, which can burn the slot's deposit.
     After a crash, the same command resumes.
     """
-    _serve(context, name, "worker", flags)
+    start_patiently(context, name, lambda: _serve(context, name, "worker", flags))
 
 
 @subcommand(run, "verifier", example="sentinel run verifier victor", json_flag=False)
@@ -57,7 +63,7 @@ def verifier(context: CommandContext, name: str, **flags: Any) -> None:
     It waits until the network's owner has admitted the account. Rerun the command after Ctrl-C or a crash to resume
     each job from its last completed round.
     """
-    _serve(context, name, "verifier", flags)
+    start_patiently(context, name, lambda: _serve(context, name, "verifier", flags))
 
 
 def _serve(context: CommandContext, name: str, role: Literal["worker", "verifier"], flags: dict[str, Any]) -> None:

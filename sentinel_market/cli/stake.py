@@ -50,6 +50,7 @@ def deposit(context: CommandContext, *, name: str, amount: str, limit: str | Non
         recipient = parse_address(recipient)
         require_can_receive(context.reader, recipient, keystore=context.keystore)
     chain = context.cold_client(name)
+    context.require_fit_to_work(name)
     deposit_stake(chain, base_units, hot_key=context.keystore.get(name).hot, limit=hot_key_limit)
     if recipient is not None:
         chain.vault.set_recipient(recipient)

@@ -72,7 +72,7 @@ def fetch_manifest(line: JoinLine) -> Manifest:
     try:
         content = _download_manifest(line.url, unverified, is_verified=False)
     except CoordinatorUnavailableError as error:
-        raise CoordinatorUnavailableError(f"{error}; check the address, or ask its operator whether it runs") from None
+        raise CoordinatorUnavailableError(f"{error}; check the address, or ask its operator whether it runs") from error
     if digest_manifest(content) != line.digest:
         raise ConfigError(
             f"{line.url} serves another network than the one with the digest {line.digest}; ask the operator for "

@@ -35,6 +35,7 @@ from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_impl
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.files import require_working_disks
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
 
 log = logging.getLogger(__name__)
@@ -269,14 +270,16 @@ def list_classes(devices: Devices, stopping: threading.Event | None = None) -> t
 
 
 def require_working_devices(devices: Devices, listed: Sequence[ComputeClass] = ()) -> None:
-    """Test the devices after a job's process has failed, so that a broken one is not blamed on job after job.
+    """Test the disks and the devices after a job's process has failed, so that no job is blamed for a broken one.
 
     Args:
         listed: The classes that the program advertises, if it does.
 
     Raises:
         DeviceError: A device fails the probe, or is no longer in its listed class.
+        DiskError: A disk is full or broken.
     """
+    require_working_disks()
     try:
         current_class = _probe_devices(devices, None)
     except (ConfigError, ProcessFailedError) as error:

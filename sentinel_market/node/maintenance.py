@@ -14,12 +14,14 @@ from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
     TransactionRejectedError,
 )
+from sentinel_market.utils.files import disk_errors
 
 log = logging.getLogger(__name__)
 
 
+@disk_errors()
 def collect_money(participant: Participant) -> Account:
-    """Withdraw the balance and the unbonded stake, and return the account before that. Raises ChainUnavailableError."""
+    """Withdraw the balance and the unbonded stake, and return the account before that. Raises RecoverableError."""
     _refill_gas(participant)
     chain = participant.chain
     block = chain.block_number()

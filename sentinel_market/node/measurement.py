@@ -6,6 +6,7 @@ from which they derive their minimum price.
 
 from __future__ import annotations
 
+import logging
 import shutil
 from contextlib import suppress
 from typing import Final
@@ -14,7 +15,7 @@ import torch
 
 from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.node.job_process import list_classes
+from sentinel_market.node.job_process import list_classes, native_class
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
 from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
@@ -33,6 +34,8 @@ from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.memory import free_memory
 
+log = logging.getLogger(__name__)
+
 _SMALL_UPLOAD_BYTES: Final = 256 << 10
 _UPLOAD_SECONDS: Final = 2.0
 _MIN_UPLINK: Final = 1000  # The unit is bit/s.
@@ -43,7 +46,8 @@ def measure_machine(
 ) -> Machine:
     """Measure this machine. For the upload test, the account needs the minimum stake.
 
-    That takes seconds, or minutes if the self-test has to compile.
+    That takes seconds, or minutes if the self-test has to compile. So a program that has work to resume gets its last
+    measurement instead, unless its compute classes have changed.
 
     Args:
         reuse: Keep the speeds of an earlier measurement of the same device. A verifier's price for a job follows from
@@ -55,13 +59,18 @@ def measure_machine(
         CoordinatorUnavailableError: The coordinator does not take the upload.
     """
     devices = participant.devices
-    classes = list_classes(devices, participant.stopping)
     path = participant.directory / "machine.json"
-    earlier = None
-    if reuse:
-        with suppress(OSError, MalformedError):
-            earlier = Machine.from_bytes(path.read_bytes())
+    last = None
+    with suppress(OSError, MalformedError):
+        last = Machine.from_bytes(path.read_bytes())
+    if last is not None and _has_work(participant) and {*last.classes} - {portable_class()} == {native_class(devices)}:
+        return last.model_copy(update={"disk_bytes": min(last.disk_bytes, max_disk_bytes)})
 
+    # The link comes first, so that a wait for the coordinator repeats no benchmark.
+    round_trip = time_fastest_run(lambda: participant.coordinator.send_speed_test(1))
+    log.info("Measuring this machine and its link ...")
+    classes = list_classes(devices, participant.stopping)
+    earlier = last if reuse else None
     name, free_on_gpu, fp32_flops, half_flops = measure_in_child(devices.name, _measure_devices, devices)
     if earlier is not None and earlier.device == name:
         fp32_flops, half_flops = earlier.fp32_flops, earlier.half_flops
@@ -72,7 +81,6 @@ def measure_machine(
     store_folder().mkdir(parents=True, exist_ok=True)
     # Earlier downloads are deleted when a job needs their room.
     disk_bytes = shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
-    round_trip = time_fastest_run(lambda: participant.coordinator.send_speed_test(1))
     # Memory estimates of jobs include the libraries, so add back what those have taken already.
     machine = Machine(
         device=name,
@@ -87,9 +95,16 @@ def measure_machine(
         disk_speed=measure_disk_speed() if earlier is None else earlier.disk_speed,
         classes=classes,
     )
-    if reuse:
-        write_atomically(path, machine.to_bytes())
+    write_atomically(path, machine.to_bytes())
     return machine
+
+
+def _has_work(participant: Participant) -> bool:
+    """Return whether the account holds a slot, or is a verifier of a job that has not ended."""
+    chain, account = participant.chain, participant.account
+    jobs = map(chain.market.get_job, chain.market.list_jobs() if chain.registry.is_admitted(account) else ())
+    is_verifying = any(account in job.terms.verifiers and not job.has_ended for job in jobs)
+    return is_verifying or bool(chain.market.list_held_leases(account))
 
 
 def _measure_devices(devices: Devices) -> tuple[str, int | None, int, int]:

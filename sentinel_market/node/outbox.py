@@ -207,6 +207,9 @@ class Outbox:
         digest = digest_blob(blob)
         if read_blob(self._directory, digest) is None:
             partial = self._directory / f"{digest}.part"
-            partial.write_bytes(blob)
-            partial.replace(self._directory / digest)
+            try:
+                partial.write_bytes(blob)
+                partial.replace(self._directory / digest)
+            finally:
+                partial.unlink(missing_ok=True)  # It would keep a full disk full.
         return digest

@@ -12,6 +12,7 @@ millionths of a nat. `EvidenceIndex` is not a message, but a small JSON blob tha
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Generic, Literal, TypeVar
 
@@ -32,6 +33,8 @@ DIVERGED_REASON: Final = "training has diverged: the next step gives NaN or Inf"
 """A vote gives this reason for ending a job whose training has diverged."""
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
+_LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"(),;:]/)*[^ '"(),;:]*""")
+"""An absolute path, whose folders may have spaces in their names. A URL, a fraction and a model's name are none."""
 PrintableText = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 """Printable ASCII, so untrusted text cannot control a terminal."""
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
@@ -53,8 +56,8 @@ _SIGNING_CONTEXT = "sentinel-market/message/v1"
 
 
 def to_printable(text: str) -> str:
-    """Return a text as printable ASCII of at most 1,000 characters."""
-    return escape_controls(text).encode("ascii", "replace").decode()[:1000]
+    """Return a text for others to read: printable ASCII of at most 1,000 characters, without local paths."""
+    return _LOCAL_PATH.sub("<path>", escape_controls(text).encode("ascii", "replace").decode()[:1000])[:1000]
 
 
 def to_micronats(loss: float) -> int:

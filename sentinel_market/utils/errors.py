@@ -13,6 +13,7 @@ SentinelError                       1
     RecoverableError                1
         ChainUnavailableError
         CoordinatorUnavailableError
+        DiskError
     MalformedError                  1
     ProcessFailedError              1
     StoppedError                    1
@@ -90,6 +91,10 @@ class ChainUnavailableError(RecoverableError):
 
 class CoordinatorUnavailableError(RecoverableError):
     """The coordinator does not answer, answers wrongly, or refuses the request for now."""
+
+
+class DiskError(RecoverableError):
+    """A disk of this machine is full or broken. A program waits until that is over, and blames no job."""
 
 
 class MalformedError(SentinelError):

@@ -7,8 +7,12 @@ import errno
 import fcntl
 import os
 import sqlite3
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+from sentinel_market.utils.errors import DiskError
 
 _ERRNO_MESSAGES: Final = {
     errno.ENOSPC: "no space is left for {path}: make room on its disk, then start again",
@@ -27,6 +31,8 @@ _ERRNO_OF_SQLITE: Final = {
     sqlite3.SQLITE_IOERR: errno.EIO,
     sqlite3.SQLITE_BUSY: errno.EBUSY,
 }
+_DISK_FAULTS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+_PROBE_BYTES: Final = 1 << 20
 
 
 def cache_folder() -> Path:
@@ -40,6 +46,35 @@ def describe_os_error(error: OSError, path: Path | None = None) -> str:
     if error.errno in _ERRNO_MESSAGES:
         return _ERRNO_MESSAGES[error.errno].format(path=where or "a file")
     return f"{where}: {error.strerror}; check the path and its permissions" if where else str(error)
+
+
+@contextlib.contextmanager
+def disk_errors() -> Iterator[None]:
+    """Turn each error that a full or broken disk has caused into DiskError, however it was wrapped on its way."""
+    try:
+        yield
+    except Exception as error:
+        cause: BaseException | None = error
+        while cause is not None:
+            if isinstance(cause, OSError) and cause.errno in _DISK_FAULTS:
+                # The text names no file, so a retry loop logs it once.
+                problem = f"this machine cannot use its disk ({os.strerror(cause.errno)})"
+                raise DiskError(f"{problem}; its owner must make room (see `df`), or repair it") from None
+            cause = cause.__context__
+        raise
+
+
+@disk_errors()
+def require_working_disks(*folders: Path) -> None:
+    """Write a test file to these folders, the cache and the folder of temporary files. Raises DiskError."""
+    for folder in (*folders, cache_folder(), None):
+        try:
+            if folder is not None:
+                folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            with tempfile.TemporaryFile(dir=folder) as file:
+                file.write(bytes(_PROBE_BYTES))
+        except OSError as error:
+            raise DiskError(describe_os_error(error, folder)) from None
 
 
 def sqlite_os_error(error: BaseException | None, path: Path) -> OSError | None:

@@ -27,6 +27,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import psutil
 
 from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
+from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.fork_server import ForkServer
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.settings import environment_without_settings
@@ -94,7 +95,7 @@ def call_all(
         stopping: The call is abandoned when this is set.
 
     Raises:
-        SentinelError: The function has raised this error.
+        SentinelError: The function has raised this error. A full or broken disk gives DiskError.
         ProcessFailedError: It has raised any other exception, its process has died, or the time is over.
         StoppedError: `stopping` is set.
     """
@@ -203,7 +204,8 @@ def _run_child(connection: socket.socket) -> NoReturn:
 
 def _call(function: Callable[..., object], args: Sequence[object]) -> tuple[type[SentinelError] | None, object]:
     try:
-        return None, function(*args)
+        with disk_errors():
+            return None, function(*args)
     except SentinelError as error:
         return type(error), str(error)
     except BaseException as error:  # noqa: BLE001 (a job can cause any exception)

@@ -98,6 +98,7 @@ def start_logging(*, with_progress: bool = False) -> None:
     is_terminal = sys.stderr is not None and sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
     output = _TerminalHandler() if with_progress and is_terminal and log_format == "text" else logging.StreamHandler()
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S", handlers=[output])
+    logging.raiseExceptions = False  # A log on a full disk only loses lines.
     root = logging.getLogger()
     root.setLevel(logging.INFO)
     if log_format == "json":

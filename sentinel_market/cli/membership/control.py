@@ -57,17 +57,18 @@ def read_program(settings: Settings, name: str) -> Program:
     return Program(state=state, pid=pid, options=options)
 
 
+def has_joined(settings: Settings, name: str) -> bool:
+    """Return whether an identity has joined or run before."""
+    return _options_path(settings, name).exists() or any(consent.name == name for consent in read_consents(settings))
+
+
 def select_programs(settings: Settings, name: str | None) -> list[str]:
     """Return the identity `name`, or else all that have joined, have run or are paused. Raises UserError."""
     keystore = Keystore(settings.keys_dir)
     if name is not None:
         return [keystore.get(name).name]
-    joined = {consent.name for consent in read_consents(settings)}
-    names = [
-        name
-        for name in (identity.name for identity in keystore.identities())
-        if name in joined or _options_path(settings, name).exists() or PauseSwitch.of(settings, name).is_paused
-    ]
+    names = [identity.name for identity in keystore.identities()]
+    names = [name for name in names if has_joined(settings, name) or PauseSwitch.of(settings, name).is_paused]
     if not names:
         raise ConfigError(
             f"no worker or verifier has run in {settings.home}; start one with `sentinel join`, or set SENTINEL_HOME "

@@ -40,7 +40,7 @@ async def get_listings(coordinator: CoordinatorDep) -> Response:
 
 
 @router.put(
-    "/listings/{role}", status_code=204, responses=errors(401, 403, *BODY_ERRORS), openapi_extra=json_body(Listing)
+    "/listings/{role}", status_code=204, responses=errors(401, 403, 409, *BODY_ERRORS), openapi_extra=json_body(Listing)
 )
 async def put_listing(
     *,
@@ -50,13 +50,14 @@ async def put_listing(
     gateway: GatewayDep,
     context: ContextDep,
     body: BodyDep,
+    instance: Annotated[str, Query(max_length=16, description="A random id of the sender's process.")] = "",
 ) -> None:
     """Store or renew the sender's listing. A worker needs the minimum stake, and a verifier must be admitted."""
     gateway.admit_listing(context, account)
     listing = await body.parse(Listing, MAX_LISTING_BYTES)
     if listing.role != role:
         raise HTTPException(422, f"this is the listing of a {listing.role}")
-    await coordinator.directory.put_listing(account, listing)
+    await coordinator.directory.put_listing(account, listing, instance)
 
 
 @router.delete("/listings/{role}", status_code=204, responses=errors(401, 403, 422))

@@ -19,7 +19,7 @@ ERRORS: Final = {
     403: "The sender, or the signer of the message, lacks the role.",
     404: "What the request names does not exist.",
     408: "The body arrives too slowly.",
-    409: "The message names a blob that has not been uploaded.",
+    409: "The message names a blob that has not been uploaded, or two machines use the same key.",
     410: "The job is no longer kept.",
     411: "The request has no Content-Length.",
     413: "The body exceeds a size limit or a storage quota.",

@@ -48,16 +48,22 @@ class DirectoryService:
         self._open_jobs_lock = asyncio.Lock()
         self._watching_lock = asyncio.Lock()
         self._closed_jobs: set[str] = set()
+        self._instances: dict[tuple[str, str], tuple[str, str]] = {}  # The last two of each account and role.
         self._is_stopping = False
 
     def end_long_polls(self) -> None:
         """Answer the long polls for open jobs soon, so that the server can stop."""
         self._is_stopping = True
 
-    async def put_listing(self, account: str, listing: Listing) -> None:
-        """Keep an account's own listing for LISTING_SECONDS."""
+    async def put_listing(self, account: str, listing: Listing, instance: str = "") -> None:
+        """Keep an account's own listing for LISTING_SECONDS. `instance` identifies the sender's process."""
         if listing.account != account:
             raise HTTPException(403, f"the listing is of {listing.account}, and not of the sender's account")
+        earlier, last = self._instances.get((account, listing.role), ("", ""))
+        if instance not in ("", last):
+            self._instances[account, listing.role] = last, instance
+            if instance == earlier:  # After a restart, the earlier process never comes back.
+                raise HTTPException(409, "another machine runs with the same hot key; stop one of the two")
         await asyncio.to_thread(self._database.listings.put, listing, expires_at=int(time.time()) + LISTING_SECONDS)
         self._invalidate_listings_if_few()
 

@@ -66,5 +66,7 @@ def note_status(state: JobState, change: NewStatus) -> None:
     stored = change.content
     if stored is None or stored.key not in state.statuses or state.statuses_lock.locked():
         state.has_statuses = False
-    elif stored.seen_at > state.statuses[stored.key].seen_at:
+    elif stored.seen_at >= state.statuses[stored.key].seen_at:
         state.statuses[stored.key] = stored
+    else:  # The notification is late, or the clock was set back.
+        state.has_statuses = False

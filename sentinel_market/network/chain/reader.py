@@ -136,4 +136,4 @@ def read_chain_id(provider: FallbackProvider) -> int:
         raise ChainMismatchError(
             f"{error}. Is the node running? If you joined a network, try again later or ask its operator. "
             "Otherwise start one with `sentinel network up`, or set SENTINEL_RPC"
-        ) from None
+        ) from error

@@ -13,7 +13,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +28,7 @@ Kind = Literal["hot", "cold"]
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 SCRYPT_N: Final = 262_144
 SCRYPT_N_LIGHT: Final = 4_096
+_PASSWORD_FIX: Final = "set SENTINEL_PASSWORD or SENTINEL_PASSWORD_FILE to the right one, or unset both to be asked"
 
 
 class ColdKey(SigningKey):
@@ -117,23 +118,18 @@ class Keystore:
         with self.lock(name):
             yield self.open_hot(name, password)
 
-    def add_identity(
-        self, name: str, *, cold: dict[str, Any], hot: dict[str, Any], retired: list[dict[str, Any]], password: str
-    ) -> None:
-        """Add the encrypted keys of an identity. Nothing is overwritten, and the password must open them all."""
-        if cold["address"].lower() == hot["address"].lower():
+    def add_identity(self, name: str, keys: Sequence[bytes], password: str, *, light: bool = False) -> None:
+        """Encrypt and add the secrets of an identity: the cold, the hot and any retired key. Nothing is overwritten."""
+        cold, hot, *retired = keys
+        if cold == hot:
             raise KeystoreError(f"the hot key of {name} would be its cold key; export the identity again")
         files = {self.path(name, "cold"): cold, self.path(name, "hot"): hot}
-        for content in retired:
-            address = _parse_address(content, self.path(name, "hot")).lower()
-            files[self.directory / f"{name}.hot-{address}.json"] = content
+        files |= {self.directory / f"{name}.hot-{SigningKey(key).address.lower()}.json": key for key in retired}
         for file in files:
             if file.exists():
                 raise KeystoreError(f"{file} already exists; choose another --name")
-        for file, content in files.items():
-            decrypt_key(content, file, password)
-        for file, content in files.items():
-            write_atomically(file, json.dumps(content))
+        for file, secret in files.items():
+            write_atomically(file, json.dumps(encrypt_key(secret, password, light=light)))
 
     def next_hot(self, name: str, password: str, *, light: bool = False) -> SigningKey:
         """Return the key that will replace the hot key. It is made once, so an interrupted rotation reuses it."""
@@ -185,17 +181,14 @@ class Keystore:
         return decrypt_key(self.read_encrypted(file, name), file, password)
 
 
-def decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
-    """Return the secret of an encrypted key. The KeystoreError names `file`."""
+def decrypt_key(content: dict[str, Any], file: Path, password: str, *, fix: str = _PASSWORD_FIX) -> bytes:
+    """Return the secret of an encrypted key. The KeystoreError names `file`, and for a wrong password the `fix`."""
     from eth_keyfile.keyfile import decode_keyfile_json
 
     try:
         secret = bytes(decode_keyfile_json(content, password.encode("utf-8")))
     except ValueError:  # The MAC does not match.
-        raise KeystoreError(
-            f"wrong password for {file}; set SENTINEL_PASSWORD (or SENTINEL_PASSWORD_FILE) to the one it was "
-            "made with, or unset both to be asked"
-        ) from None
+        raise KeystoreError(f"wrong password for {file}; {fix}") from None
     except (KeyError, TypeError, NotImplementedError) as error:
         raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
     try:
@@ -207,12 +200,16 @@ def decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
     return secret
 
 
-def _write_new_key(file: Path, password: str, *, light: bool) -> None:
+def encrypt_key(secret: bytes, password: str, *, light: bool = False) -> dict[str, Any]:
+    """Return the content of a key file."""
     from eth_keyfile.keyfile import create_keyfile_json
 
     iterations = SCRYPT_N_LIGHT if light else SCRYPT_N
-    content = create_keyfile_json(_new_secret(), password.encode("utf-8"), kdf="scrypt", iterations=iterations)
-    write_atomically(file, json.dumps(content))
+    return dict(create_keyfile_json(secret, password.encode("utf-8"), kdf="scrypt", iterations=iterations))
+
+
+def _write_new_key(file: Path, password: str, *, light: bool) -> None:
+    write_atomically(file, json.dumps(encrypt_key(_new_secret(), password, light=light)))
 
 
 def _parse_address(content: dict[str, Any], file: Path) -> str:

@@ -1,7 +1,8 @@
 """Export, import and back up identities, for the `sentinel key` commands.
 
-An export contains the encrypted keys unchanged, so only their password protects it. An import is untrusted: its format
-and the cost of its key derivation are validated first, and all keys must decrypt before any is written.
+An export has a password of its own, because the home's may be random, and is then lost with the disk. An import is
+untrusted: its format and the cost of its key derivation are validated first, and all keys must decrypt before any is
+written.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final, Literal, Self
 
 from pydantic import BaseModel, Field, ValidationError, model_validator
 
-from sentinel_market.network.keys.keystore import Identity, Keystore, decrypt_key
+from sentinel_market.network.keys.keystore import Identity, Keystore, decrypt_key, encrypt_key
 from sentinel_market.train.config.spec import describe_errors
 from sentinel_market.utils.errors import KeystoreError
 from sentinel_market.utils.files import write_atomically
@@ -88,19 +89,12 @@ class ExportedIdentity(BaseModel):
     retired: list[_Keyfile] = Field(fail_fast=True)
 
 
-def export_identity(keystore: Keystore, name: str) -> dict[str, Any]:
-    """Return all encrypted keys of an identity."""
-    identity = keystore.get(name)
-    present, *retired = keystore.hot_keys(name).values()
-    return {
-        "format": "sentinel identity",
-        "version": 1,
-        "name": name,
-        "account": identity.account,
-        "cold": keystore.read_encrypted(keystore.path(name, "cold"), name),
-        "hot": keystore.read_encrypted(present, name),
-        "retired": [keystore.read_encrypted(file, name) for file in retired],
-    }
+def export_identity(keystore: Keystore, name: str, *, password: str, export_password: str) -> dict[str, Any]:
+    """Return all keys of an identity, decrypted with `password` and encrypted with `export_password`."""
+    files = [keystore.path(name, "cold"), *keystore.hot_keys(name).values()]
+    keys = [decrypt_key(keystore.read_encrypted(file, name), file, password) for file in files]
+    cold, hot, *retired = (encrypt_key(key, export_password) for key in keys)
+    return {"format": "sentinel identity", "version": 1, "name": name, "cold": cold, "hot": hot, "retired": retired}
 
 
 def write_private(file: Path, data: Mapping[str, Any]) -> None:
@@ -132,14 +126,14 @@ def read_export(file: Path) -> ExportedIdentity:
         raise KeystoreError(f"{file} is not an export ({problem}); write one with `sentinel key export`") from None
 
 
-def import_identity(keystore: Keystore, exported: ExportedIdentity, *, name: str, password: str) -> Identity:
-    """Add an exported identity to the keystore under `name`."""
-    keystore.add_identity(name, **exported.model_dump(include={"cold", "hot", "retired"}), password=password)
-    return keystore.get(name)
+def decrypt_export(exported: ExportedIdentity, file: Path, export_password: str) -> list[bytes]:
+    """Return the secrets of the export in `file`, for `Keystore.add_identity`."""
+    keyfiles, fix = (exported.cold, exported.hot, *exported.retired), "give the one that was chosen for this file"
+    return [decrypt_key(keyfile.model_dump(), file, export_password, fix=fix) for keyfile in keyfiles]
 
 
-def back_up(keystore: Keystore, directory: Path, password: str) -> list[Identity]:
-    """Export all identities into a new folder, and check that each key opens from there."""
+def back_up(keystore: Keystore, directory: Path, *, password: str, export_password: str) -> list[Identity]:
+    """Export all identities into a new folder."""
     identities = keystore.identities()
     complete = {keystore.path(identity.name, "cold") for identity in identities}
     if left_out := sorted(set(keystore.directory.glob("*.cold.json")) - complete):
@@ -156,11 +150,8 @@ def back_up(keystore: Keystore, directory: Path, password: str) -> list[Identity
         ) from None
     try:
         for identity in identities:
-            file = directory / f"{identity.name}.json"
-            write_private(file, export_identity(keystore, identity.name))
-            written = read_export(file)
-            for keyfile in (written.cold, written.hot, *written.retired):
-                decrypt_key(keyfile.model_dump(), keystore.path(identity.name, "cold"), password)
+            exported = export_identity(keystore, identity.name, password=password, export_password=export_password)
+            write_private(directory / f"{identity.name}.json", exported)
     except BaseException:
         shutil.rmtree(directory)  # Half a backup would look like a whole one.
         raise

@@ -7,10 +7,13 @@ S3 if the coordinator offers that, and otherwise through the coordinator.
 from __future__ import annotations
 
 import contextlib
+import logging
 import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from functools import lru_cache, partial
 from typing import Final, Self, TypeVar
 
 from pydantic import ValidationError
@@ -22,6 +25,7 @@ from sentinel_market.network.transport.api import (
     MAX_WAIT_SECONDS,
     MIN_SEAL_BYTES_PER_SECOND,
     MIN_SIGNED_BYTES,
+    TOKEN_SECONDS,
     UNKNOWN_BLOCK,
     FaucetRequest,
     FeedResponse,
@@ -49,8 +53,10 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, SpecError
-from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.text import escape_controls, format_duration
 from sentinel_market.utils.throttle import Throttle
+
+log = logging.getLogger(__name__)
 
 _TOKEN_RENEWAL_SECONDS: Final = 60
 _MAX_SIGNED_URL_BYTES: Final = 8192
@@ -65,8 +71,9 @@ class RequestRefusedError(CoordinatorUnavailableError):
 
     Attributes:
         status: 401 without a valid access token; 402 if the job's storage fee is too low; 403 if the sender or the
-            signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob; 410 if the job is no
-            longer kept; 413 beyond a limit of size or storage; 422 for a wrong body; 429 for too many requests at once.
+            signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob, or two machines
+            share a key; 410 if the job is no longer kept; 413 beyond a limit of size or storage; 422 for a wrong body;
+            429 for too many requests at once.
     """
 
     def __init__(self, status: int, message: str) -> None:
@@ -90,6 +97,12 @@ class FeedPage:
     position: int
     more: bool
     changed_block: int = UNKNOWN_BLOCK
+
+
+@lru_cache(maxsize=1)
+def _warn_of_clock(offset: str) -> None:
+    """Log the offset of the clock, once for all clients of this process."""
+    log.warning("This machine's clock is %s the coordinator's, which is used instead; turn on NTP.", offset)
 
 
 def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
@@ -147,6 +160,8 @@ class CoordinatorClient:
         self._key = key
         self._account = account
         self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
+        self._clock_error = 0.0  # This machine's clock is ahead of the coordinator's by this many seconds.
+        self._instance = secrets.token_hex(8)
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
         """Throttle the blob transfers, in each direction. Messages and statuses are exempt."""
@@ -323,7 +338,8 @@ class CoordinatorClient:
 
     def put_listing(self, listing: Listing) -> None:
         """Publish the listing of this account. It expires after LISTING_SECONDS."""
-        self._require_success(self._request("PUT", f"/listings/{listing.role}", body=listing.to_bytes()))
+        path = f"/listings/{listing.role}?instance={self._instance}"
+        self._require_success(self._request("PUT", path, body=listing.to_bytes()))
 
     def delete_listing(self, role: ListedRole) -> None:
         """Withdraw the listing of this account."""
@@ -374,14 +390,24 @@ class CoordinatorClient:
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
     ) -> Response:
-        return self._http.request(
-            method, path, headers=self._build_headers(), body=body, max_bytes=max_bytes, wait=wait, pause=pause
-        )
+        send = partial(self._http.request, method, path, body=body, max_bytes=max_bytes, wait=wait, pause=pause)
+        response = send(headers=self._build_headers())
+        if response.status == 401 and self._key is not None:
+            self._adopt_time(response.date)
+            response = send(headers=self._build_headers())
+        return response
+
+    def _adopt_time(self, date: bytes) -> None:
+        """Date the access tokens by the coordinator's clock, which is all that needs the two clocks to agree."""
+        with contextlib.suppress(ValueError, OverflowError):
+            error = self._clock_error = time.time() - parsedate_to_datetime(date.decode()).timestamp()
+            if abs(error) > TOKEN_SECONDS / 2:
+                _warn_of_clock(f"{format_duration(abs(error))} {'ahead of' if error > 0 else 'behind'}")
 
     def _build_headers(self) -> dict[str, str]:
         if self._key is None:
             return {}
-        now = time.time()
+        now = time.time() - self._clock_error
         signed_at, token = self._token
         if abs(now - signed_at) > _TOKEN_RENEWAL_SECONDS:
             token = sign_access_token(self._key, self._domain, self._account or self._key.address, now=now)

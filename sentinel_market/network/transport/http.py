@@ -40,10 +40,11 @@ NETWORK_ERRORS: Final = (
 
 @dataclass(frozen=True)
 class Response:
-    """The status and the body of a response. The body is None if it exceeds the request's size limit."""
+    """The status, the body and the `Date` header of a response. The body is None if it exceeds the size limit."""
 
     status: int
     body: bytes | None
+    date: bytes = b""
 
 
 class _RequestDeadline(threading.local):
@@ -214,7 +215,8 @@ class HttpClient:
             limit = max_bytes if answer.status == 200 else _MAX_ERROR_BYTES
             if method != "HEAD" and _find_number(answer.headers, "Content-Length") > limit:
                 return Response(answer.status, None)  # This closes the connection, and downloads nothing.
-            return Response(answer.status, self._read_body(answer.iter_stream(), limit, pause))
+            date = _find_header(answer.headers, "Date")
+            return Response(answer.status, self._read_body(answer.iter_stream(), limit, pause), date)
 
     def _split_body(self, body: bytes, pause: Callable[[int], None] | None) -> Iterator[bytes]:
         for start in range(0, len(body), _CHUNK_BYTES):
@@ -236,9 +238,13 @@ class HttpClient:
         return body.getvalue()
 
 
+def _find_header(headers: list[tuple[bytes, bytes]], name: str) -> bytes:
+    return next((value for key, value in headers if key.lower() == name.lower().encode()), b"")
+
+
 def _find_number(headers: list[tuple[bytes, bytes]], name: str) -> int:
     """Return the value of a header, or 0 if it is missing or no number of at most 20 digits."""
-    value = next((value for key, value in headers if key.lower() == name.lower().encode()), b"")
+    value = _find_header(headers, name)
     return int(value) if value.isdigit() and len(value) <= 20 else 0
 
 

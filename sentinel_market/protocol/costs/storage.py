@@ -140,6 +140,12 @@ def _steps_per_record(spec: JobSpec, step_seconds: float) -> int:
     return min(spec.rounds.steps, max_unrecorded_steps(spec), steps_in_time)
 
 
+def round_bytes(spec: JobSpec) -> int:
+    """Return the bytes that a worker must keep until the record of one round."""
+    steps = min(spec.rounds.steps, max_unrecorded_steps(spec), spec.training.steps)
+    return _step_usage(spec, steps, updates=steps, live_steps=steps).size
+
+
 def checkpoint_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the size of a checkpoint, with all its stages and its manifest."""
     stage_bytes = CHECKPOINT_BYTES_PER_PARAMETER * _max_stage_parameters(spec) + MIN_BLOB_BYTES

@@ -305,7 +305,7 @@ def _map_tensor(path: Path) -> Tensor:
         with safetensors.safe_open(path, "pt") as tensors:
             weight: Tensor = tensors.get_tensor("weight")
     except (OSError, safetensors.SafetensorError) as error:
-        raise ConfigError(f"{path} cannot be read ({error}); delete the folder {path.parent} and try again") from None
+        raise JobUnavailableError(f"{path} cannot be read ({error}); delete its folder and try again") from None
     return weight
 
 

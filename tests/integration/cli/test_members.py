@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import shlex
@@ -15,6 +16,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -54,6 +56,7 @@ class SharedMarket:
     network: Network
     port: int
     verifier: Party
+    coordinator: RunningCoordinator
 
     def line(self, host: str = "127.0.0.1") -> str:
         return self.network.join_line(f"https://{host}:{self.port}")
@@ -94,7 +97,7 @@ def start_market(localnet: LocalNet, tmp_path: Path) -> Iterator[StartMarket]:
         )
         gateway = GatewaySettings(tls_certificate=folder / "tls.pem", tls_key=folder / "tls.pem")
         coordinator = cleanup.enter_context(RunningCoordinator(network, folder / "data", host="::", gateway=gateway))
-        return SharedMarket(net, network, coordinator.port, verifier)
+        return SharedMarket(net, network, coordinator.port, verifier, coordinator)
 
     with ExitStack() as cleanup:
         yield start
@@ -188,6 +191,53 @@ def test_a_join_that_cannot_work_moves_no_money(market: SharedMarket, member: Me
     with Keystore(member.home / "keys").lock("worker"):
         assert "in use" in member(*raising, code=2).output
     assert member.status() == before
+
+
+@pytest.mark.parametrize("fault", ["disk", "key"])
+def test_a_machine_that_cannot_work_deposits_nothing(
+    market: SharedMarket, member: Member, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    def full_disk(**_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    keystore = Keystore(member.home / "keys")
+    account = keystore.create("worker", PASSWORD, light=True).account
+    market.net.chain.fund(market.network, gas=[account], amounts={account: 80 * UNIT})
+    if fault == "disk":
+        monkeypatch.setattr("tempfile.TemporaryFile", full_disk)
+    else:
+        keystore.create("other", "another password", light=True)
+        keystore.path("other", "hot").replace(keystore.path("worker", "hot"))
+    for command in (("join", market.line(), "--yes"), ("stake", "deposit", "worker", 5)):
+        member(*command, code=1 if fault == "disk" else 2, SENTINEL_PASSWORD=PASSWORD)
+        assert member.status()["free_stake"] == "0"
+
+
+@pytest.mark.parametrize("role", ["worker", "verifier"])
+def test_a_restart_waits_for_the_network_and_resumes_before_any_benchmark(
+    market: SharedMarket, member: Member, served: list[JobPolicy], monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
+    join = ("join", market.line(), "--yes", "--as", role)
+    member(*join)
+    account = member.status(role)["account"]
+    if role == "worker":
+        key = Keystore(member.home / "keys").open_hot(role, (member.home / "password").read_text().strip())
+        job_id = post_job(market.net, market.verifier, [market.verifier])
+        ChainClient.connect(market.net.network, key=key).market.claim_slot(job_id, 0, account)
+    else:
+        market.net.owner.cold_chain.registry.admit(account)
+        member(*join)
+        post_job(market.net, market.verifier, [SimpleNamespace(account=account)], accept=False)
+    monkeypatch.setattr(measurement, "measure_in_child", interrupt)
+    member(*join)
+    assert served[-1] == served[-2]
+
+    restarts = SimpleNamespace(sleep=lambda _: market.coordinator.start())
+    monkeypatch.setattr("sentinel_market.cli.roles.time", restarts, raising=False)
+    monkeypatch.setattr("sentinel_market.cli.membership.roles.serve_role", interrupt)
+    for command in (join, ("run", role, role)):
+        market.coordinator.stop()
+        member(*command, code=130)
 
 
 def test_money_that_was_there_before_moves_only_after_the_question(market: SharedMarket, member: Member) -> None:

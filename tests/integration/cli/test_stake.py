@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -86,10 +87,11 @@ def test_an_interrupted_deposit_is_not_sent_twice(
     assert sentinel.json("stake", "deposit", "alice", 60)["free_stake"] == str(120 * UNIT)
 
 
-def test_a_deposit_does_not_bring_back_a_retired_hot_key(sentinel: CommandLine, tmp_path: Path) -> None:
+def test_a_deposit_does_not_bring_back_a_retired_hot_key(sentinel: CommandLine) -> None:
     sentinel("stake", "deposit", "alice", 10)
-    sentinel("key", "export", "alice", tmp_path / "alice.json")
-    sentinel("key", "import", tmp_path / "alice.json", "--name", "copy")
+    keystore = Keystore(sentinel.home / "keys")
+    for kind in ("cold", "hot"):
+        shutil.copy(keystore.path("alice", kind), keystore.path("copy", kind))
     hot_key = sentinel.json("key", "rotate", "alice")["hot"]
     assert hot_key in sentinel("stake", "deposit", "copy", 1, code=2).output
     account = sentinel.json("status", "alice")[0]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,6 +34,33 @@ def test_a_staker_lists_and_removes_only_itself(parties: Parties, server: Server
     assert 'sentinel_listings{role="worker"} 1.0' in server.metrics()
     client.delete_listing("worker")
     assert client.get_listings() == ()
+
+
+@pytest.mark.parametrize("role", ["worker", "verifier"])
+def test_two_copies_of_a_key_are_told_so_and_a_restart_is_not(parties: Parties, server: Server, role: str) -> None:
+    party = parties.workers[0] if role == "worker" else parties.verifiers[0]
+    listing = make_listing(party.account).model_copy(update={"role": role})
+    first = server.client(party)
+    with CoordinatorClient(server.url, server.domain, party.key, account=party.account) as second:
+        for client in (first, second, second):
+            client.put_listing(listing)
+        for client in (first, second):
+            assert get_status(client.put_listing, listing) == 409
+            client.put_listing(listing)
+
+
+def test_a_wrong_clock_gets_one_warning_and_breaks_nothing(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    client, offset = server.client(parties.workers[0]), 3 * 3600
+    clock = SimpleNamespace(time=lambda: time.time() + offset)
+    monkeypatch.setattr("sentinel_market.network.transport.client.time", clock)
+    client.send_speed_test(MAX_SPEED_TEST_BYTES)
+    server.client(parties.workers[1]).send_speed_test(1)
+    offset = 0
+    client.send_speed_test(1)
+    (warning,) = [message for message in caplog.messages if "clock" in message]
+    assert "3 hours ahead" in warning
 
 
 def test_a_job_is_open_while_it_is_accepted_and_has_its_file_and_a_vacant_slot(

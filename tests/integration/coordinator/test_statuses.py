@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -37,6 +38,17 @@ def test_a_status_is_the_senders_own_and_is_bounded(parties: Parties, server: Se
     server.running.start()
     seen = server.client(parties.submitter).get_statuses(job.id)
     assert [(row.key, row.status) for row in seen] == [(verifier.key.address, largest)]
+
+
+def test_a_status_changes_after_the_coordinators_clock_was_set_back(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, verifier = parties.post_job(), parties.verifiers[0]
+    client = server.client(verifier)
+    client.put_status(job.id, Status(role="verifier", account=verifier.account, state="preparing"))
+    monkeypatch.setattr("sentinel_market.coordinator.services.statuses.time", SimpleNamespace(time=lambda: 1000.0))
+    (seen,) = client.put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
+    assert seen.status.state == "working"
 
 
 def test_workers_without_a_slot_displace_only_each_other(

@@ -16,26 +16,52 @@ def sentinel(tmp_path: Path) -> CommandLine:
     return CommandLine(tmp_path / "home")
 
 
-def test_keys_travel_and_are_backed_up(sentinel: CommandLine, tmp_path: Path) -> None:
+@pytest.fixture
+def with_password(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> tuple[object, ...]:
+    """The option with the password of an export."""
+    monkeypatch.setattr("sentinel_market.network.keys.keystore.SCRYPT_N", 16)
+    file = tmp_path_factory.mktemp("password") / "file"
+    file.write_text("remembered\n")
+    return "--password-file", file
+
+
+def test_keys_travel_and_are_backed_up(
+    sentinel: CommandLine, tmp_path: Path, with_password: tuple[object, ...]
+) -> None:
     identity, file = sentinel.json("key", "new", "tess", "--light"), tmp_path / "tess.json"
     assert sentinel.json("key", "list") == [{"name": "tess", "account": identity["account"], "hot": identity["hot"]}]
-    sentinel("key", "export", "tess", file)
-    assert "exists" in sentinel("key", "export", "tess", file, code=2).output
-    assert "exists" in sentinel("key", "import", file, code=2).output
-    assert sentinel.json("key", "import", file, "--name", "twin")["hot"] == identity["hot"]
+    assert "--password-file" in sentinel("key", "export", "tess", file, code=2).output
+    sentinel("key", "export", "tess", file, *with_password)
+    assert "exists" in sentinel("key", "export", "tess", file, *with_password, code=2).output
+    assert "exists" in sentinel("key", "import", file, *with_password, code=2).output
+    assert sentinel.json("key", "import", file, "--name", "twin", *with_password)["hot"] == identity["hot"]
+    backup = ("key", "backup", tmp_path / "safe", *with_password)
     (sentinel.home / "keys" / "half.cold.json").touch()
-    assert "the backup would leave it out" in sentinel("key", "backup", tmp_path / "safe", code=2).output
+    assert "the backup would leave it out" in sentinel(*backup, code=2).output
     (sentinel.home / "keys" / "half.cold.json").unlink()
-    assert sentinel.json("key", "backup", tmp_path / "safe")["identities"] == ["tess", "twin"]
+    assert sentinel.json(*backup)["identities"] == ["tess", "twin"]
 
 
-def test_a_failed_export_leaves_no_file(sentinel: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backup_is_restored_with_only_its_own_password(
+    sentinel: CommandLine, tmp_path: Path, with_password: tuple[object, ...]
+) -> None:
+    identity, fresh = sentinel.json("key", "new", "tess", "--light"), CommandLine(tmp_path / "fresh")
+    sentinel("key", "backup", tmp_path / "safe", *with_password)
+    fresh("key", "import", tmp_path / "safe" / "tess.json", *with_password, SENTINEL_PASSWORD=None)
+    keystore, password = Keystore(fresh.home / "keys"), (fresh.home / "password").read_text().strip()
+    assert keystore.open_cold("tess", password).address == identity["account"]
+    assert keystore.open_hot("tess", password).address == identity["hot"]
+
+
+def test_a_failed_export_leaves_no_file(
+    sentinel: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_password: tuple[object, ...]
+) -> None:
     def full_disk(_: int) -> None:
         raise OSError(28, "No space left on device")
 
     sentinel("key", "new", "tess", "--light")
     monkeypatch.setattr("os.fsync", full_disk)
-    assert "No space left" in sentinel("key", "export", "tess", tmp_path / "tess.json", code=2).output
+    assert "No space left" in sentinel("key", "export", "tess", tmp_path / "tess.json", *with_password, code=2).output
     assert list(tmp_path.iterdir()) == [sentinel.home]
 
 

@@ -8,6 +8,7 @@ import sys
 import threading
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import psutil
 import pytest
@@ -27,7 +28,7 @@ from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import choose_memory_plan
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import compute_update
-from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, StoppedError
+from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, RecoverableError, StoppedError
 from sentinel_market.utils.isolation import run_isolated
 from sentinel_market.verification.claims import digest_update
 from tests.support import hostile_code
@@ -149,3 +150,8 @@ def test_a_device_that_fails_or_has_left_its_class_ends_the_program() -> None:
         require_working_devices(Devices("cuda:7"))
     with pytest.raises(DeviceError, match=cpu_class().id[:8]):
         require_working_devices(Devices(), [replace(cpu_class(), id="ab" * 32)])
+
+
+def test_a_full_disk_in_the_child_is_no_failure_of_the_job() -> None:
+    with pytest.raises(RecoverableError, match="No space left"):
+        run_isolated(Path("/dev/full").write_bytes, b"x", timeout=60, builds_models=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,24 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from sentinel_market.network.keys import Keystore
-from sentinel_market.network.keys.transfer import back_up, export_identity, import_identity, read_export, write_private
+from sentinel_market.network.keys import Identity, Keystore, transfer
+from sentinel_market.network.keys.transfer import decrypt_export, read_export, write_private
 from sentinel_market.utils.errors import KeystoreError
+
+export_identity = partial(transfer.export_identity, password="pw", export_password="own")
+back_up = partial(transfer.back_up, password="pw", export_password="own")
+
+
+def import_identity(keystore: Keystore, file: Path, name: str = "", password: str = "own") -> Identity:
+    exported = read_export(file)
+    keystore.add_identity(name or exported.name, decrypt_export(exported, file, password), "pw")
+    return keystore.get(name or exported.name)
 
 
 @pytest.fixture
-def keys(tmp_path: Path) -> Keystore:
+def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Keystore:
+    for cost in ("SCRYPT_N", "SCRYPT_N_LIGHT"):
+        monkeypatch.setattr(f"sentinel_market.network.keys.keystore.{cost}", 16)
     store = Keystore(tmp_path / "keys")
     store.create("alice", "pw", light=True)
     return store
@@ -60,22 +72,21 @@ def test_an_identity_is_exported_with_its_retired_keys(keys: Keystore, tmp_path:
     with pytest.raises(KeystoreError, match="exists"):
         write_private(file, {})
     other = Keystore(tmp_path / "other")
-    assert import_identity(other, read_export(file), name="alice", password="pw") == keys.get("alice")
+    assert import_identity(other, file, "alice") == keys.get("alice")
     assert other.hot_keys("alice").keys() == keys.hot_keys("alice").keys()
     assert all(path.stat().st_mode & 0o077 == 0 for path in other.directory.iterdir())
     with pytest.raises(KeystoreError, match="exists"):
-        import_identity(other, read_export(file), name="alice", password="pw")
-    assert import_identity(other, read_export(file), name="bob", password="pw").account == keys.get("alice").account
+        import_identity(other, file, "alice")
+    assert import_identity(other, file, "bob").account == keys.get("alice").account
     with pytest.raises(KeystoreError, match="wrong password"):
-        import_identity(other, read_export(file), name="carol", password="no")
+        import_identity(other, file, "carol", password="pw")
     assert not other.path("carol", "cold").exists(), "nothing of it was written"
 
 
 def import_data(keystore: Keystore, data: dict[str, Any]) -> None:
     file = keystore.directory.with_suffix(".json")
     file.write_text(json.dumps(data))
-    exported = read_export(file)
-    import_identity(keystore, exported, name=exported.name, password="pw")
+    import_identity(keystore, file)
 
 
 def test_unknown_fields_are_left_out(keys: Keystore, tmp_path: Path) -> None:
@@ -91,18 +102,18 @@ def test_the_key_of_the_money_cannot_become_the_hot_key(keys: Keystore, tmp_path
         import_data(Keystore(tmp_path / "other"), export | {"hot": export["cold"]})
 
 
-def test_a_backup_is_opened_from_what_was_written(keys: Keystore, tmp_path: Path) -> None:
+def test_a_backup_has_every_identity_or_does_not_exist(keys: Keystore, tmp_path: Path) -> None:
     keys.create("bob", "pw", light=True)
     target = tmp_path / "safe" / "today"
-    assert [identity.name for identity in back_up(keys, target, "pw")] == ["alice", "bob"]
+    assert [identity.name for identity in back_up(keys, target)] == ["alice", "bob"]
     assert sorted(path.name for path in target.iterdir()) == ["alice.json", "bob.json"]
     assert all(path.stat().st_mode & 0o077 == 0 for path in target.iterdir())
     with pytest.raises(KeystoreError, match="exists"):
-        back_up(keys, target, "pw")
+        back_up(keys, target)
     with pytest.raises(KeystoreError, match="wrong password"):
-        back_up(keys, tmp_path / "other", "no")
+        back_up(keys, tmp_path / "other", password="no")
     with pytest.raises(KeystoreError, match="no keys in"):
-        back_up(Keystore(tmp_path / "nothing"), tmp_path / "third", "pw")
+        back_up(Keystore(tmp_path / "nothing"), tmp_path / "third")
 
 
 def replace_field(content: dict[str, Any], path: tuple[str, ...], value: object) -> dict[str, Any]:
@@ -146,7 +157,7 @@ def test_a_file_that_is_no_export_is_named(keys: Keystore, tmp_path: Path, body:
     file = tmp_path / "x.json"
     file.write_bytes(body)
     with pytest.raises(KeystoreError, match=r"x\.json"):
-        import_identity(keys, read_export(file), name="eve", password="pw")
+        import_identity(keys, file, "eve")
 
 
 def test_what_is_no_plain_file_is_named(tmp_path: Path) -> None:

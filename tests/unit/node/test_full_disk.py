@@ -1,0 +1,149 @@
+"""A full or broken disk pauses a worker or a verifier, and never counts against a job."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.node.job_process import require_working_devices
+from sentinel_market.node.outbox import Outbox
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import send_status
+from sentinel_market.train.models import store
+from sentinel_market.utils.errors import ProcessFailedError, RecoverableError
+from sentinel_market.utils.logs import start_logging
+from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
+from tests.support.scripted_job import FIRST, StartJob
+from tests.unit.worker.holder import make_availability
+from tests.unit.worker.test_service import make_worker, offer, read_reason
+from verifier.acceptance import Inspection
+from verifier.capacity import Resources
+from verifier.jobs import JobTable
+
+
+def fail_with(number: int) -> Callable[..., None]:
+    def fail(*_: object, **__: object) -> None:
+        raise OSError(number, os.strerror(number), "/srv/alice/file")
+
+    return fail
+
+
+def fail_in_store(*_: object, **__: object) -> None:
+    with store._write_errors():
+        fail_with(errno.ENOSPC)()
+
+
+FAULTS = [*map(fail_with, (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)), fail_in_store]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_verifier_waits_for_its_disk_and_then_goes_on(
+    post_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: Callable[..., None]
+) -> None:
+    job, at_once = post_job(), threading.Event()
+    job.accept()
+    at_once.set()
+    job.chain.list_jobs = lambda **_: [JOB]
+    caplog.set_level(logging.INFO)
+
+    def try_again() -> str:
+        job.clock.advance(300)
+        table.advance_for(1, at_once)
+        if (outcome := table._entries[JOB].outcome) is not None:
+            outcome.exception()
+        table.advance_for(1, at_once)
+        return table._entries[JOB].status[0]
+
+    with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
+        table.refresh(1)
+        monkeypatch.setattr("verifier.jobs.inspect_job", fault)
+        assert [try_again() for _ in range(3)] == ["checking"] * 3
+        assert len(caplog.records) == 1 and "Traceback" not in caplog.text
+        monkeypatch.setattr("verifier.jobs.inspect_job", lambda *_: Inspection(spec=job.spec, demand=Resources()))
+        assert try_again() == "accepted"
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_worker_keeps_its_slot_while_its_disk_fails(
+    post_job: StartJob, monkeypatch: pytest.MonkeyPatch, fault: Callable[..., None]
+) -> None:
+    job = post_job()
+    job.accept()
+    participant = job.workers[job.claim()]
+    job.chain.list_held_leases = lambda *_, **__: list(job.chain.get_job().holders.values())
+    job.clock.advance(MIN_HOLD_SECONDS)
+    monkeypatch.setattr("worker.service.JobProcess", fault)
+
+    with pytest.raises(RecoverableError):
+        make_worker(participant, private_submitters=("*",)).resume_slots()
+    assert FIRST in job.chain.get_job().holders
+    assert "disk" in read_reason(job, participant)
+
+
+def test_a_worker_claims_only_with_room_for_a_round(post_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = post_job()
+    participant = job.add_participant()
+    worker = make_worker(participant, private_submitters=("*",))
+    worker._open_jobs.job_ids.return_value = [JOB]
+    offer(job)
+    monkeypatch.setattr(worker, "_prepare_trainer", Mock())
+    monkeypatch.setattr(worker, "_hold_slot", Mock())
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
+        assert not worker.serve_best_job() and "disk" in read_reason(job, participant)
+    job.clock.advance(60)
+    offer(job)
+    assert worker.serve_best_job()
+
+
+def test_a_crash_beside_a_full_disk_is_no_reason_to_end_the_job(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job(audit="all")
+    monkeypatch.setattr("verifier.loop.require_working_devices", require_working_devices)
+    monkeypatch.setattr("sentinel_market.node.job_process._probe_devices", Mock())
+    monkeypatch.setattr("tempfile.TemporaryFile", fail_with(errno.ENOSPC))
+    job.verifiers[0].stages[0].run_microbatches = Mock(side_effect=ProcessFailedError("its process has crashed"))
+    with pytest.raises(RecoverableError):
+        job.train()
+    assert not job.chain.get_job().has_ended
+
+
+def test_a_failed_write_leaves_nothing_in_the_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Path, "replace", fail_with(errno.ENOSPC))
+    with pytest.raises(OSError, match="No space"):
+        Outbox(Mock(), JOB, tmp_path).add("step", blobs=[b"update"])
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_full_log_gives_no_traceback(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(logging, "raiseExceptions", True)
+    monkeypatch.setattr(logging, "root", logging.RootLogger(logging.INFO))
+    start_logging()
+    logging.root.handlers[0].stream = Mock(write=fail_with(errno.ENOSPC))
+    logging.root.warning("lost")
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("reason", "public"),
+    [
+        ("No space left on device: '/srv/alice/my jobs/1.part'", "No space left on device: '<path>'"),
+        ("needs 1.0 GB in /srv/alice/bases, and 0.5 GB are free", "needs 1.0 GB in <path>, and 0.5 GB are free"),
+        ("~/x cannot be read (/mnt is gone)", "<path> cannot be read (<path> is gone)"),
+        ("org/model at https://[::1]:8700/rpc has 3/4 of 9 TFLOP/s, or 1 / 2", None),
+    ],
+)
+def test_published_text_names_no_local_path(post_job: StartJob, reason: str, public: str | None) -> None:
+    job = post_job()
+    send_status(job.parties[0], JOB, "verifier", "refused", reason)
+    assert read_reason(job, job.parties[0]) == (public or reason)
