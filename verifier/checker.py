@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import Cause, ScreenHistory
+from sentinel_market.protocol.messages import Cause, ScreenHistory, StepMessage
 from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
@@ -71,12 +71,10 @@ class CheckResult:
 
     Attributes:
         audited: The stages that were audited.
-        drawn: The stages that the random draw has selected.
         fault: The fault, if the step is refused.
     """
 
     audited: frozenset[int] = frozenset()
-    drawn: frozenset[int] = frozenset()
     fault: StageFault | None = None
 
 
@@ -117,10 +115,9 @@ class StepChecker:
         )
         screen_log = log_step(self._screen_logs[step.replica], step.cursor, screening)
 
-        drawn = frozenset(update.stage for update in step.updates if self._is_drawn(update))
         causes = {}
         for update in step.updates:
-            if cause := self._find_cause(update, screening, is_drawn=update.stage in drawn, suspects=suspects):
+            if cause := self._find_cause(update, screening, suspects):
                 causes[update.stage] = cause
         if fault := self._audit_stages(step, causes, screen_log, flags=screening.flags):
             return CheckResult(fault=fault)
@@ -139,12 +136,12 @@ class StepChecker:
                 log.info(
                     "Step %d: flagged by the EMA check, but passed its audit (%s).", step.cursor + 1, screening.flags[0]
                 )
-        return CheckResult(audited=frozenset(update.stage for update in audited), drawn=drawn)
+        return CheckResult(audited=frozenset(update.stage for update in audited))
 
-    def audit_step(self, step: SignedStep, stages: Collection[int]) -> StageFault | None:
-        """Audit these stages of a step that `check_step` has accepted, and return the fault if one fails."""
+    def audit_step(self, step: SignedStep) -> StageFault | None:
+        """Audit all stages of a step that `check_step` has accepted, and return the fault if one fails."""
         screen_log = self.get_screen_log(step.replica, range(step.cursor + 1))
-        return self._audit_stages(step, dict.fromkeys(stages, ("random audit", "")), screen_log)
+        return self._audit_stages(step, dict.fromkeys(range(len(self._stages)), ("random audit", "")), screen_log)
 
     def audit_tensors(self, tensors: Sequence[SignedStepClaim]) -> StageFault | None:
         """Audit the tensors of an incomplete step. Return the fault of the first false one, or None."""
@@ -157,12 +154,12 @@ class StepChecker:
         """Return the screen's metrics of these steps of a replica, as far as they are still logged."""
         return {cursor: entry for cursor, entry in self._screen_logs[replica].items() if cursor in cursors}
 
-    def _is_drawn(self, update: SignedStepClaim) -> bool:
-        message = update.signed.message
+    def is_drawn(self, message: StepMessage) -> bool:
+        """Return whether the secret draw selects a worker's step."""
         return is_drawn(self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=self._audit_rate)
 
     def _find_cause(
-        self, update: SignedStepClaim, screening: Screening, *, is_drawn: bool, suspects: Collection[LeaseId]
+        self, update: SignedStepClaim, screening: Screening, suspects: Collection[LeaseId]
     ) -> tuple[Cause, str] | None:
         """Return the cause of an update's audit with its details, or None if it needs no audit."""
         worker = update.signed.message.worker
@@ -173,7 +170,7 @@ class StepChecker:
         if flag := _find_flag(screening.flags, update.stage):
             # A flag taints the other stages too. Their values may enter the averages only after an audit.
             return "screen", str(flag)
-        if is_drawn:
+        if self.is_drawn(update.signed.message):
             return "random audit", ""
         return ("suspect", "") if worker in suspects else None
 
@@ -187,7 +184,7 @@ class StepChecker:
         failed = self._find_first_false([update for update in step.updates if update.stage in causes])
         if failed is None:
             return None
-        guilty = self._find_first_false(step.tensors) or failed
+        guilty = self._find_first_false([*step.tensors, *step.updates]) or failed
         # The guilty stage may have had no cause of its own, if the audit of another stage has led to it.
         cause, details = causes.get(guilty.stage, ("suspect", f"stage {failed.stage} has failed its audit"))
         history = build_history(screen_log, guilty.stage, _find_flag(flags, guilty.stage)) if screen_log else None

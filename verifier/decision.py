@@ -8,7 +8,7 @@ wins. `verifier.loop` calls `decide_round_ends` whenever it has checked all avai
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
@@ -24,22 +24,18 @@ class RoundState:
         faulty: The workers of which this verifier has found a false or malformed step, each with the reason.
         expected: The workers from which steps can still come. One that has left may be finishing the round.
         timed_out: The workers that have kept it waiting for too long, each with the reason.
-        accused: The workers that any verifier has found at fault.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
         failure: The job's own failure: training diverges, or its steps fail or are too slow here. Or None.
         seconds: The time that the round has lasted.
-        unanswered_seconds: The time that it has waited for a record that is due.
     """
 
     results: Sequence[ReplicaResult]
     faulty: Mapping[LeaseId, str]
     expected: Collection[LeaseId]
     timed_out: Mapping[LeaseId, str]
-    accused: Collection[LeaseId]
     compute_ms: Mapping[LeaseId, int]
     failure: str | None
     seconds: float
-    unanswered_seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,19 +68,6 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
         ends.append(_end_if_due(spec, plan, job, state=state, dropped={**state.timed_out, **state.faulty}))
     # Clocks differ. So a verifier also signs the record without any timeouts.
     ends.append(_end_if_due(spec, plan, job, state=state, dropped=state.faulty))
-
-    # If a step is not deterministic, it can pass at one verifier and fail at another. If no record gets
-    # enough votes in time, each verifier also signs one that drops the accused, and pays their replicas nothing.
-    members = {member for result in state.results for member in result.plan.members}
-    accused = members.intersection(state.accused)
-    if accused and state.unanswered_seconds > spec.rounds.timeout_seconds:
-        results = []
-        for result in state.results:
-            is_disputed = not accused.isdisjoint(result.plan.members)
-            results.append(replace(result, steps=0) if is_disputed else result)
-        dropped = dict.fromkeys(accused, "the verifiers disagree about its steps")
-        disputed = replace(state, results=results, faulty={}, compute_ms={}, failure=None)
-        ends.append(_end_if_due(spec, plan, job, state=disputed, dropped=dropped))
     return [end for end in ends if end is not None]
 
 

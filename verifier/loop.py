@@ -19,7 +19,6 @@ from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.protocol.rounds import ReplicaResult
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.train.engine.checkpoint import Checkpoint
@@ -35,6 +34,7 @@ from verifier.capacity import has_complete_replica, has_threshold
 from verifier.checkpoints import CheckpointManager
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
 from verifier.evaluation import HeldOutEvaluator
+from verifier.peers import Peers
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
 from verifier.reporter import Reporter
 from verifier.timeouts import LOST_CONTACT, Deadline, WorkerClocks, find_liable
@@ -58,8 +58,9 @@ class _Round:
         is_first_of_feed: Whether this verifier has followed no earlier round in that feed.
         start: The checkpoint with which the round began, by stage.
         trackers: The accepted steps of each replica of the plan.
+        suspects: Every step of these workers is audited.
         voted_for: The records for which this verifier has published a vote.
-        unanswered_seconds: The time that it has waited for a record that is due.
+        held_back: The records that are due, while its vote waits for the passes of other verifiers.
         has_checked_storage: Whether it has made sure, before blaming a worker, that the worker could catch up.
         process_failures: The errors with which the job's process has failed in this round.
     """
@@ -70,8 +71,9 @@ class _Round:
     start: Sequence[Checkpoint]
     trackers: list[ReplicaTracker]
     began_at: float
+    suspects: set[LeaseId]
     voted_for: list[RoundEnd] = field(default_factory=list)
-    unanswered_seconds: float = 0.0
+    held_back: list[RoundEnd] = field(default_factory=list)
     has_checked_storage: bool = False
     process_failures: list[ProcessFailedError] = field(default_factory=list)
 
@@ -112,7 +114,7 @@ class _Wait:
 
 
 class JobVerifier:
-    """One verifier's state in one job: the current round, each worker's delay, and the workers under suspicion."""
+    """One verifier's state in one job: the current round, each worker's delay, and the other verifiers' conduct."""
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
@@ -121,6 +123,7 @@ class JobVerifier:
         self._reporter = Reporter(context.session, context.qualifications)
         self._checkpoints = CheckpointManager(context.session, context.stages)
         self._evaluator = HeldOutEvaluator(context, self._checkpoints)
+        self._peers = Peers(context)
         self._round: _Round | None = None
         self._sender = RecordSender(context.session.participant, context.session.feed)
         self._contact_seconds = context.session.participant.chain.network.contact_seconds
@@ -131,8 +134,6 @@ class JobVerifier:
         self._busy_at = self._clock.now()
         # The error that kept the job's process from restarting in the last pass.
         self._obstacle: str | None = None
-        # Every step of these workers is audited.
-        self._suspects: set[LeaseId] = set()
 
     def run(self) -> str | None:
         """Verify until the job has ended or is idle, or `stopping` is set.
@@ -167,16 +168,18 @@ class JobVerifier:
             if is_running and self._check_next_steps(current, snapshot):
                 return True
 
-            # Vote for each record that is due, unless one more poll brings a further step, or the audit that
-            # each slot gets before a record fails.
+            # Vote for each record that is due, unless one more poll brings a further step, the round's last audit
+            # fails, or another verifier is still auditing.
             may_vote = is_running and not self._checkpoints.is_awaited
             due_records = self._find_due_round_ends(current, snapshot) if may_vote else []
             new_records = [record for record in due_records if record not in current.voted_for]
             if new_records:
                 session.feed.poll()
-                if self._check_next_steps(current, snapshot) or not self._audit_before_record(current):
+                if self._check_next_steps(current, snapshot) or not self._audit_before_record(current, snapshot):
                     return True
-            for record in new_records:
+            self._peers.exchange_passes(snapshot, new_records[0].results if new_records else ())
+            current.held_back = due_records if self._peers.awaited else []
+            for record in [] if current.held_back else new_records:
                 publish_vote(
                     session,
                     snapshot.plan,
@@ -258,6 +261,7 @@ class JobVerifier:
             start=start,
             trackers=trackers,
             began_at=self._clock.now(),
+            suspects=set(self._reporter.accused),
         )
         if plan.checkpoint is not None:
             job = snapshot.job
@@ -269,13 +273,12 @@ class JobVerifier:
 
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
-        self._suspects |= self._find_accused(snapshot)
-        if not current.can_compute:
+        if not current.can_compute or self._is_paused(current, snapshot):
             return False
         has_progressed = False
         for index, tracker in enumerate(current.trackers):
-            if tracker.unaudited & self._suspects:
-                # Check this replica's round again from its start, to audit all unrecorded steps of the suspect.
+            if self._lacks_audits(current, tracker, snapshot):
+                # The accepted steps are not kept, so check this replica's round again from its start.
                 current.trackers[index] = ReplicaTracker(
                     self._context, current.snapshot, tracker.replica_plan, start=current.start
                 )
@@ -284,10 +287,32 @@ class JobVerifier:
                 has_progressed |= self._check_next_step(current, tracker, snapshot)
         return has_progressed
 
+    def _is_paused(self, current: _Round, snapshot: JobSnapshot) -> bool:
+        """Return whether further steps can wait with the vote. Each would need another last audit, and another pass."""
+        return (
+            bool(current.held_back)
+            and not self._peers.is_ahead(snapshot)
+            and not any(self._peers.find_disputed(snapshot, tracker) for tracker in current.trackers)
+            and current.held_back == self._find_due_round_ends(current, snapshot)
+        )
+
+    def _lacks_audits(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> bool:
+        """Return whether a step was accepted without an audit, although it is disputed or its worker is a suspect."""
+        disputed = self._peers.find_disputed(snapshot, tracker)
+        if tracker.fault is not None:
+            # Steps after the fault cannot be replayed. Auditing all accused leads every verifier to the same fault.
+            current.suspects |= self._reporter.accused | {worker for worker, _ in disputed}
+        return any(worker in current.suspects or (worker, cursor) in disputed for worker, cursor in tracker.unaudited)
+
     def _check_next_step(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> bool:
         """Check one replica's next step, and act on the result. Return whether the step was complete."""
         members = tracker.replica_plan.members
-        status = tracker.check_next_step(self._suspects)
+        accused = {
+            worker for worker, cursor in self._peers.find_disputed(snapshot, tracker) if cursor == tracker.cursor
+        }
+        status = tracker.check_next_step(current.suspects | accused)
+        if accused and status is StepStatus.INCOMPLETE:
+            status = tracker.audit_awaited_inputs()
         wait = self._find_wait(tracker, snapshot) if status is StepStatus.INCOMPLETE else None
         if wait is not None and wait.is_overdue and wait.is_liable and not tracker.has_tried_awaited_step:
             # A lost blob, the job, or a false input from another stage may explain the worker's silence.
@@ -304,20 +329,22 @@ class JobVerifier:
         elif status is StepStatus.REFUSED:
             self._publish_fault(tracker)
         elif status is StepStatus.FAILED:
-            self._suspects.update(members)  # A false step may have led there.
+            current.suspects.update(members)  # A false step may have led there.
         return status is not StepStatus.INCOMPLETE
 
-    def _audit_before_record(self, current: _Round) -> bool:
-        """Make sure that each slot has had a random audit in this round. Return whether these audits have passed."""
+    def _audit_before_record(self, current: _Round, snapshot: JobSnapshot) -> bool:
+        """Run each replica's last audit. Return whether they have passed, and no finding has come meanwhile."""
         for tracker in current.trackers if current.can_compute else ():
             if tracker.audit_before_record() is StepStatus.REFUSED:
                 self._publish_fault(tracker)
+                return False
+            if self._lacks_audits(current, tracker, snapshot):
                 return False
         return True
 
     def _publish_fault(self, tracker: ReplicaTracker) -> None:
         assert tracker.fault is not None
-        self._reporter.publish(tracker.members[tracker.fault.stage], tracker.replica_plan.replica, tracker.fault)
+        self._reporter.publish(tracker.members[tracker.fault.stage], tracker.replica_plan, tracker.fault)
         if tracker.fault.cause == "first step":
             log.warning("%s", self._context.process.describe_mismatch())
         # The other stages may have waited for the guilty one.
@@ -347,21 +374,18 @@ class JobVerifier:
             if wait.is_overdue and (tracker.has_tried_awaited_step or self._is_gone(wait, snapshot)):
                 timed_out[wait.worker] = wait.deadline.reason
         state = RoundState(
-            results=[self._payable_result(tracker, snapshot) for tracker in trackers],
+            results=[self._payable_result(current, tracker, snapshot) for tracker in trackers],
             faulty=faulty,
             expected=expected,
             timed_out=timed_out,
-            accused=self._find_accused(snapshot),
             compute_ms=compute_ms,
             failure=current.failure,
             seconds=lasted_until - current.began_at,
-            # The job's own timeout may be so short that a baseless finding would get an honest worker dropped.
-            unanswered_seconds=max(0.0, current.unanswered_seconds - self._contact_seconds),
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
 
-    def _payable_result(self, tracker: ReplicaTracker, snapshot: JobSnapshot) -> ReplicaResult:
-        """Return a replica's accepted steps, or zero steps if it is too late to pay them, or a suspect is unaudited.
+    def _payable_result(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> ReplicaResult:
+        """Return a replica's accepted steps, or zero steps if it is too late to pay them, or a due audit is missing.
 
         After a worker has left, it can still be reported during the slashable period. Its steps are paid only in the
         first half of that period, so that there is time left to report a false one.
@@ -369,7 +393,7 @@ class JobVerifier:
         first_departure = min(snapshot.leases[member].ends_at for member in tracker.replica_plan.members)
         slashable_period = self._session.participant.chain.deployment.slashable_period
         is_in_time = snapshot.job.time < first_departure + slashable_period // 2
-        is_trusted = tracker.unaudited.isdisjoint(self._suspects)  # It is false only if audits have become impossible.
+        is_trusted = current.can_compute or not self._lacks_audits(current, tracker, snapshot)
         return tracker.result() if is_in_time and is_trusted else replace(tracker.result(), steps=0)
 
     def _find_wait(self, tracker: ReplicaTracker, snapshot: JobSnapshot) -> _Wait | None:
@@ -427,13 +451,13 @@ class JobVerifier:
     def _wait_for_change(self, current: _Round, snapshot: JobSnapshot, due_records: Sequence[RoundEnd]) -> None:
         """Wait for a change on the chain or in the feed, and add the time to the clock of each awaited worker.
 
-        No clock runs while this verifier is not watching, or while a record without timeouts is due.
+        No clock runs while this verifier is not watching or awaits a pass, or a record without timeouts is due.
         """
         seconds = self._session.wait()
         if not self._is_watching(snapshot):
             return
-        if any(not record.has_timeouts for record in due_records):
-            current.unanswered_seconds += seconds
+        self._peers.add_wait(seconds)
+        if current.held_back or any(not record.has_timeouts for record in due_records):
             return
         for tracker in current.trackers:
             if (wait := self._find_wait(tracker, snapshot)) is not None:
@@ -451,9 +475,3 @@ class JobVerifier:
         if is_busy:
             self._busy_at = self._clock.now()
         return self._clock.now() - self._busy_at > _IDLE_SHARE * self._contact_seconds
-
-    def _find_accused(self, snapshot: JobSnapshot) -> set[LeaseId]:
-        """Return the workers against which any verifier of the job has published a finding (a refused step)."""
-        findings = self._session.feed.messages(FindingMessage)
-        published = {signed.message.accused for signed in findings if snapshot.is_verifier(signed.signer)}
-        return self._reporter.accused | published

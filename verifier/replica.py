@@ -61,14 +61,6 @@ class StepStatus(enum.Enum):
     FAILED = enum.auto()
 
 
-@dataclass(frozen=True)
-class _Candidate:
-    """A step that was accepted with an audit of only these stages."""
-
-    step: SignedStep
-    audited: frozenset[int]
-
-
 class ReplicaTracker:
     """The steps of a replica that this verifier has accepted in a round.
 
@@ -78,7 +70,7 @@ class ReplicaTracker:
         states: The weights and the optimizer's state of each pipeline stage after the accepted steps.
         steps: The number of accepted steps.
         audited: The cursors of the steps of which all stages were audited.
-        unaudited: The workers of which a step was accepted without an audit.
+        unaudited: The worker and the cursor of each update that was accepted without an audit.
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The job's own failure: the next step gives NaN or Inf here too, or is too slow here too.
@@ -92,7 +84,7 @@ class ReplicaTracker:
         self.states = list(start)
         self.steps = 0
         self.audited: list[int] = []
-        self.unaudited: set[LeaseId] = set()
+        self.unaudited: set[tuple[LeaseId, int]] = set()
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: str | None = None
@@ -104,11 +96,10 @@ class ReplicaTracker:
         self._config = training_config(context.session.spec)
         self._newest_updates = plan.previous
         self._step = self._begin_step()
-        # Since the last `audit_before_record`: the stages without a random audit, the number of steps that were not
-        # audited in all stages, and one of those steps, chosen uniformly by reservoir sampling.
-        self._undrawn = set(range(len(context.stages)))
+        # Since the last `audit_before_record`: the number of steps that were not audited in all stages, and one of
+        # them, chosen uniformly by reservoir sampling. Nothing that a worker can observe depends on that choice.
         self._num_candidates = 0
-        self._candidate: _Candidate | None = None
+        self._candidate: SignedStep | None = None
 
     @property
     def cursor(self) -> int:
@@ -191,17 +182,16 @@ class ReplicaTracker:
                 return self._refuse(StageFault(stage=model.stage, cursor=self.cursor, reason=str(error)))
 
         # Accept the step.
-        self._undrawn -= result.drawn
         if len(result.audited) == len(updates):
             self.audited.append(self.cursor)
         else:
             self._num_candidates += 1
             if secrets.randbelow(self._num_candidates) == 0:
-                self._candidate = _Candidate(signed_step, result.audited)
+                self._candidate = signed_step
         for stage, member in enumerate(self.replica_plan.members):
             self.compute_ms[member] = step.compute_ms[stage]
             if stage not in result.audited:
-                self.unaudited.add(member)
+                self.unaudited.add((member, self.cursor))
         self.states = states
         self.steps += 1
         self.accepted_at = self._context.session.participant.clock.now()
@@ -210,15 +200,12 @@ class ReplicaTracker:
         return StepStatus.ACCEPTED
 
     def audit_before_record(self) -> StepStatus:
-        """Audit one of the accepted steps at random, in the stages for which the draws have selected none."""
-        num_stages = len(self._context.stages)
+        """Audit one unaudited step at random, however many were drawn, since a worker can tell those by their time."""
         if (candidate := self._candidate) is not None and self.result().steps > 0:
-            if fault := self._context.checker.audit_step(candidate.step, self._undrawn):
+            if fault := self._context.checker.audit_step(candidate):
                 return self._refuse(fault)
-            if len(candidate.audited | self._undrawn) == num_stages:
-                self.audited.append(candidate.step.cursor)
-        # A vote tells the workers that this audit is over. So steps that come after it get an audit of their own.
-        self._undrawn = set(range(num_stages))
+            self.audited.append(candidate.cursor)
+        # A pass or a vote tells the workers that this audit is over. So later steps get an audit of their own.
         self._num_candidates = 0
         self._candidate = None
         return StepStatus.ACCEPTED

@@ -1,7 +1,7 @@
 """Publish a worker's fault, and report a violation.
 
 `verifier.loop` calls `Reporter.publish` for each step that it refuses. That posts a finding, which makes all verifiers
-audit the worker. If the step is a violation, its evidence and a signed report follow, for `verifier.judging`.
+audit the step. If the step is a violation, its evidence and a signed report follow, for `verifier.judging`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import logging
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import Lease, LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, FindingMessage, ReportMessage, to_printable
+from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import short_address
 from verifier.checker import FailedAudit, StageFault
@@ -34,23 +35,23 @@ class Reporter:
         self._session = session
         self._qualifications = qualifications
         self._reported: set[LeaseId] = set()
+        self._published: set[tuple[LeaseId, ReplicaPlan]] = set()
 
     @property
     def is_uploading(self) -> bool:
         """Whether a report may still be on its way to the coordinator."""
         return bool(self._reported) and not self._session.outbox.is_empty(self._session.feed.id)
 
-    def publish(self, lease: Lease, replica: int, fault: StageFault) -> None:
+    def publish(self, lease: Lease, replica: ReplicaPlan, fault: StageFault) -> None:
         """Publish a finding about a refused step.
 
-        Each worker gets one finding. It gets a second one only for a violation, if the first was about a lesser fault.
+        A worker gets one finding in a round, and a second one only for a violation that follows a lesser fault.
         """
         session, worker = self._session, lease.id
-        if worker in self._reported:
+        blobs = [] if worker in self._reported else self._pack_violation(worker, fault.audit)
+        if not blobs and (worker, replica) in self._published:
             return
-        blobs = self._pack_violation(worker, fault.audit)
-        if not blobs and worker in self.accused:
-            return
+        self._published.add((worker, replica))
         self.accused.add(worker)
         details, reason = to_printable(fault.details), to_printable(fault.reason)
         where = f"Job {session.snapshot.job.number}, step {fault.cursor + 1}"
@@ -60,7 +61,8 @@ class Reporter:
         finding = FindingMessage(
             job=session.job_id,
             accused=worker,
-            replica=replica,
+            run=replica.run,
+            replica=replica.replica,
             cursor=fault.cursor,
             cause=fault.cause,
             details=details,
@@ -68,11 +70,12 @@ class Reporter:
             evidence=evidence,
             screen=fault.screen,
         )
-        session.publish(finding, label=_LABEL, blobs=blobs)
+        # The other verifiers wait only for a while, so the finding does not wait for the upload of the tensors.
+        session.publish(finding, label=_LABEL, blobs=blobs[-1:])
         if evidence is not None and fault.audit is not None:
-            self._report(lease, violation=fault.audit.claim.signed.digest, evidence=evidence)
+            self._report(lease, violation=fault.audit.claim.signed.digest, blobs=blobs)
 
-    def _report(self, lease: Lease, *, violation: str, evidence: str) -> None:
+    def _report(self, lease: Lease, *, violation: str, blobs: list[bytes]) -> None:
         session, participant = self._session, self._session.participant
         report = Report(
             job=session.job_id,
@@ -80,11 +83,13 @@ class Reporter:
             key=lease.key,
             reporter=participant.account,
             violation=violation,
-            evidence=evidence,
+            evidence=digest_blob(blobs[-1]),
         )
         case_id = participant.chain.domain.report_digest(report)
         signature = participant.key.sign(bytes.fromhex(case_id)).hex()
-        session.publish(ReportMessage(job=session.job_id, report=report, signature=signature), label=_LABEL)
+        session.publish(
+            ReportMessage(job=session.job_id, report=report, signature=signature), label=_LABEL, blobs=blobs
+        )
         self._reported.add(lease.id)
         accused = short_address(lease.worker)
         log.info("Job %d: reported %s in case %s.", session.snapshot.job.number, accused, case_id[:8])

@@ -197,6 +197,6 @@ def find_quorum(
         if num_voters < threshold:  # Counting is cheaper than checking the signatures.
             continue
         signatures = collect_signatures(snapshot.verifier_keys, domain.record_digest(record), supporters[record])
-        if sum(map(bool, signatures)) >= threshold:
+        if len(set(signatures) - {b""}) >= threshold:  # A key counts once, even if several verifiers name it.
             return record, signatures
     return None

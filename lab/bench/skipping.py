@@ -93,7 +93,8 @@ def _run_slot(spec: JobSpec, strategy: Strategy, generator: random.Random, earni
         refuted = next(filter(drawn, skipped), None)
         published = steps if refuted is None else range(start, refuted)
         earnings.computed += len(published) - sum(step in published for step in skipped)
-        if refuted is not None or (generator.choice(steps) in skipped and not any(map(drawn, steps))):
+        unaudited = [step for step in steps if step > 0 and not drawn(step)] if skipped else []
+        if refuted is not None or (unaudited and generator.choice(unaudited) in skipped):
             earnings.before_false += skipped[0] - start
             earnings.drops += 1
             return

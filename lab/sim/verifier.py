@@ -38,13 +38,11 @@ class ReplicaRound:
     Attributes:
         name: A name that no other round of these workers has.
         steps: The claims of all stages, for each accepted step.
-        drawn: The stages for which the draw has selected a step.
     """
 
     name: str
     workers: Sequence[str]
     steps: list[Sequence[StepClaim]] = field(default_factory=list)
-    drawn: set[int] = field(default_factory=set)
 
 
 @dataclass(kw_only=True)
@@ -76,7 +74,6 @@ class SimulatedVerifier:
         for stage, worker in enumerate(current.workers):
             step = f"{current.name}/{len(current.steps)}"
             if is_drawn(self.secret, worker, step, rate=self.rate):
-                current.drawn.add(stage)
                 causes[stage] = "random audit"
             if worker not in self.qualified:
                 causes[stage] = "first step"
@@ -94,14 +91,13 @@ class SimulatedVerifier:
         return None
 
     def end_round(self, current: ReplicaRound) -> FailedAudit | None:
-        """Audit one uniformly chosen step of each stage without a draw. Return the failed audit, or None."""
+        """Audit one uniformly chosen step of each stage. Return the failed audit, or None."""
         if not current.steps:
             return None
         for stage, worker in enumerate(current.workers):
-            if stage not in current.drawn:
-                claims = random.Random(f"{self.secret.hex()}/{current.name}/{worker}").choice(current.steps)
-                if finding := self._audit_stages(current, claims, {stage: "random audit"}):
-                    return finding
+            claims = random.Random(f"{self.secret.hex()}/{current.name}/{worker}").choice(current.steps)
+            if finding := self._audit_stages(current, claims, {stage: "random audit"}):
+                return finding
         return None
 
     def _audit_stages(

@@ -2,25 +2,34 @@
 
 `Feed.poll` downloads new messages, and the other methods look them up in memory. A step is identified by its cursor and
 its *run*, an unbroken series of steps by the same workers. If a worker signs two messages about the same part of a
-step, the first one counts.
+step, the first one counts, and none counts after its report of divergence in that step.
 """
 
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Hashable, Sequence
 from typing import Final, Generic, TypeVar, cast
 
 from sentinel_market.network.transport.api import UNKNOWN_BLOCK
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
-from sentinel_market.protocol.messages import Message, Signed, StepMessage, TensorMessage, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import (
+    DivergedMessage,
+    Message,
+    PassMessage,
+    Signed,
+    StepMessage,
+    TensorMessage,
+    UpdateMessage,
+    VoteMessage,
+)
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 
 M = TypeVar("M", bound=Message)
 K = TypeVar("K", bound=Hashable)
 
-# An honest coordinator limits each signer. This limit is for one that does not.
 _MAX_CACHED_BYTES: Final = 64 << 20
 
 
@@ -111,7 +120,7 @@ class Feed:
             return (worker.key, worker.id) in self._signed_twice
 
     def messages(self, kind: type[M]) -> list[Signed[M]]:
-        """Return the votes, findings, held-out losses or rulings, in the order of the feed."""
+        """Return the passes, votes, findings, held-out losses or rulings, in the order of the feed."""
         with self._lock:
             matches = [signed for signed in self._others.messages.values() if isinstance(signed.message, kind)]
         return cast("list[Signed[M]]", matches)
@@ -143,7 +152,10 @@ class Feed:
             return
         if isinstance(message, StepMessage):
             part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
-            key = (type(message), signed.signer, message.worker, message.run, message.cursor, part)
+            step = (signed.signer, message.worker, message.run, message.cursor)
+            if (DivergedMessage, *step, None) in self._steps.messages:
+                return  # Otherwise the verifiers' verdicts would depend on when each has read the feed.
+            key = (type(message), *step, part)
             is_conflicting = self._steps.messages.get(key, signed).digest != signed.digest
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
@@ -154,24 +166,28 @@ class Feed:
     def _is_recorded(self, message: Message) -> bool:
         if isinstance(message, VoteMessage):
             return sum(message.record.cursors) < sum(self._cursors)
+        if isinstance(message, PassMessage):
+            return sum(message.cursors) < sum(self._cursors)
         if isinstance(message, StepMessage) and message.replica < len(self._cursors):
             return message.cursor < self._cursors[message.replica]
         return False
 
 
 class _Index(Generic[K]):
-    """A size-bounded dictionary of messages, with FIFO eviction."""
+    """A size-bounded dictionary of messages. It evicts the oldest ones of the signer that has the most bytes."""
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}
-        self._size = 0
+        self._sizes: Counter[str] = Counter()
 
     def add(self, key: K, signed: Signed[Message]) -> None:
         if key not in self.messages:
             self.messages[key] = signed
-            self._size += len(signed.envelope.text)
-        while self._size > _MAX_CACHED_BYTES:
-            self.remove(next(iter(self.messages)))
+            self._sizes[signed.signer] += len(signed.envelope.text)
+        while self._sizes.total() > _MAX_CACHED_BYTES:
+            ((signer, _),) = self._sizes.most_common(1)
+            self.remove(next(key for key, other in self.messages.items() if other.signer == signer))
 
     def remove(self, key: K) -> None:
-        self._size -= len(self.messages.pop(key).envelope.text)
+        signed = self.messages.pop(key)
+        self._sizes[signed.signer] -= len(signed.envelope.text)

@@ -44,7 +44,7 @@ class VerificationSection:
     Attributes:
         audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
         num_audits: With `sample`, the random audits of each slot by each verifier, on average. At most a quarter of
-            a slot's steps are drawn, and at least one in each round. See `verification.draw`.
+            a slot's steps are drawn, and one more in each round. See `verification.draw`.
     """
 
     audit: AuditMode = "sample"

@@ -3,7 +3,7 @@
 Messages hold no tensors, only the digests of their blobs.
 
     workers send:      UpdateMessage, TensorMessage, DivergedMessage
-    verifiers send:    VoteMessage, FindingMessage, ReportMessage, HeldOutLossMessage
+    verifiers send:    PassMessage, VoteMessage, FindingMessage, ReportMessage, HeldOutLossMessage
     any other admitted verifier answers a report with a RulingMessage
 
 `sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses are integers in
@@ -19,7 +19,16 @@ from typing import Annotated, Final, Generic, Literal, TypeVar
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
-from sentinel_market.protocol.market import NO_CHECKPOINT, Address, LeaseId, Report, RoundRecord, Uint16, Uint32
+from sentinel_market.protocol.market import (
+    MAX_SLOTS,
+    NO_CHECKPOINT,
+    Address,
+    LeaseId,
+    Report,
+    RoundRecord,
+    Uint16,
+    Uint32,
+)
 from sentinel_market.protocol.signing import SigningKey, recover
 from sentinel_market.train.config.spec import PPM, STRICT, Digest
 from sentinel_market.utils.blobs import JsonModel
@@ -45,7 +54,7 @@ Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
 - screen: The statistical screen (SENTINEL) flagged the step as an outlier.
 - rule: The step broke a rule that every honest step follows.
 - random audit: The step was drawn at random.
-- suspect: The worker already has a finding against it, or a later stage could not use its output.
+- suspect: A finding names the step or its worker, or a later stage could not use its output.
 """
 MAX_SCREEN_POINTS: Final = 48
 _MAX_MILLIONTHS: Final = 10**10
@@ -183,6 +192,14 @@ class ScreenHistory(JsonModel):
     ]
 
 
+class PassMessage(_JobMessage):
+    """A verifier's audits have passed in the round after the record `parent`, up to these cursors of the replicas."""
+
+    kind: Literal["pass"] = "pass"
+    parent: Digest
+    cursors: Annotated[tuple[Uint32, ...], Field(max_length=MAX_SLOTS, fail_fast=True)]
+
+
 class VoteMessage(_JobMessage):
     """A verifier votes for a round record (the result of a round), which it has computed itself.
 
@@ -206,7 +223,7 @@ class VoteMessage(_JobMessage):
 
 
 class FindingMessage(_JobMessage):
-    """A verifier has refused a step, as malformed or after an audit. All verifiers then audit that worker.
+    """A verifier has refused a step, as malformed or after an audit. The other verifiers then audit that step.
 
     Attributes:
         details: The values that the screen measured, or the rule that was broken.
@@ -218,6 +235,7 @@ class FindingMessage(_JobMessage):
 
     kind: Literal["finding"] = "finding"
     accused: LeaseId
+    run: Digest
     replica: Uint16
     cursor: Uint32
     cause: Cause
@@ -282,6 +300,7 @@ Message = (
     UpdateMessage
     | TensorMessage
     | DivergedMessage
+    | PassMessage
     | VoteMessage
     | FindingMessage
     | HeldOutLossMessage
@@ -294,7 +313,7 @@ M_co = TypeVar("M_co", bound=Message, covariant=True)
 
 
 VERDICTS_TOPIC: Final = "verdicts"
-"""The topic of votes, findings and held-out losses."""
+"""The topic of passes, votes, findings and held-out losses."""
 CASES_TOPIC: Final = "cases"
 """The topic of reports and rulings."""
 EMPTY_TOPIC: Final = "none"

@@ -54,6 +54,12 @@ def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     return training + max(rounds.timeout_seconds, contact_seconds) + num_audits * rounds.audit_seconds
 
 
+def max_pass_wait_seconds(spec: JobSpec) -> int:
+    """Return how long a verifier waits in a round for another's audits. That one may have begun the round later."""
+    audits = _AWAITED_AUDITS * spec.parallelism.stages * spec.rounds.audit_seconds
+    return min(spec.rounds.seconds + spec.rounds.timeout_seconds + audits, max_stall_seconds(spec) // 2)
+
+
 def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -> int:
     """Return the place of a step in the learning rate schedule, which counts the steps of all replicas together.
 
@@ -265,10 +271,10 @@ def audit_rate(spec: JobSpec) -> float:
 
 
 def audited_share(spec: JobSpec) -> float:
-    """Return the expected share of steps that one verifier audits at random, with the one audit of each round.
+    """Return the expected share of steps that one verifier audits at random, with the last audit of each round.
 
     First steps and flagged steps come on top, and so do the audits of rounds that end early.
     """
     rate = audit_rate(spec)
     round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
-    return rate + (1.0 - rate) ** round_steps / round_steps
+    return rate + (1.0 - rate**round_steps) / round_steps

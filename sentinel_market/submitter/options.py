@@ -80,7 +80,7 @@ class Options(TrainOptions):
     )
     num_audits: job.NumAudits | None = option(
         None,
-        "Random audits per slot, up to a quarter of its steps. Each round has at least one. Default: 20, or fewer "
+        "Random audits per slot, up to a quarter of its steps. Each round has one more. Default: 20, or fewer "
         "with a slow verifier.",
         group=_PARTIES,
         inherit="given",

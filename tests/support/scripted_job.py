@@ -179,6 +179,7 @@ class Verifier:
 
     Attributes:
         is_active: Whether its loop goes on. A test clears it to stop the verifier.
+        is_busy: While it is set, the verifier only renews its status, as in a long audit.
     """
 
     def __init__(self, job: ScriptedJob, participant: Participant, *, audit_seconds: float = 0.0) -> None:
@@ -201,6 +202,7 @@ class Verifier:
         )
         self.loop = JobVerifier(self.context)
         self.is_active = True
+        self.is_busy = False
 
     @property
     def num_runs(self) -> list[int]:
@@ -212,6 +214,8 @@ class Verifier:
         waits = [seconds]
         self.session.on_wait = waits.pop
         self.presence.renew()
+        if self.is_busy:
+            return
         self.session.sync()
         for _ in range(200):
             if not (waits and self.is_active):
@@ -408,6 +412,13 @@ class ScriptedJob:
         signed = sign_message(sender.key, message)
         sender.coordinator.post_message(JOB, signed.envelope)
         return signed
+
+    def accuse(self, sender: Participant, worker: LeaseId = FIRST, *, cursor: int = 0) -> None:
+        """Post a finding about a worker's step in the current run, and let the verifiers act on it."""
+        plan = self.snapshot.plan.find_replica(worker)
+        step = {"accused": worker, "run": plan.run, "replica": plan.replica, "cursor": cursor}
+        self.post(sender, FindingMessage(job=JOB, **step, cause="rule", details="", reason="", evidence=None))
+        self.settle()
 
     def rebuild(self) -> list[Checkpoint]:
         """Return the newest record's state, as a new worker gets it from the coordinator."""

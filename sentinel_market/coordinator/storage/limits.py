@@ -152,7 +152,9 @@ def max_message_bytes(kind: str, terms: Terms) -> int:
     if kind == "vote":
         # A vote has entries for each slot, the audited steps, and up to 8 kB of the EMA check's metrics.
         return min(MAX_MESSAGE_BYTES, 16_384 + 2400 * terms.stages * terms.replicas + 16 * terms.steps)
-    return {"finding": 8192, "ruling": _RULING_BYTES}.get(kind, MESSAGE_BYTES)
+    return {"finding": 8192, "pass": MESSAGE_BYTES + 11 * terms.replicas, "ruling": _RULING_BYTES}.get(
+        kind, MESSAGE_BYTES
+    )
 
 
 def _count_worker_shares(terms: Terms) -> int:

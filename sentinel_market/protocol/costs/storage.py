@@ -31,7 +31,7 @@ KEEP_RESULT_SECONDS: Final = 30 * 86_400
 PLANNED_DROPS: Final = 4
 """The plan covers this many drops or restarts of each stage that throw all unrecorded work away."""
 _MESSAGES_PER_ROUND: Final = 16
-"""A verifier's votes, findings, reports and held-out losses in one round."""
+"""A verifier's passes, votes, findings, reports and held-out losses in one round."""
 _VERIFIER_MESSAGE_BYTES: Final = 8192
 
 

@@ -160,6 +160,7 @@ class PostedJob:
         return FindingMessage(
             job=self.id,
             accused=accused,
+            run=DIGEST,
             replica=0,
             cursor=3,
             cause="screen",

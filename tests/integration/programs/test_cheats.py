@@ -105,7 +105,15 @@ def test_one_verifier_of_three_lies(
     spec = make_spec(model, steps=4)
     job_id = market.post(spec, [liar, market.start_verifier().party, market.start_verifier().party])
     finding = FindingMessage(
-        job=job_id, accused=LeaseId(0, 1), replica=0, cursor=0, cause="rule", details="", reason="", evidence=None
+        job=job_id,
+        accused=LeaseId(0, 1),
+        run=job_id,
+        replica=0,
+        cursor=0,
+        cause="rule",
+        details="",
+        reason="",
+        evidence=None,
     )
     market.connect(liar).post_message(job_id, sign_message(liar.key, finding).envelope)
     worker = market.start_worker().party

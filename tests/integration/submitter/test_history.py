@@ -111,7 +111,9 @@ class ScriptedJob:
         figures = {"cause": "screen", "details": "l2 is 9.1, and the threshold is 1.2", "reason": reason}
         self.publish(
             party,
-            FindingMessage(job=self.job_id, accused=self.lease, replica=0, cursor=4, evidence=None, **figures),
+            FindingMessage(
+                job=self.job_id, accused=self.lease, run=self.job_id, replica=0, cursor=4, evidence=None, **figures
+            ),
         )
 
 

@@ -19,6 +19,7 @@ from sentinel_market.protocol.market import Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
     MAX_SCREEN_POINTS,
     FindingMessage,
+    PassMessage,
     ReportMessage,
     RulingMessage,
     ScreenHistory,
@@ -45,13 +46,14 @@ def test_the_largest_message_of_each_kind_fits() -> None:
         dropped=(WORKER,) * 16,
         last=False,
     )
-    step = {"job": DIGEST, "accused": WORKER, "replica": 255, "cursor": 10**6}
+    step = {"job": DIGEST, "accused": WORKER, "run": DIGEST, "replica": 255, "cursor": 10**6}
     lowest = to_millionths(-1e30)
     points = ((2**32 - 1, lowest, lowest, lowest),) * MAX_SCREEN_POINTS
     screen = ScreenHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, points=points)
     report = Report(job=DIGEST, accused=WORKER, key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)
     messages = [
         make_update(2**32 - 1, 2**53 - 1),
+        PassMessage(job=DIGEST, parent=DIGEST, cursors=(2**32 - 1,) * 8),
         VoteMessage(
             job=DIGEST,
             record=record,

@@ -25,11 +25,9 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
         "faulty": {},
         "expected": job.holders.keys(),
         "timed_out": {},
-        "accused": (),
         "compute_ms": {},
         "failure": None,
         "seconds": 0,
-        "unanswered_seconds": 0,
     }
     return decide_round_ends(spec, plan, job, state=RoundState(results=results, **(defaults | overrides)))
 
@@ -159,22 +157,3 @@ def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:
     )
 
     assert end.roster == (*first_leases(1), GAP)
-
-
-def test_verifiers_that_disagree_about_an_update_come_to_one_record_after_a_timeout() -> None:
-    spec = make_spec()
-    plan, job, worker = (
-        make_plan(spec, first_leases(0), (0,)),
-        make_job(spec, first_leases(0)),
-        LeaseId(0, 1),
-    )
-
-    def find_common_ends(seconds: int) -> list[RoundEnd]:
-        accepting = decide_ends(spec, plan, job, [10], accused=[worker], seconds=9999, unanswered_seconds=seconds)
-        refusing = decide_ends(
-            spec, plan, job, [3], accused=[worker], faulty={worker: "false"}, seconds=9999, unanswered_seconds=seconds
-        )
-        return [end for end in accepting if end in refusing]
-
-    assert not find_common_ends(200)
-    assert [(end.results[0].steps, list(end.dropped)) for end in find_common_ends(201)] == [(0, [worker])]

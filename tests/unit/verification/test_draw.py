@@ -41,7 +41,8 @@ def test_a_short_secret_is_refused() -> None:
         is_drawn(bytes(15), "worker", "0", rate=0.25)
 
 
-def test_the_share_counts_one_audit_in_a_round_without_a_draw() -> None:
+def test_the_share_counts_the_last_audit_of_each_round() -> None:
     spec = replace(make_job_spec(MODEL), rounds=RoundsSection(steps=10))
     assert audited_share(replace(spec, verification=VerificationSection(num_audits=0))) == pytest.approx(0.1)
+    assert audited_share(spec) == pytest.approx(audit_rate(spec) + 0.1, abs=1e-3)
     assert audited_share(replace(spec, verification=VerificationSection(audit="all"))) == 1

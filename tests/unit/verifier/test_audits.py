@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON, FindingMessage, TensorMessage, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import DIVERGED_REASON, TensorMessage, UpdateMessage, VoteMessage
 from sentinel_market.train.engine.checkpoint import merge_replicas
 from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
@@ -46,12 +46,6 @@ def causes(job: ScriptedJob) -> list[tuple[LeaseId, int, str]]:
 
 def spoil(**changes: Any) -> Any:
     return lambda message: message.model_copy(update=changes)
-
-
-def accuse(job: ScriptedJob, sender: Any, worker: LeaseId = FIRST) -> None:
-    fields = {"replica": 0, "cursor": 0, "cause": "rule", "details": "", "reason": "", "evidence": None}
-    job.post(sender, FindingMessage(job=JOB, accused=worker, **fields))
-    job.settle()
 
 
 def choose_round_audit(monkeypatch: pytest.MonkeyPatch, number: int) -> Mock:
@@ -88,13 +82,8 @@ def new_checker(job: ScriptedJob) -> StepChecker:
 
 def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> list[bool]:
     """Return whether the step is drawn, if it is signed for each of 64 cursors."""
-    (update,) = step.updates
-    draws = []
-    for cursor in range(64):
-        signed = replace(update.signed, message=update.signed.message.model_copy(update={"cursor": cursor} | changes))
-        result = step_checker.check_step(replace(step, updates=[replace(update, signed=signed)]), suspects=())
-        draws.append(result.drawn == {0})
-    return draws
+    message = step.updates[0].signed.message
+    return [step_checker.is_drawn(message.model_copy(update={"cursor": cursor} | changes)) for cursor in range(64)]
 
 
 @pytest.mark.parametrize("stages", [1, 3])
@@ -186,8 +175,8 @@ def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, m
     job, learn = start_job(), Mock(wraps=checker.update_baselines)
     monkeypatch.setattr(checker, "update_baselines", learn)
     job.train(2)
-    accuse(job, job.parties[0])  # The round is checked again.
-    job.train(lies=SMALL_LIE)
+    job.accuse(job.parties[0], cursor=1)  # The round is checked again.
+    job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
 
     assert [len(call.args[0]) for call in learn.call_args_list] == [0, 2]
 
@@ -239,7 +228,18 @@ def test_each_verifier_screens_rows_of_its_own(start_job: StartJob, monkeypatch:
     assert first == again != other
 
 
-def test_a_draw_replaces_the_audit_of_the_round_only_in_its_own_stage(
+def test_a_worker_that_lies_only_after_a_draw_is_caught_by_the_last_audit(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checker, "is_drawn", lambda _, worker, step, rate: step.endswith("/4"))
+    job = start_job()
+    job.train(5)
+    job.train(3, lies=SMALL_LIE)
+
+    assert (job.paid_steps(), job.dropped) == (4, {FIRST})
+
+
+def test_the_last_audit_covers_all_stages_whatever_was_drawn(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checker, "is_drawn", lambda _, worker, step, rate: worker == str(FIRST) and step.endswith("/1"))
@@ -249,7 +249,7 @@ def test_a_draw_replaces_the_audit_of_the_round_only_in_its_own_stage(
     assert job.verifiers[0].num_runs == [2, 1]
 
     job.train()
-    assert (job.verifiers[0].num_runs, job.last_vote.audited) == ([2, 2], ((0, 0),))
+    assert (job.verifiers[0].num_runs, job.last_vote.audited) == ([3, 2], ((0, 0), (0, 3)))
 
 
 @pytest.mark.parametrize("chosen", [1, 2, 3])
@@ -301,16 +301,16 @@ def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_jo
     assert ([bool(finding.evidence) for finding in job.findings], job.paid_steps()) == ([False, True], 0)
 
 
-def test_only_a_verifier_can_make_a_suspect_and_an_honest_one_is_paid(start_job: StartJob) -> None:
+def test_only_a_verifier_can_dispute_a_step_and_an_honest_worker_is_paid(start_job: StartJob) -> None:
     job = start_job(num_verifiers=3, stages=2)
     job.train(2)
-    accuse(job, job.workers[SECOND])
+    job.accuse(job.workers[SECOND], cursor=1)
     assert job.verifiers[0].num_runs == [1, 1]
 
-    accuse(job, job.parties[2])
+    job.accuse(job.parties[2], cursor=1)
     assert job.verifiers[0].num_runs == [2, 1]
     job.train(2)
-    assert (job.verifiers[0].num_runs[0], job.paid_steps(), job.dropped) == (4, 4, set())
+    assert (job.paid_steps(), job.dropped) == (4, set())
 
 
 @pytest.mark.parametrize(
@@ -468,7 +468,7 @@ def test_the_steps_of_a_suspect_are_not_paid_if_they_cannot_be_audited(start_job
     job.train(2, replica=1)
     job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
     job.train(settle=False)
-    accuse(job, job.parties[0], SECOND)
+    job.accuse(job.parties[0], SECOND, cursor=1)
 
     assert (job.records[-1].last, job.paid_steps(SECOND), job.dropped) == (True, 0, set())
 
@@ -543,6 +543,6 @@ def test_a_finding_counts_also_after_the_verifiers_process_has_failed_for_good(s
     job.train()
     assert job.messages(VoteMessage)[-1].record.cursors == (0, 2)
 
-    accuse(job, job.parties[1], SECOND)
+    job.accuse(job.parties[1], SECOND, cursor=1)
 
     assert job.messages(VoteMessage)[-1].record.cursors == (0, 0)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from contextlib import nullcontext
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,10 +17,9 @@ from sentinel_market.protocol.market import LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, ReportMessage, RulingMessage, open_envelope, sign_message
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.cases import Case
-from sentinel_market.verification.judge import Ruling, judge_evidence
 from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
 from tests.support.models import cpu_class
-from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, LocalStage, ScriptedJob, StartJob, scale
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
 from tests.unit.worker.support import worker_address
 from verifier.judging import MAX_REPLAYS, TURN_PERIODS, Judge, count_turns
 
@@ -30,13 +27,7 @@ TURN_SECONDS = TURN_PERIODS * CONTACT_SECONDS + ROUNDS.step_seconds
 SEND_SECONDS = 11
 
 
-@pytest.fixture(autouse=True)
-def _replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    def judge_folder(folder: Path, *_: Any, **__: Any) -> Ruling:
-        return judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage)))
-
-    monkeypatch.setattr("verifier.judging.judge_folder", judge_folder)
-    monkeypatch.setattr("verifier.judging.require_working_devices", lambda *_: None)
+pytestmark = pytest.mark.usefixtures("replay_in_this_process")
 
 
 class Bench(Executor):

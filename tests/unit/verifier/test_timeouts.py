@@ -341,11 +341,10 @@ def test_steps_are_paid_only_while_there_is_time_to_slash_them(
     assert (job.paid_steps(), job.dropped) == (paid_steps, set())
 
 
-def test_verifiers_that_disagree_about_a_step_drop_its_worker_without_pay(start_job: StartJob) -> None:
+def test_verifiers_that_disagree_about_a_step_neither_pay_nor_drop_its_worker(start_job: StartJob) -> None:
     job = start_job(num_verifiers=2, audit="all")
     job.train()
     job.verifiers[0].stages[0].lie = ("gradient", scale(1.01))
     job.train(3)
 
-    assert job.wait_for_record() == pytest.approx(CONTACT_SECONDS + ROUNDS.timeout_seconds + 4, abs=4)
-    assert (job.dropped, job.paid_steps()) == ({FIRST}, 0)
+    assert job.wait_for_record(CONTACT_SECONDS + SLOW_SECONDS) is None

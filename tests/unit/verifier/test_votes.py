@@ -13,7 +13,7 @@ from sentinel_market.protocol.messages import Signed, UpdateMessage, VoteMessage
 from sentinel_market.protocol.rounds import build_record
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import TransactionRejectedError
-from tests.support.in_memory import JOB
+from tests.support.in_memory import CONTACT_SECONDS, JOB
 from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, digest_checkpoint
 from verifier.votes import SEND_DELAY_SECONDS, IdleJobVoter, RecordSender, find_quorum, find_turn
 
@@ -50,6 +50,14 @@ def test_a_quorum_needs_valid_signatures_of_enough_different_verifiers(post_job:
     assert count(vote(job, job.cold_keys[job.parties[1].account], record)) is not None
     job.chain.admitted.remove(job.parties[2].account)
     assert count(vote(job, third, record)) is None
+
+
+def test_a_key_counts_once_even_if_another_verifier_names_it_as_its_hot_key(post_job: StartJob) -> None:
+    job = post_job(num_verifiers=3)
+    key = job.parties[0].key
+    job.chain.hot_keys[job.parties[1].account] = key.address
+
+    assert find_quorum([vote(job, key, make_record(job))], job.snapshot, job.chain.domain) is None
 
 
 def test_of_several_records_of_this_round_the_most_steps_win_and_then_the_most_drops(post_job: StartJob) -> None:
@@ -121,6 +129,7 @@ def test_the_last_record_of_an_idle_job_keeps_its_checkpoint(start_job: StartJob
 def test_two_verifiers_of_three_finish_a_job(start_job: StartJob) -> None:
     job = start_job(num_verifiers=3, steps=3)
     job.verifiers[2].is_active = False
+    job.wait(CONTACT_SECONDS + 1)
     for _ in range(3):
         states = job.train()
         job.wait(int(TURN_SECONDS) + 1)
@@ -130,11 +139,13 @@ def test_two_verifiers_of_three_finish_a_job(start_job: StartJob) -> None:
 
 
 def test_a_verifier_that_has_missed_an_update_goes_on_from_the_record_of_the_others(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3, rounds=replace(ROUNDS, steps=2))
+    job = start_job(num_verifiers=3, rounds=replace(ROUNDS, steps=2, seconds=10, timeout_seconds=10))
     job.parties[0].coordinator.hides = lambda message: isinstance(message, UpdateMessage) and message.cursor == 1
     job.train(2)
+    job.wait_for_record()
     job.verifiers[2].is_active = False
     job.train(2)
+    job.wait_for_record()
 
     assert (job.paid_steps(), job.dropped) == (4, set())
 

@@ -137,7 +137,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
     fields = {"replica": 0, "cursor": 0, "cause": "rule", "details": "", "reason": "", "evidence": None}
     job.post(
-        job.add_participant(), FindingMessage(job=JOB, accused=FIRST, **fields)
+        job.add_participant(), FindingMessage(job=JOB, accused=FIRST, run=JOB, **fields)
     )  # A stranger's counts for nothing.
 
     def drop_and_explain(steps: int) -> None:

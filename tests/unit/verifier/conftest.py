@@ -1,0 +1,23 @@
+"""Fixtures for the tests of the verifier."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.verification.judge import Ruling, judge_evidence
+from tests.support.scripted_job import LocalStage
+
+
+@pytest.fixture
+def replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets a `Judge` replay its cases without a child process."""
+
+    def judge_folder(folder: Path, *_: Any, **__: Any) -> Ruling:
+        return judge_evidence(folder, lambda spec, stage: nullcontext(LocalStage(spec, stage)))
+
+    monkeypatch.setattr("verifier.judging.judge_folder", judge_folder)
+    monkeypatch.setattr("verifier.judging.require_working_devices", lambda *_: None)

@@ -1,0 +1,111 @@
+"""The passes and findings of a job's other verifiers. None of them is trusted.
+
+Each verifier audits other steps, so a majority could pay for a step that only the last one refutes. A verifier
+therefore publishes a *pass* when its audits of a round are over, and votes only once it has the passes of the others.
+A finding convicts nobody. It names a step that this verifier then audits itself.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import TypeVar
+
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import FindingMessage, PassMessage
+from sentinel_market.protocol.rounds import ReplicaResult, max_pass_wait_seconds
+from sentinel_market.protocol.waits import verifier_statuses
+from sentinel_market.utils.text import short_address
+from verifier.replica import JobContext, ReplicaTracker
+
+log = logging.getLogger(__name__)
+
+M = TypeVar("M", PassMessage, FindingMessage)
+
+
+class Peers:
+    """One verifier's experience with the others in one job.
+
+    Attributes:
+        awaited: The accounts whose passes were missing in the last call of `exchange_passes`.
+    """
+
+    def __init__(self, context: JobContext) -> None:
+        self.awaited: set[str] = set()
+        self._session = context.session
+        self._presence = context.presence
+        self._own: PassMessage | None = None
+        self._waited: defaultdict[str, float] = defaultdict(float)
+        # Neither kind is awaited again. The findings of a late verifier are still replayed.
+        self._late: set[str] = set()
+        self._refuted: set[str] = set()
+
+    def find_disputed(self, snapshot: JobSnapshot, tracker: ReplicaTracker) -> set[tuple[LeaseId, int]]:
+        """Return the worker and the cursor of each finding about a replica's round, unless its sender is refuted."""
+        plan = tracker.replica_plan
+        findings = [
+            (account, (finding.accused, finding.cursor))
+            for account, finding in self._read(FindingMessage, snapshot)
+            if finding.run == plan.run and finding.accused in plan.members and finding.cursor >= plan.cursor
+        ]
+        for account, (worker, cursor) in findings:
+            if cursor < tracker.cursor and (worker, cursor) not in tracker.unaudited and account not in self._refuted:
+                self._refuted.add(account)
+                self._warn(account, f"has refused step {cursor + 1}, which passes its audit here")
+        return {step for account, step in findings if account not in self._refuted}
+
+    def exchange_passes(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> None:
+        """Publish that the audits of these steps have passed, and update `awaited`."""
+        session, job, plan = self._session, snapshot.job, snapshot.plan
+        steps = {result.plan.replica: result.steps for result in results}
+        self.awaited = set()
+        if not any(steps.values()) or job.terms.threshold == len(job.terms.verifiers):
+            return
+        cursors = tuple(cursor + steps.get(replica, 0) for replica, cursor in enumerate(plan.cursors))
+        if self._own is None or self._own.parent != plan.parent:
+            self._waited.clear()
+        if (own := PassMessage(job=job.id, parent=plan.parent, cursors=cursors)) != self._own:
+            session.publish(own, label=plan.parent)
+            self._own = own
+
+        passed = {account for account, other in self._read(PassMessage, snapshot) if _covers(other, own)}
+        done = passed | self._late | self._refuted | {session.participant.account}
+        limit = min(max_pass_wait_seconds(session.spec), job.ends_at - job.time)
+        contact_seconds = session.participant.chain.network.contact_seconds
+        for account, seen in verifier_statuses(job, self._presence.statuses).items():
+            if account in done or seen.status.state != "working" or seen.age > contact_seconds:
+                continue
+            if self._waited[account] < limit:
+                self.awaited.add(account)
+            else:
+                self._late.add(account)
+                self._warn(account, f"has not finished its audits within {limit} s")
+
+    def add_wait(self, seconds: float) -> None:
+        """Count seconds against each awaited verifier, so that none can use up the time of another."""
+        for account in self.awaited:
+            self._waited[account] += seconds
+
+    def is_ahead(self, snapshot: JobSnapshot) -> bool:
+        """Return whether another verifier has passed steps that this one has not."""
+        passes = [other for _, other in self._read(PassMessage, snapshot) if other.parent == snapshot.plan.parent]
+        return any(self._own is None or not _covers(self._own, other) for other in passes)
+
+    def _read(self, kind: type[M], snapshot: JobSnapshot) -> Iterator[tuple[str, M]]:
+        """Yield the messages of the job's verifiers, with each account for which their key signs."""
+        for signed in self._session.feed.messages(kind):
+            for account, keys in zip(snapshot.job.terms.verifiers, snapshot.verifier_keys, strict=True):
+                if signed.signer in keys:
+                    yield account, signed.message
+
+    def _warn(self, account: str, fault: str) -> None:
+        number = self._session.snapshot.job.number
+        log.warning("Job %d: verifier %s %s, so it is no longer awaited.", number, short_address(account), fault)
+
+
+def _covers(first: PassMessage, second: PassMessage) -> bool:
+    """Return whether the first pass includes all steps of the second."""
+    is_comparable = first.parent == second.parent and len(first.cursors) == len(second.cursors)
+    return is_comparable and all(own >= other for own, other in zip(first.cursors, second.cursors, strict=True))
