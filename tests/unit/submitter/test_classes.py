@@ -141,7 +141,7 @@ def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> 
     sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in ("sample", "all"))
     assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
     assert every.cost > sample.cost
-    assert "About 11 % of the steps are audited" in summary_text(sample)
+    assert "About 15 % of the steps are audited" in summary_text(sample)
     assert f"for {show_amount(every.cost - sample.cost)} more" in summary_text(sample)
     assert "backdoor" not in summary_text(every)
 

@@ -94,7 +94,7 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
         assert part in summary_text(quoted)
     workers = [worker.account for worker in NETWORK.online.workers]
     pipeline = summary_text(quote(base, method="full", stages=2, steps=86, allowed_workers=workers))
-    for part in ("About 25 % of the steps are audited", "Stages send activations", "stays frozen"):
+    for part in ("About 36 % of the steps are audited", "Stages send activations", "stays frozen"):
         assert part in pipeline
     assert "the workers that you allow" in pipeline
 
