@@ -1,4 +1,4 @@
-"""`sentinel key`: create, list, rotate, export, import and back up identities."""
+"""`sentinel key`: create, list, rotate, back up and restore identities."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 _password_option = click.option(
     "--password-file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File whose first line is the password of the export or the backup. Default: ask for it.",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="File whose first line is the password of the backup. Default: ask for it.",
 )
 
 
@@ -73,31 +73,17 @@ def rotate(context: CommandContext, name: str) -> None:
     )
 
 
-@subcommand(key, "export", example="sentinel key export alice alice.json")
-@click.argument("name")
-@click.argument("file", type=click.Path(path_type=Path))
-@_password_option
-def export(context: CommandContext, *, name: str, file: Path, password_file: Path | None) -> None:
-    """Export an identity to a file with a password of its own. Never use a hot key on two machines at once."""
-    from sentinel_market.network.keys.transfer import export_identity, write_private
-
-    identity, password = context.keystore.get(name), context.get_password(name)
-    chosen = _get_export_password(file, password_file, new=True)
-    write_private(file, export_identity(context.keystore, name, password=password, export_password=chosen))
-    context.print_result(vars(identity) | {"file": file}, f"{name} is in {file}.")
-
-
-@subcommand(key, "import", example="sentinel key import alice.json")
+@subcommand(key, "import", example="sentinel key import ../sentinel-keys/alice.json")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--name", help="The name of the identity. The default is the one in the file.")
 @_password_option
 def import_keys(context: CommandContext, *, file: Path, name: str | None, password_file: Path | None) -> None:
-    """Import an export or a file of a backup, without overwriting existing keys. It gets this machine's password."""
+    """Restore an identity from a file of a backup, with this machine's password. No key is overwritten."""
     from sentinel_market.network.keys.transfer import decrypt_export, read_export
 
     exported = read_export(file)
     name = name or exported.name
-    keys = decrypt_export(exported, file, _get_export_password(file, password_file, new=False))
+    keys = decrypt_export(exported, file, _get_backup_password(file, password_file, new=False))
     create_keys(context, name, partial(context.keystore.add_identity, name, keys))
     identity = context.keystore.get(name)
     context.print_result(vars(identity), _describe(identity))
@@ -107,10 +93,10 @@ def import_keys(context: CommandContext, *, file: Path, name: str | None, passwo
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @_password_option
 def backup(context: CommandContext, directory: Path, password_file: Path | None) -> None:
-    """Back up all identities to a new directory, with a password of its own."""
+    """Back up all identities to a new directory, with a password of its own. This is also the way to move one."""
     from sentinel_market.network.keys.transfer import back_up
 
-    password, chosen = context.get_password("all keys"), _get_export_password(directory, password_file, new=True)
+    password, chosen = context.get_password("all keys"), _get_backup_password(directory, password_file, new=True)
     identities = back_up(context.keystore, directory, password=password, export_password=chosen)
     context.print_result(
         {"directory": directory, "identities": [identity.name for identity in identities]},
@@ -118,12 +104,12 @@ def backup(context: CommandContext, directory: Path, password_file: Path | None)
     )
 
 
-def _get_export_password(export: Path, password_file: Path | None, *, new: bool) -> str:
+def _get_backup_password(path: Path, password_file: Path | None, *, new: bool) -> str:
     if (password := PasswordSource(file=password_file).read()) is not None:
         return password
     if not sys.stdin.isatty():
-        raise KeystoreError(f"{export} has its own password, and there is no terminal to ask on; add --password-file")
-    return str(click.prompt(f"Password for {export}", hide_input=True, confirmation_prompt=new, err=True))
+        raise KeystoreError(f"{path} has its own password, and there is no terminal to ask on; add --password-file")
+    return str(click.prompt(f"Password for {path}", hide_input=True, confirmation_prompt=new, err=True))
 
 
 def _describe(identity: Identity) -> str:

@@ -248,6 +248,8 @@ def _describe_awaited(
         activity = f"has been out of contact {_for(silence)}"
     elif awaited.seconds <= max(step_seconds, contact_seconds / 2):
         return None
+    elif seen is not None and seen.status.reason:
+        activity = f"says: {_reason(seen)}"
     elif seen is not None and seen.status.state == "preparing":
         activity = f"has been loading the model and the data {_for(awaited.seconds)}"
     else:

@@ -122,7 +122,7 @@ class Keystore:
         """Encrypt and add the secrets of an identity: the cold, the hot and any retired key. Nothing is overwritten."""
         cold, hot, *retired = keys
         if cold == hot:
-            raise KeystoreError(f"the hot key of {name} would be its cold key; export the identity again")
+            raise KeystoreError(f"the hot key of {name} would be its cold key; back up the identity again")
         files = {self.path(name, "cold"): cold, self.path(name, "hot"): hot}
         files |= {self.directory / f"{name}.hot-{SigningKey(key).address.lower()}.json": key for key in retired}
         for file in files:

@@ -1,4 +1,4 @@
-"""Export, import and back up identities, for the `sentinel key` commands.
+"""Back up and restore identities, for the `sentinel key` commands. A backup has one file, an *export*, for each.
 
 An export has a password of its own, because the home's may be random, and is then lost with the disk. An import is
 untrusted: its format and the cost of its key derivation are validated first, and all keys must decrypt before any is
@@ -8,10 +8,7 @@ written.
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import tempfile
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 
@@ -97,20 +94,6 @@ def export_identity(keystore: Keystore, name: str, *, password: str, export_pass
     return {"format": "sentinel identity", "version": 1, "name": name, "cold": cold, "hot": hot, "retired": retired}
 
 
-def write_private(file: Path, data: Mapping[str, Any]) -> None:
-    """Write JSON atomically with mode 0600. An existing file is never overwritten."""
-    body = (json.dumps(data, indent=1) + "\n").encode()
-    if os.path.lexists(file):
-        raise KeystoreError(f"{file} already exists; name another file")
-    try:
-        with tempfile.TemporaryDirectory(prefix=".export-", dir=file.parent) as folder:
-            partial = Path(folder) / file.name
-            write_atomically(partial, body)
-            partial.rename(file)
-    except OSError as error:
-        raise KeystoreError(f"cannot write {file}: {error.strerror}; name another place") from None
-
-
 def read_export(file: Path) -> ExportedIdentity:
     """Read an untrusted export. Raises KeystoreError or OSError."""
     if not file.is_file():
@@ -123,7 +106,7 @@ def read_export(file: Path) -> ExportedIdentity:
         return ExportedIdentity.model_validate_json(body, strict=True)
     except ValidationError as error:
         problem = describe_errors(error)[0]
-        raise KeystoreError(f"{file} is not an export ({problem}); write one with `sentinel key export`") from None
+        raise KeystoreError(f"{file} is not an export ({problem}); write one with `sentinel key backup`") from None
 
 
 def decrypt_export(exported: ExportedIdentity, file: Path, export_password: str) -> list[bytes]:
@@ -151,7 +134,7 @@ def back_up(keystore: Keystore, directory: Path, *, password: str, export_passwo
     try:
         for identity in identities:
             exported = export_identity(keystore, identity.name, password=password, export_password=export_password)
-            write_private(directory / f"{identity.name}.json", exported)
+            write_atomically(directory / f"{identity.name}.json", json.dumps(exported, indent=1) + "\n")
     except BaseException:
         shutil.rmtree(directory)  # Half a backup would look like a whole one.
         raise

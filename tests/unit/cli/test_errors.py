@@ -28,7 +28,7 @@ def sentinel(tmp_path: Path) -> CommandLine:
         (["tune", "a", "b", "--objective-arg", "beta"], "write it like beta=0.2"),
         (["key", "new"], "Missing argument"),
         (["key", "new", "Bad/Name"], "is not a key name"),
-        (["key", "export", "bob", "file"], "there is no key 'bob'"),
+        (["key", "rotate", "bob"], "there is no key 'bob'"),
         (["network", "status"], "sentinel network up"),
         (["network", "down"], "no network of"),
         (["send", "1", "0x12"], "sentinel join"),

@@ -18,7 +18,7 @@ def sentinel(tmp_path: Path) -> CommandLine:
 
 @pytest.fixture
 def with_password(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> tuple[object, ...]:
-    """The option with the password of an export."""
+    """The option with the password of a backup."""
     monkeypatch.setattr("sentinel_market.network.keys.keystore.SCRYPT_N", 16)
     file = tmp_path_factory.mktemp("password") / "file"
     file.write_text("remembered\n")
@@ -28,18 +28,16 @@ def with_password(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.
 def test_keys_travel_and_are_backed_up(
     sentinel: CommandLine, tmp_path: Path, with_password: tuple[object, ...]
 ) -> None:
-    identity, file = sentinel.json("key", "new", "tess", "--light"), tmp_path / "tess.json"
+    identity, file = sentinel.json("key", "new", "tess", "--light"), tmp_path / "safe" / "tess.json"
     assert sentinel.json("key", "list") == [{"name": "tess", "account": identity["account"], "hot": identity["hot"]}]
-    assert "--password-file" in sentinel("key", "export", "tess", file, code=2).output
-    sentinel("key", "export", "tess", file, *with_password)
-    assert "exists" in sentinel("key", "export", "tess", file, *with_password, code=2).output
+    backup = ("key", "backup", file.parent)
+    assert "--password-file" in sentinel(*backup, code=2).output
+    (sentinel.home / "keys" / "half.cold.json").touch()
+    assert "the backup would leave it out" in sentinel(*backup, *with_password, code=2).output
+    (sentinel.home / "keys" / "half.cold.json").unlink()
+    assert sentinel.json(*backup, *with_password)["identities"] == ["tess"]
     assert "exists" in sentinel("key", "import", file, *with_password, code=2).output
     assert sentinel.json("key", "import", file, "--name", "twin", *with_password)["hot"] == identity["hot"]
-    backup = ("key", "backup", tmp_path / "safe", *with_password)
-    (sentinel.home / "keys" / "half.cold.json").touch()
-    assert "the backup would leave it out" in sentinel(*backup, code=2).output
-    (sentinel.home / "keys" / "half.cold.json").unlink()
-    assert sentinel.json(*backup)["identities"] == ["tess", "twin"]
 
 
 def test_a_backup_is_restored_with_only_its_own_password(
@@ -53,7 +51,7 @@ def test_a_backup_is_restored_with_only_its_own_password(
     assert keystore.open_hot("tess", password).address == identity["hot"]
 
 
-def test_a_failed_export_leaves_no_file(
+def test_a_failed_backup_leaves_no_file(
     sentinel: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_password: tuple[object, ...]
 ) -> None:
     def full_disk(_: int) -> None:
@@ -61,7 +59,7 @@ def test_a_failed_export_leaves_no_file(
 
     sentinel("key", "new", "tess", "--light")
     monkeypatch.setattr("os.fsync", full_disk)
-    assert "No space left" in sentinel("key", "export", "tess", tmp_path / "tess.json", *with_password, code=2).output
+    assert "no space is left" in sentinel("key", "backup", tmp_path / "safe", *with_password, code=2).output
     assert list(tmp_path.iterdir()) == [sentinel.home]
 
 

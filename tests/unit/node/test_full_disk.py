@@ -18,12 +18,15 @@ from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.outbox import Outbox
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.status import Awaited
+from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.models import store
 from sentinel_market.utils.errors import ProcessFailedError, RecoverableError
 from sentinel_market.utils.logs import start_logging
 from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import FIRST, StartJob
 from tests.unit.worker.holder import make_availability
+from tests.unit.worker.support import accepted_job, verifier_status, worker_status
 from tests.unit.worker.test_service import make_worker, offer, read_reason
 from verifier.acceptance import Inspection
 from verifier.capacity import Resources
@@ -32,7 +35,7 @@ from verifier.jobs import JobTable
 
 def fail_with(number: int) -> Callable[..., None]:
     def fail(*_: object, **__: object) -> None:
-        raise OSError(number, os.strerror(number), "/srv/alice/file")
+        raise OSError(number, os.strerror(number), "/disk/alice/file")
 
     return fail
 
@@ -89,6 +92,12 @@ def test_a_worker_keeps_its_slot_while_its_disk_fails(
     assert "disk" in read_reason(job, participant)
 
 
+def test_the_submitter_reads_the_reason_of_an_awaited_worker() -> None:
+    verifier = verifier_status("working", awaited=(Awaited(worker=FIRST, seconds=40, seconds_left=100),))
+    statuses = [verifier, worker_status("skipping", reason="its disk is full")]
+    assert "its disk is full" in describe_wait(accepted_job([0]), statuses, contact_seconds=60)
+
+
 def test_a_worker_claims_only_with_room_for_a_round(post_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = post_job()
     participant = job.add_participant()
@@ -137,8 +146,8 @@ def test_a_full_log_gives_no_traceback(monkeypatch: pytest.MonkeyPatch, capsys: 
 @pytest.mark.parametrize(
     ("reason", "public"),
     [
-        ("No space left on device: '/srv/alice/my jobs/1.part'", "No space left on device: '<path>'"),
-        ("needs 1.0 GB in /srv/alice/bases, and 0.5 GB are free", "needs 1.0 GB in <path>, and 0.5 GB are free"),
+        ("No space left on device: '/disk/alice/my jobs/1.part'", "No space left on device: '<path>'"),
+        ("needs 1.0 GB in /disk/alice/bases, and 0.5 GB are free", "needs 1.0 GB in <path>, and 0.5 GB are free"),
         ("~/x cannot be read (/mnt is gone)", "<path> cannot be read (<path> is gone)"),
         ("org/model at https://[::1]:8700/rpc has 3/4 of 9 TFLOP/s, or 1 / 2", None),
     ],

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from sentinel_market.network.keys import Identity, Keystore, transfer
-from sentinel_market.network.keys.transfer import decrypt_export, read_export, write_private
+from sentinel_market.network.keys.transfer import decrypt_export, read_export
 from sentinel_market.utils.errors import KeystoreError
 
 export_identity = partial(transfer.export_identity, password="pw", export_password="own")
@@ -66,11 +66,8 @@ def test_a_wrong_password_makes_no_next_key(keys: Keystore) -> None:
 def test_an_identity_is_exported_with_its_retired_keys(keys: Keystore, tmp_path: Path) -> None:
     keys.next_hot("alice", "pw", light=True)
     keys.rotate("alice")
-    file = tmp_path / "alice.json"
-    write_private(file, export_identity(keys, "alice"))
-    assert file.stat().st_mode & 0o077 == 0
-    with pytest.raises(KeystoreError, match="exists"):
-        write_private(file, {})
+    back_up(keys, tmp_path / "safe")
+    file = tmp_path / "safe" / "alice.json"
     other = Keystore(tmp_path / "other")
     assert import_identity(other, file, "alice") == keys.get("alice")
     assert other.hot_keys("alice").keys() == keys.hot_keys("alice").keys()
