@@ -100,6 +100,7 @@ class Anvil:
         self._save_failure = ""  # The message of the last save, if that has failed.
         self._loaded_height = 0  # The block number at the end of the last `start`.
         self._next_block_at = 0.0
+        self._clock_offset = 0.0  # The chain's time minus the monotonic clock. It never shrinks.
         self._proxy = RpcProxy(self._answer)
         self.url = self._proxy.url
 
@@ -170,8 +171,11 @@ class Anvil:
             return answer
 
     def _mine(self) -> None:
+        """Mine a block. If the machine's clock was set back, the chain's time goes on, where Anvil's would crawl."""
         with self._saving():
-            self._provider.request("evm_mine")
+            now, newest = time.monotonic(), self._provider.w3.eth.get_block("latest")["timestamp"]
+            self._clock_offset = max(self._clock_offset, time.time() - now, newest - now)
+            self._provider.request("evm_mine", max(newest, int(now + self._clock_offset)))
 
     @contextmanager
     def _saving(self) -> Iterator[None]:

@@ -9,6 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -76,6 +77,24 @@ def test_old_empty_blocks_go_and_records_and_the_clock_stay(anvil: Anvil, monkey
         net.chain.rpc("eth_getBlockByNumber", hex(empty_block), False)
     assert net.reader.head_time() >= earlier
     assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == [record]
+
+
+def test_the_chains_time_goes_on_when_the_machines_clock_is_set_back(
+    anvil: Anvil, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chain, wall, monotonic = LocalChain([anvil.url]), time.time(), time.monotonic()
+
+    def mine(*, elapsed: int, clock_error: int) -> int:
+        clock = SimpleNamespace(time=lambda: wall + elapsed + clock_error, monotonic=lambda: monotonic + elapsed)
+        monkeypatch.setattr(anvil_module, "time", clock)
+        anvil.tick()
+        return int(chain.rpc("eth_getBlockByNumber", "latest", False)["timestamp"], 16)
+
+    ahead = mine(elapsed=60, clock_error=3600)
+    assert ahead == int(wall) + 3660, "a machine that was suspended looks the same"
+    assert mine(elapsed=120, clock_error=0) == ahead + 60
+    chain.advance_time(86_400)
+    assert mine(elapsed=180, clock_error=0) >= ahead + 86_400
 
 
 def test_a_crash_takes_back_no_payment_and_no_empty_block(anvil: Anvil, monkeypatch: pytest.MonkeyPatch) -> None:
