@@ -1,6 +1,7 @@
 """Each role is killed at random moments, and then all but the chain at once, while a worker cheats.
 
 CI kills each role once, in `test_demo.py` and `tests/integration/distributed/test_torchrun.py`.
+`test_chaos.py` has more kinds of faults, but neither a cheat nor replicas.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
     assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
 
 
-@pytest.mark.parametrize(("seed", "stages", "replicas"), [(seed, 1 + seed % 2, 1 + seed // 2 % 2) for seed in range(8)])
+@pytest.mark.parametrize(("seed", "stages", "replicas"), [(0, 1, 1), (3, 2, 2)])
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -1,0 +1,77 @@
+"""The jobs of the campaign, and the disturbances that a seed gives to each."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from itertools import product
+from typing import Final
+
+from tests.support.chaos.machines import VERIFIERS, WORKERS
+
+KINDS: Final = ("kill", "stop", "partition", "full disk", "wrong clock")
+PARTIES: Final = ("worker", "verifier", "submitter", "operator")
+CONTACT_SECONDS: Final = 10
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChaosJob:
+    """A job's shape, and the kinds and parties of the disturbances that it gets with every seed."""
+
+    stages: int
+    workers: tuple[str, ...]
+    verifiers: tuple[str, ...]
+    always: tuple[tuple[str, str], ...]
+
+
+JOBS: Final = {
+    # The operator's uplink is down, while its own verifier still reaches the coordinator.
+    "single": ChaosJob(stages=1, workers=WORKERS[:1], verifiers=VERIFIERS[:1], always=(("partition", "operator"),)),
+    "pipeline": ChaosJob(stages=2, workers=WORKERS, verifiers=VERIFIERS[2:], always=(("kill", "worker"),)),
+    # The second worker can take over.
+    "three_verifiers": ChaosJob(
+        stages=1, workers=WORKERS, verifiers=VERIFIERS, always=(("kill", "verifier"), ("partition", "operator"))
+    ),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Disturbance:
+    """One fault of one machine.
+
+    Attributes:
+        victim: Modulo their number, an index into the job's verifiers, or into the workers that hold its slots.
+        delay: The seconds between a round record and the fault.
+        seconds: Its least duration. A fault that stalls the job lasts until the stall is shown.
+        clock_offset: The error of a wrong clock in seconds. An access token allows for 15 minutes.
+    """
+
+    kind: str
+    party: str
+    victim: int
+    delay: float
+    seconds: float
+    clock_offset: int
+
+
+def draw_schedule(seed: int) -> dict[str, list[Disturbance]]:
+    """Deal all pairs of a kind and a party to the jobs, add their fixed ones, and shuffle."""
+    chance = random.Random(seed)
+    pairs = list(product(KINDS, PARTIES))
+    chance.shuffle(pairs)
+    schedule = {}
+    for index, (name, job) in enumerate(JOBS.items()):
+        dealt = [*pairs[index :: len(JOBS)], *job.always]
+        chance.shuffle(dealt)
+        schedule[name] = [
+            Disturbance(
+                kind=kind,
+                party=party,
+                victim=chance.randrange(6),
+                delay=round(chance.uniform(0, 4), 1),
+                seconds=round(chance.uniform(1.2, 2) * CONTACT_SECONDS),
+                clock_offset=chance.choice((-3600, 3600)),
+            )
+            for kind, party in dealt
+        ]
+    return schedule
